@@ -4,6 +4,9 @@
 bytes (`canonical_bytes`); their digest with the owner's key is the run id. A node takes part only
 in a run whose signed spec it has verified (`SignedSpec.unpack`).
 
+A run outlives a release, so the signed bytes count as they are. A missing key has its default,
+which never changes; a key is never removed; an unknown key is refused by name.
+
 Nothing here signs: the caller passes a `Verify` function, the keys live in the bootstrap package.
 """
 
@@ -19,7 +22,7 @@ from pydantic import JsonValue, ValidationError
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec_file import describe_errors, flatten, protocol_problem
+from p2pdiloco.spec_file import describe_errors, protocol_problem
 
 MAX_SPEC_BYTES = 256 * 1024
 """A spec with the digests of 400 fragments has about 30 KB; a transformers config a few KB."""
@@ -94,13 +97,12 @@ class SignedSpec:
 
 
 def canonical_bytes(spec: RunSpec) -> bytes:
-    """Compact JSON with sorted keys and every default written out: the bytes that are signed."""
-    values = spec.model_dump(mode="json")
-    return json.dumps(values, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+    """The bytes that are signed: compact JSON with sorted keys."""
+    return _compact(spec.model_dump(mode="json"))
 
 
 def spec_from_bytes(spec_bytes: bytes) -> RunSpec:
-    """The complete spec whose `canonical_bytes` these are; else PeerError."""
+    """The complete spec that any release up to this one signed as these bytes; else PeerError."""
     if len(spec_bytes) > MAX_SPEC_BYTES:
         raise PeerError(f"a spec has at most {MAX_SPEC_BYTES} bytes, got {len(spec_bytes)}")
     try:
@@ -115,21 +117,24 @@ def spec_from_bytes(spec_bytes: bytes) -> RunSpec:
     try:
         spec = RunSpec.model_validate_json(spec_bytes)
     except ValidationError as error:
-        raise PeerError(describe_errors(error, "the run's spec")) from error
-    if canonical_bytes(spec) != spec_bytes:
-        raise PeerError(_why_not_canonical(values, spec))
+        raise PeerError(_why_refused(error, values)) from error
+    if _compact(values) != spec_bytes:
+        raise PeerError("the run's spec is not in canonical form: not written by this software")
     if spec.genesis is None:
         raise PeerError("the run's spec names no genesis weights: a draft, not a run")
     return spec
 
 
-def _why_not_canonical(values: dict[str, JsonValue], spec: RunSpec) -> str:
-    if lacking := sorted(flatten(spec.model_dump(mode="json")).keys() - flatten(values).keys()):
-        return (
-            f"the run's spec lacks {', '.join(lacking)}: it was written by another version of "
-            "p2pdiloco; install the one that the run's owner has, or start a new run"
-        )
-    return "the run's spec is not in canonical form: not written by this software"
+def _compact(values: JsonValue) -> bytes:
+    return json.dumps(values, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+
+
+def _why_refused(error: ValidationError, values: JsonValue) -> str:
+    problems = describe_errors(error, "the run's spec")
+    match values:
+        case {"genesis": {"manifest": {"versions": {"p2pdiloco": str(version)}}}}:
+            return f"{problems}\nthe run was made with p2pdiloco {version:.40}; update to that"
+    return problems
 
 
 def bytes_to_sign(spec_bytes: bytes) -> bytes:
