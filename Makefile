@@ -52,7 +52,6 @@ style: $(VENV)/installed-dev
 
 types: $(VENV)/installed-dev
 	$(BIN)/mypy
-	$(BIN)/mypy tests
 
 imports: $(VENV)/installed-dev
 	$(BIN)/lint-imports

@@ -24,8 +24,8 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import describe_errors, protocol_problem
 
-MAX_SPEC_BYTES = 256 * 1024
-"""A spec with the digests of 400 fragments has about 30 KB; a transformers config a few KB."""
+MAX_SPEC_BYTES = 512 * 1024
+"""The digests of 400 fragments take 30 KB, 1,024 shards 130 KB, 2,000 tensors 250 KB."""
 
 _SIGNED_DOMAIN = b"p2pdiloco run spec\0"
 """Prefix of what the owner signs, so that the signature fits nothing else the key ever signs."""

@@ -6,7 +6,7 @@ draft, with them a run.
 
 import json
 import math
-from typing import Annotated, Literal, Self, TypeAlias
+from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, model_validator
 
@@ -16,7 +16,11 @@ from p2pdiloco.protocol.wire import FRAGMENTS_MAX, PROTOCOL_VERSION
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
 
+MANIFEST_PROTOCOL_VERSION = 2
+"""A run with a manifest asks for it, so that older nodes tell their owners to update."""
+
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+TaskName = Literal["text", "chat", "rl"]
 Share = Annotated[float, Field(ge=0, lt=1)]
 
 
@@ -30,6 +34,12 @@ def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
 
 
 _ModelConfig: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
+
+
+def _added(default: object) -> Any:
+    """A key that 0.1.0 does not know. It is written only where it differs from its default, so that
+    older nodes can join a run that does not use it."""
+    return Field(default=default, exclude_if=lambda value: value == default)
 
 
 class _Section(BaseModel):
@@ -53,7 +63,7 @@ class ModelSpec(_Section):
     config: _ModelConfig | None = None
     """The content of a transformers config.json, with its `model_type`."""
     checkpoint: str | None = None
-    """A directory in Hugging Face format, or a name on the hub; its weights become the genesis."""
+    """A directory in Hugging Face format, or a name on the hub: the pretrained model."""
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Self:
@@ -66,32 +76,63 @@ class ModelSpec(_Section):
         return self
 
 
-class DataSpec(_Section):
-    """Which text. Every node draws its own deterministic stream from it."""
+class AdapterSpec(_Section):
+    """LoRA (arXiv 2106.09685): the checkpoint is frozen; only the adapter is trained and sent."""
 
-    source: Literal["kjv", "files", "datasets"] = "kjv"
-    """`kjv`: the King James Bible, which ships in a package; `files`: `paths` on each node's disk;
-    `datasets`: `dataset` through the `datasets` library."""
+    kind: Literal["lora"] = "lora"
+    rank: int = Field(default=8, ge=1, le=1024)
+    """What a merge sends grows in proportion to it."""
+    alpha: float = Field(default=16.0, gt=0)
+    """The adapter's output is scaled by alpha / rank."""
+    dropout: Share = 0.0
+    targets: tuple[str, ...] = ()
+    """Names of the layers to adapt, such as "q_proj". Left out: all linear layers but the head."""
+    freeze_a: bool = False
+    """Train only the B matrices, whose mean is exact: for many members, or unlike data."""
+
+
+class DataSpec(_Section):
+    """Which data. Every node draws its own deterministic stream from it."""
+
+    source: Literal["kjv", "files", "datasets", "own"] = "kjv"
+    """`kjv`: the King James Bible, which ships in a package; `files`: `paths`, and `datasets`:
+    `dataset`, both sent to every member; `own`: each member trains on what it names with
+    `join --data`, which never leaves its machine."""
     paths: tuple[str, ...] = ()
-    """Text files or directories of them, for source = "files"."""
+    """Files, folders or glob patterns, relative to this file. With source = "own" they are a sample
+    that is checked and not sent."""
     dataset: str | None = None
     """A name on the hub or a local directory, for source = "datasets"."""
     dataset_config: str | None = None
     """Which configuration of the dataset, where it has several."""
     split: str = "train"
     text_column: str = "text"
+    """The column of a table that holds documents."""
+    messages_column: str | None = _added(None)
+    """The column that holds conversations, where its name is not a usual one."""
+    prompt_column: str | None = _added(None)
+    """With completion_column: the columns of question and answer, where they are not recognized."""
+    completion_column: str | None = _added(None)
+    encoding: str | None = _added(None)
+    """Of the files that are neither UTF-8 nor marked by a byte order mark, such as "cp1252"."""
     tokenizer: str = "bytes"
-    """`bytes`: one token per byte; else a Hugging Face tokenizer: a directory or a hub name."""
+    """A Hugging Face tokenizer, as a directory or a hub name, or `bytes`: one token per byte. Left
+    out, a checkpoint's own."""
+    chat_template: str | None = _added(None)
+    """A Jinja file, for a tokenizer that has no chat template or in place of its own."""
     sequence_length: int = Field(default=128, ge=8, le=1 << 20)
-    """Tokens per sequence, in training, evaluation and sampling alike; of a whole trajectory where
-    there is an rl table."""
+    """Tokens per sequence of text; the most of a conversation, or of a trajectory in rl."""
+    long_rows: Literal["truncate", "skip"] = _added("truncate")
+    """What becomes of a conversation that is longer."""
 
     @model_validator(mode="after")
     def _source_has_what_it_needs(self) -> Self:
-        if (self.source == "files") != bool(self.paths):
+        if self.source != "own" and (self.source == "files") != bool(self.paths):
             raise ValueError('paths and source = "files" belong together: set both or neither')
         if (self.source == "datasets") != (self.dataset is not None):
             raise ValueError('dataset and source = "datasets" belong together: set both or neither')
+        if (self.prompt_column is None) != (self.completion_column is None):
+            raise ValueError("prompt_column and completion_column belong together: set both")
         return self
 
 
@@ -111,7 +152,7 @@ class InnerSpec(_Section):
     decay_steps: int = Field(default=4000, ge=1)
     """Local steps after which `cosine` has come down to a tenth of the learning rate, and stays."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
-    """Sequences per step and node."""
+    """Sequences or conversations per step and node; a node splits them into micro-batches."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -307,6 +348,48 @@ class TensorLayout(_Section):
     is_embedding: bool = False
 
 
+class RunFile(_Section):
+    """A file that the run carries; any peer that has it serves it."""
+
+    name: str = Field(
+        pattern=r"^(base|model|tokenizer|data)(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}){1,2}$"
+    )
+    """Its path in a peer's folder of run files; `p2pdiloco.run_files` has the layout."""
+    num_bytes: int = Field(ge=1, le=1 << 40)
+    sha256: Digest
+
+
+class HubSource(_Section):
+    """Where on the Hugging Face hub the files of `base/` are, under the same names."""
+
+    repository: str = Field(pattern=r"^[\w.-]{1,96}(/[\w.-]{1,96})?$")
+    revision: str = Field(pattern=r"^[\w.-]{1,96}$")
+
+
+class Footprint(_Section):
+    """What the owner measured of a learner's memory, so that a node can plan without the model."""
+
+    num_frozen_parameters: int = Field(ge=0)
+    num_quantizable_parameters: int = Field(ge=0)
+    """The frozen parameters of linear layers, which can be held in 4 bits."""
+    activation_bytes_per_token: int = Field(ge=1)
+    """In float32, logits included."""
+    checkpointed_bytes_per_token: int = Field(ge=1)
+    """The same with gradient checkpointing."""
+    example_tokens_max: int = Field(ge=1)
+
+
+class Manifest(_Section):
+    """All that a node needs beside the trained weights."""
+
+    task: TaskName
+    files: tuple[RunFile, ...]
+    footprint: Footprint
+    hub: HubSource | None = None
+    versions: dict[str, str]
+    """Of p2pdiloco and its libraries at the owner's, for messages about a mismatch."""
+
+
 class GenesisSpec(_Section):
     """The weights everybody starts from; written by `p2pdiloco bootstrap`, never by hand."""
 
@@ -317,6 +400,8 @@ class GenesisSpec(_Section):
     """Of the checkpoint that the run started from: only the owner needs the checkpoint itself."""
     state_digests: tuple[Digest, ...]
     """Of each fragment's version 0, in fragment order."""
+    manifest: Manifest | None = _added(None)
+    """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
 
     @model_validator(mode="after")
     def _counts_agree(self) -> Self:
@@ -334,7 +419,11 @@ class RunSpec(_Section):
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Of the first weights and of every node's order through the text."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
+    task: Literal["text", "chat"] | None = _added(None)
+    """`text`: predict every token of documents; `chat`: predict the answers of conversations. Left
+    out, it follows from the data."""
     model: ModelSpec = ModelSpec(preset="tiny")
+    adapter: AdapterSpec | None = _added(None)
     data: DataSpec = DataSpec()
     inner: InnerSpec = InnerSpec()
     outer: OuterSpec = OuterSpec()
@@ -358,9 +447,17 @@ class RunSpec(_Section):
         return self
 
     @model_validator(mode="after")
+    def _adapter_has_a_base(self) -> Self:
+        if self.adapter and self.model.checkpoint is None:
+            raise ValueError("an adapter needs model.checkpoint, the pretrained model to adapt")
+        return self
+
+    @model_validator(mode="after")
     def _rl_fits(self) -> Self:
         if self.rl is None:
             return self
+        if self.task or self.adapter or self.data.source == "own":
+            raise ValueError('rl cannot be combined with task, adapter or data.source = "own"')
         if self.sync.strategy != "quorum":
             raise ValueError(f"rl needs sync.strategy quorum, got {self.sync.strategy}")
         if self.sync.num_fragments != 1:
@@ -389,6 +486,19 @@ class RunSpec(_Section):
         config = self.genesis.config if self.genesis else None
         return ModelSpec(config=config) if config is not None else self.model
 
+    @property
+    def manifest(self) -> Manifest | None:
+        """None in a draft, and in a run of protocol 1."""
+        return self.genesis.manifest if self.genesis else None
+
+    @property
+    def task_name(self) -> TaskName:
+        """What the run learns."""
+        if self.rl:
+            return "rl"
+        return self.manifest.task if self.manifest else self.task or "text"
+
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """The draft completed to a run."""
-        return RunSpec(**{**dict(self), "genesis": genesis})
+        version = MANIFEST_PROTOCOL_VERSION if genesis.manifest else self.protocol_version
+        return RunSpec(**{**dict(self), "genesis": genesis, "protocol_version": version})

@@ -10,7 +10,7 @@ from typing import Any, get_args
 from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
 from p2pdiloco.spec import RunSpec
 
 
@@ -49,12 +49,12 @@ def parse_spec(text: str, source: str) -> RunSpec:
 
 def protocol_problem(version: int) -> str | None:
     """Why a spec of this protocol version cannot be run here, or None."""
-    if version == PROTOCOL_VERSION:
+    if PROTOCOL_VERSION <= version <= PROTOCOL_VERSION_MAX:
         return None
     remedy = "update p2pdiloco on this machine" if version > PROTOCOL_VERSION else "ask its owner"
     return (
         f"protocol_version: the run needs version {version}, this p2pdiloco speaks "
-        f"version {PROTOCOL_VERSION}; {remedy}"
+        f"versions up to {PROTOCOL_VERSION_MAX}; {remedy}"
     )
 
 

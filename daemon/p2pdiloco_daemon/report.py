@@ -12,7 +12,6 @@ from p2pdiloco.protocol.node import Node
 from p2pdiloco.protocol.pacer import Pacer
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import Condition, Post
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.lag import LagMonitor
@@ -152,7 +151,7 @@ class Reporter:
         state = self.node.state
         synchronizer, term, attempt = self._post()
         return view.Status(
-            protocol_version=PROTOCOL_VERSION,
+            protocol_version=self.spec.protocol_version,
             app_version=version("p2pdiloco"),
             peer_id=state.me,
             node_name=state.config.name,

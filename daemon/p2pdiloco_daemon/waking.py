@@ -231,6 +231,7 @@ def wake_up(
         mixes_below_quorum=_mixes_below_quorum(spec),
         blocks=spec.sync.strategy == "diloco",
         rolls_out=spec.rl is not None,
+        protocol_version=spec.protocol_version,
     )
     node = _revive(config, signer, now, chains, kept.get("core"))
     holdings.store.save_json(SAVED_NODE, saved(node))

@@ -32,7 +32,6 @@ from p2pdiloco.protocol.state import Condition, NodeConfig, NodeState
 from p2pdiloco.protocol.synchronizer import Synchronizer
 from p2pdiloco.protocol.wire import (
     NAME_CHARS_MAX,
-    PROTOCOL_VERSION,
     Committed,
     ContributionReady,
     Head,
@@ -297,9 +296,9 @@ class Node:
         num = len(self.state.registers)
         if heartbeat.run_id != self.state.config.run_id:
             raise PeerError("it takes part in another run")
-        if heartbeat.protocol_version != PROTOCOL_VERSION:
+        if heartbeat.protocol_version != (ours := self.state.config.protocol_version):
             raise PeerError(
-                f"it speaks protocol {heartbeat.protocol_version}, this node {PROTOCOL_VERSION}; "
+                f"it speaks protocol {heartbeat.protocol_version}, this node {ours}; "
                 f"update the older one"
             )
         if len(heartbeat.heads) != num or len(heartbeat.local_steps) != num:
@@ -515,7 +514,7 @@ class Node:
         self._sequence += 1
         return Heartbeat(
             run_id=state.config.run_id,
-            protocol_version=PROTOCOL_VERSION,
+            protocol_version=self.state.config.protocol_version,
             incarnation=state.config.incarnation,
             sequence=self._sequence,
             name=sentence(state.config.name)[:NAME_CHARS_MAX],

@@ -21,7 +21,7 @@ from p2pdiloco.protocol.pauses import Pauses
 from p2pdiloco.protocol.policies import TOKENS_FULL
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.topology import GossipPlan
-from p2pdiloco.protocol.wire import Committed, Head, Heartbeat, Message
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION, Committed, Head, Heartbeat, Message
 
 ROUNDS_KEPT = 20
 """Ended rounds that the page shows."""
@@ -88,6 +88,7 @@ class NodeConfig:
     rolls_out: bool = False
     """Learners make the steps of a share of rollouts and then wait for the merge: so a round is
     not due before all of them are done, within reason."""
+    protocol_version: int = PROTOCOL_VERSION
 
 
 class Condition(Enum):

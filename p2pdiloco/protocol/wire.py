@@ -26,7 +26,9 @@ from p2pdiloco.protocol.naming import (
 )
 
 PROTOCOL_VERSION = 1
-"""Raised whenever two nodes of different versions could not take part in the same run."""
+"""What a run asks for unless it uses something newer. A node speaks the version of its run."""
+PROTOCOL_VERSION_MAX = 2
+"""The newest version that this release speaks. In version 2 a run carries files."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """A heartbeat of a run with `FRAGMENTS_MAX` fragments and `SIGHTINGS_MAX` sightings fits."""
 SIGHTINGS_MAX = 64

@@ -8,7 +8,7 @@ import pytest
 from pydantic import ValidationError
 
 from p2pdiloco.errors import PeerError, UserError
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec import GenesisSpec, RlSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec_file import differences, parse_spec, read_spec_file
@@ -208,10 +208,10 @@ def test_lists_become_tuples() -> None:
             "run.toml: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table",
         ),
         (
-            'name = "a"\nprotocol_version = 2',
+            'name = "a"\nprotocol_version = 3',
             (
-                "run.toml: protocol_version: the run needs version 2, this p2pdiloco speaks "
-                "version 1; update p2pdiloco on this machine"
+                "run.toml: protocol_version: the run needs version 3, this p2pdiloco speaks "
+                "versions up to 2; update p2pdiloco on this machine"
             ),
         ),
     ],
@@ -274,7 +274,7 @@ def test_a_signed_spec_comes_back() -> None:
     [
         (b"\xc1", "expected a signed spec in msgpack"),
         (b"\x93\x01\x02\x03", "fields spec, owner and signature"),
-        (b"\x00" * 600_000, "at most 524288 bytes, got 600000"),
+        (b"\x00" * 1_100_000, "at most 1048576 bytes, got 1100000"),
     ],
 )
 def test_garbage_is_not_a_signed_spec(buffer: bytes, words: str) -> None:
@@ -311,7 +311,7 @@ def test_a_spec_in_another_form_is_refused() -> None:
 
 
 def test_a_spec_of_a_newer_protocol_is_refused_before_its_unknown_keys() -> None:
-    newer = f'{{"protocol_version":{PROTOCOL_VERSION + 1},"unheard_of":1}}'
+    newer = f'{{"protocol_version":{PROTOCOL_VERSION_MAX + 1},"unheard_of":1}}'
     with pytest.raises(PeerError, match="update p2pdiloco on this machine"):
         spec_from_bytes(newer.encode())
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 MESSAGE_BYTES_MAX = 1 << 20
 """The largest have an episode in them: 12 bytes for each of at most 65536 tokens, and the rest. A
-run spec, in `Start`, has at most 256 KiB."""
+run spec, in `Start`, has at most 512 KiB."""
 
 _LENGTH_BYTES = 4
 

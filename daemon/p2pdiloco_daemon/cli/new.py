@@ -10,14 +10,15 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import RlSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, RlSpec, RunSpec
 from p2pdiloco_bootstrap.identity import Identity
 
 _NOT_BY_HAND = ("genesis", "protocol_version")
-_LEFT_OUT: dict[str, BaseModel] = {"rl": RlSpec()}
+_LEFT_OUT: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
 """Tables that a run need not have: in the draft as comments."""
 _SECTION_COMMENTS = {
     "model": "Exactly one of preset, config, checkpoint.",
+    "adapter": "LoRA: the checkpoint is frozen, and only the adapter is trained and sent.",
     "data": "Which text. Every node draws its own order from it; every 50th block is held out.",
     "inner": "AdamW, as every learner runs it between merges.",
     "outer": "Nesterov SGD, as every node applies it to each merged fragment.",

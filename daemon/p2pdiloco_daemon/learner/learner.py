@@ -18,6 +18,7 @@ from typing import get_args
 
 import numpy as np
 
+from p2pdiloco.learn.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.child import Child
@@ -32,6 +33,7 @@ from p2pdiloco_daemon.learner.messages import (
     EndRound,
     Evaluate,
     Evaluated,
+    Fitted,
     Idle,
     Install,
     Installed,
@@ -42,6 +44,7 @@ from p2pdiloco_daemon.learner.messages import (
     RoundEnded,
     Saving,
     SetPaused,
+    ShardOpened,
     SnapshotRefused,
     SnapshotTaken,
     Start,
@@ -56,6 +59,7 @@ __all__ = [
     "CheckpointFailed",
     "Died",
     "Evaluated",
+    "Fitted",
     "Idle",
     "Installed",
     "Learned",
@@ -65,6 +69,7 @@ __all__ = [
     "Ready",
     "RoundLeft",
     "Saving",
+    "ShardOpened",
     "Snapshot",
     "SnapshotRefused",
     "StepsDone",
@@ -127,6 +132,8 @@ LearnerEvent = (
     | Snapshot
     | SnapshotRefused
     | Evaluated
+    | ShardOpened
+    | Fitted
     | Idle
     | Learned
     | Saving
@@ -152,6 +159,7 @@ class LearnerOptions:
     threads: int = 1
     """Torch threads; two on a busy machine are slower than one."""
     forkserver: Forkserver | None = None
+    preferences: Preferences = field(default_factory=Preferences)
     eval_every_steps: int = 100
     """At least this many steps between evaluations, and at least 19 times the time one takes."""
 
@@ -296,6 +304,7 @@ class Learner(ChildKeeper[Command, Message]):
             device=options.device,
             threads=options.threads,
             eval_every_steps=options.eval_every_steps,
+            preferences=options.preferences.model_dump_json(),
         )
 
     async def _deliver(self, child: Child[Command], message: Message) -> None:

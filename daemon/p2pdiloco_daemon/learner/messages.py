@@ -6,6 +6,7 @@ when it may be written again; nothing else guards the memory.
 Not here: when to say what. That is `learner.learner` (the daemon's side) and `learner.process`.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -31,6 +32,10 @@ class Start:
     device: str
     threads: int
     eval_every_steps: int
+    preferences: str = "{}"
+    """A `p2pdiloco.learn.fit.Preferences` as JSON."""
+    num_oom_kills: int = 0
+    """How many learners before this one the system has killed for lack of memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +226,25 @@ class Evaluated:
     seconds: float
     predictions: bytes = b""
     """Of a run that gossips, as `p2pdiloco.learn.predictions` packs them."""
+    loss_per_token: float = math.nan
+    """Nats per predicted token, the unit of the training loss."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardOpened:
+    """The learner has begun to read this training shard; it will want the ones after it."""
+
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class Fitted:
+    """How the learner computes on this machine; sent after `Ready`, and when it changes."""
+
+    precision: str
+    micro_batch_size: int
+    gradient_checkpointing: bool
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,6 +288,8 @@ Message = (
     | SnapshotTaken
     | SnapshotRefused
     | Evaluated
+    | ShardOpened
+    | Fitted
     | Idle
     | Learned
     | Saving

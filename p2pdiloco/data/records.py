@@ -1,0 +1,110 @@
+"""What the stages of the data pipeline hand to each other: records, examples, and a report."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import numpy as np
+import numpy.typing as npt
+from pydantic import JsonValue
+
+Message = dict[str, JsonValue]
+"""As chat templates take it: `role`, `content` (a string), perhaps `tool_calls` and others."""
+
+Progress = Callable[[int, int | None], None]
+"""Called with the bytes done, and the bytes in all where that is known."""
+
+NOTES_MAX = 50
+"""Kinds of remarks that a report tells apart."""
+
+PLACES_MAX = 5
+"""Places that a report names for each of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """A text, or a piece of one that is too long to hold at once."""
+
+    text: str
+    origin: str
+    """File and row, as a message names them."""
+    is_first: bool = True
+    is_last: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """A chat, whose assistant turns are learnt."""
+
+    messages: list[Message]
+    origin: str
+    tools: list[JsonValue] | None = None
+    context_turns: frozenset[int] = frozenset()
+    """Indexes of assistant messages that are not learnt, such as those inside a prompt."""
+
+
+Record = Document | Conversation
+
+
+@dataclass(frozen=True, slots=True)
+class Example:
+    """One sequence as the model sees it."""
+
+    tokens: npt.NDArray[np.int64]
+    """[n]"""
+    is_target: npt.NDArray[np.bool_]
+    """[n], unshifted: whether the token is predicted from those before it. The first never is,
+    whatever this says."""
+
+    @property
+    def num_targets(self) -> int:
+        return int(self.is_target[1:].sum())
+
+
+@dataclass(slots=True)
+class Note:
+    """How often something happened, and the first places where it did."""
+
+    count: int = 0
+    places: list[str] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class DataReport:
+    """What was read, and what was left out or changed. Its size is bounded."""
+
+    read: dict[str, Note] = field(default_factory=dict)
+    """Files, by how they were understood: "JSON Lines in UTF-8, columns question and answer"."""
+    skipped: dict[str, Note] = field(default_factory=dict)
+    """Files and rows, by cause."""
+    warnings: dict[str, Note] = field(default_factory=dict)
+    """What is trained on, but perhaps not as its owner expects."""
+
+    def note_read(self, how: str, place: str) -> None:
+        _add(self.read, how, place)
+
+    def skip(self, cause: str, place: str) -> None:
+        _add(self.skipped, cause, place)
+
+    def warn(self, what: str, place: str) -> None:
+        _add(self.warnings, what, place)
+
+    def lines(self) -> list[str]:
+        """The report for a person."""
+        kinds = {"read": self.read, "skipped": self.skipped, "warning": self.warnings}
+        return [
+            f"{kind}: {what}: {_places(note)}"
+            for kind, notes in kinds.items()
+            for what, note in notes.items()
+        ]
+
+
+def _add(notes: dict[str, Note], what: str, place: str) -> None:
+    note = notes.setdefault(what if what in notes or len(notes) < NOTES_MAX else "other", Note())
+    note.count += 1
+    if len(note.places) < PLACES_MAX:
+        note.places.append(place)
+
+
+def _places(note: Note) -> str:
+    more = note.count - len(note.places)
+    return "; ".join(note.places) + (f"; and {more:,} more" if more else "")

@@ -1,0 +1,120 @@
+"""How a learner fits its machine: precision, micro-batch and gradient checkpointing.
+
+Each node chooses for itself. Micro-batch and checkpointing leave the gradient as it is; a lower
+precision rounds it. This is arithmetic on the spec alone, so a node knows before it downloads.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict
+
+from p2pdiloco.spec import Footprint, RunSpec
+
+Precision = Literal["float32", "bf16", "4bit"]
+"""`bf16`: products and the frozen base in bf16; `4bit`: the base's linear layers in NF4. What is
+trained is always held in float32."""
+
+TRAINED_BYTES_PER_PARAMETER = 16
+"""Weights, gradients and Adam's two moments in float32."""
+
+NF4_BYTES_PER_PARAMETER = 0.57
+"""Four bits, and a float32 scale for every 64."""
+
+USABLE_SHARE = 0.85
+"""Of the free memory, what a plan takes where it has a choice: allocators waste the rest."""
+
+CPU_MICRO_BATCH_TOKENS = 512
+"""A CPU thread gains no speed from more tokens at once."""
+
+
+class Preferences(BaseModel):
+    """What the machine's owner has fixed; None leaves the choice to the node."""
+
+    model_config = ConfigDict(frozen=True)
+
+    precision: Precision | None = None
+    micro_batch_size: int | None = None
+    gradient_checkpointing: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Fit:
+    """How a learner computes its steps."""
+
+    precision: Precision
+    micro_batch_size: int
+    gradient_checkpointing: bool = False
+
+    def smaller(self) -> "Fit | None":
+        """What to try after running out of memory; None if nothing is left."""
+        if self.micro_batch_size > 1:
+            return replace(self, micro_batch_size=self.micro_batch_size // 2)
+        return None if self.gradient_checkpointing else replace(self, gradient_checkpointing=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Device:
+    """What a plan needs to know of the device that trains."""
+
+    free_bytes: int
+    bf16_is_faster: bool = False
+    cpu_threads: int | None = None
+    """None for an accelerator."""
+
+
+def plan_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """The fastest way that fits, else the smallest. Only the owner chooses 4 bits."""
+    fastest: Precision = "bf16" if device.bf16_is_faster else "float32"
+    smallest = smallest_fit(spec, wanted)
+    size = min(wanted.micro_batch_size or _useful_size(spec, device), spec.inner.batch_size)
+    for precision in (wanted.precision or fastest, smallest.precision):
+        fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
+        while fit:
+            allowed = _as_wanted(fit, spec, wanted)
+            if learner_bytes(spec, allowed) <= USABLE_SHARE * device.free_bytes:
+                return allowed
+            fit = fit.smaller()
+    return smallest
+
+
+def smallest_fit(spec: RunSpec, wanted: Preferences) -> Fit:
+    """The way that takes least memory among those that the owner allows."""
+    precision = wanted.precision or ("bf16" if spec.adapter else "float32")
+    return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
+
+
+def learner_bytes(spec: RunSpec, fit: Fit) -> int:
+    """The memory that a learner takes on its device. Activations count only where the run has a
+    manifest, which says how large they are."""
+    assert spec.genesis, "a draft has no size yet"
+    trained = spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER
+    if spec.manifest is None:
+        return trained
+    footprint = spec.manifest.footprint
+    return trained + _frozen_bytes(footprint, fit.precision) + _activation_bytes(footprint, fit)
+
+
+def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
+    fit = replace(fit, **wanted.model_dump(exclude_none=True))
+    return replace(fit, micro_batch_size=min(fit.micro_batch_size, spec.inner.batch_size))
+
+
+def _useful_size(spec: RunSpec, device: Device) -> int:
+    if device.cpu_threads is None or spec.manifest is None:
+        return spec.inner.batch_size
+    num_tokens = device.cpu_threads * CPU_MICRO_BATCH_TOKENS
+    return max(1, num_tokens // spec.manifest.footprint.example_tokens_max)
+
+
+def _frozen_bytes(footprint: Footprint, precision: Precision) -> int:
+    quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
+    others = (footprint.num_frozen_parameters - quantized) * (2 if precision == "bf16" else 4)
+    return others + int(quantized * NF4_BYTES_PER_PARAMETER)
+
+
+def _activation_bytes(footprint: Footprint, fit: Fit) -> int:
+    num_tokens = fit.micro_batch_size * footprint.example_tokens_max
+    if fit.gradient_checkpointing:
+        return num_tokens * footprint.checkpointed_bytes_per_token
+    return num_tokens * footprint.activation_bytes_per_token
