@@ -1,24 +1,25 @@
 """The first peer of a run: where newcomers start, and the first donor of the genesis weights.
 
-It serves the signed spec and version 0 of each fragment, relays for peers behind NAT, takes part in
-the DHT and announces itself there. It does not train, takes no messages, and the run goes on
-without it once others have joined.
+It serves the signed spec, the run's files and version 0 of each fragment, relays for peers behind
+NAT, takes part in the DHT and announces itself there. It does not train, takes no messages, and the
+run goes on without it once others have joined.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
+from p2pdiloco.run_files import listed
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
 from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX, make_invite
 from p2pdiloco_bootstrap.serving import Body, Traffic
-from p2pdiloco_bootstrap.shelf import Contribution, RecordsPage, exchange_application
+from p2pdiloco_bootstrap.shelf import Contribution, RecordsPage, add_files, exchange_application
 
 BOOTSTRAP_ROLE = "bootstrap"
 PEER_KEY = "peer.key"
@@ -37,6 +38,8 @@ class BootstrapOptions:
     """A packed `SignedSpec` with the digests of the genesis states."""
     genesis: Mapping[int, Body]
     """Version 0 of each fragment, as `pack_state` packs it, or a file of that."""
+    files: Mapping[str, Path] = field(default_factory=dict)
+    """The run's files by SHA-256. Only those that the manifest lists are served."""
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
     other_bootstraps: tuple[str, ...] = ()
@@ -81,7 +84,9 @@ async def running_bootstrap(options: BootstrapOptions) -> AsyncIterator[FirstPee
     """The first peer, serving; PeerError where the spec is not signed as it claims."""
     signed = SignedSpec.unpack(options.signed_spec, verify_with_key)
     traffic = Traffic()
-    shelf = GenesisShelf(signed, options.genesis)
+    app = exchange_application(GenesisShelf(signed, options.genesis), traffic)
+    digests = {file.sha256 for file in listed(signed.spec)} & options.files.keys()
+    add_files(app, {digest: options.files[digest] for digest in digests}, traffic)
     host_options = HostOptions(
         identity_path=options.directory / PEER_KEY,
         listen=(options.listen, options.port),
@@ -91,7 +96,7 @@ async def running_bootstrap(options: BootstrapOptions) -> AsyncIterator[FirstPee
     )
     async with AsyncExitStack() as stack:
         host = await stack.enter_async_context(open_host(host_options))
-        await stack.enter_async_context(host.serving(exchange_application(shelf, traffic)))
+        await stack.enter_async_context(host.serving(app))
         discovery = Discovery(host, signed.run_id)
         host.consult(discovery)
         announcing = asyncio.create_task(

@@ -2,6 +2,7 @@
 
     POST /v1/message                                  204, or 400 what is wrong, 413, 503 inbox full
     GET  /v1/spec                                     the signed run spec
+    GET  /v1/file/{sha256}                            a file that the run's manifest lists
     GET  /v1/records/{p}?since=V                      merge records after V, and snapshots on offer
     GET  /v1/merge/{p}/{v}/{digest}                   a merge payload
     GET  /v1/state/{p}/{v}/{digest}                   a packed fragment state
@@ -16,8 +17,9 @@ reads what lies on the shelf is of no concern: digests protect it.
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Protocol
 
 import msgpack
@@ -148,6 +150,22 @@ def exchange_application(
             rf"/v1/mix/{{part:start|outer|local}}/{_FRAGMENT}/{_VERSION}", server.mix
         )
     return app
+
+
+def add_files(app: web.Application, files: Mapping[str, Path], traffic: Traffic) -> None:
+    """Serves the files that are in `files`, by SHA-256, at the time of each request."""
+
+    async def file(request: web.Request) -> web.StreamResponse:
+        path = files.get(request.match_info["digest"])
+        if path is None:
+            raise web.HTTPNotFound(text="not kept here")
+        return await send_body(request, path, "file", traffic)
+
+    app.router.add_get(f"/v1/file/{_DIGEST}", file, allow_head=False)
+
+
+def file_path(sha256: str) -> str:
+    return f"/v1/file/{sha256}"
 
 
 def mix_path(part: str, fragment: int, round_: int) -> str:

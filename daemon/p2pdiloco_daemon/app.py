@@ -329,6 +329,7 @@ async def _generating(ground: Ground, part: Part, worker: Executor) -> AsyncIter
         device=ground.options.device,
         threads=ground.options.threads,
         backend=ground.options.rollout_backend,
+        directory=str(ground.place.directory),
         forkserver=ground.options.forkserver,
     )
     async with running_rollouts(options, on_event, worker) as rollouts:

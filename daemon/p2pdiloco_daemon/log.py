@@ -1,6 +1,7 @@
 """Logging of a daemon: one line each to stderr, ours at INFO, the libraries' at WARNING."""
 
 import logging
+import sys
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -8,9 +9,20 @@ from aiohttp.http_exceptions import HttpProcessingError
 OURS = ("p2pdiloco", "p2pdiloco_daemon", "p2pdiloco_bootstrap")
 
 
+class _CurrentStderr:
+    """Looks `sys.stderr` up for each line: a progress bar replaces it to keep lines above it."""
+
+    def write(self, text: str) -> None:
+        sys.stderr.write(text)
+        sys.stderr.flush()
+
+
 def configure_logging() -> None:
     logging.basicConfig(
-        format="%(asctime)s %(levelname)s %(message)s", datefmt="%H:%M:%S", level=logging.WARNING
+        format="%(asctime)s %(levelname)s %(message)s",
+        datefmt="%H:%M:%S",
+        level=logging.WARNING,
+        stream=_CurrentStderr(),
     )
     logging.getLogger("aiohttp.server").addFilter(is_no_stranger_s_mistake)
     for name in OURS:

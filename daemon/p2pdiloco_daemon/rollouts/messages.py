@@ -25,6 +25,8 @@ class Start:
     cache_bytes: int
     backend: str
     """One of `backends.BACKENDS`."""
+    directory: str = ""
+    """The node's directory, which holds the run's files."""
 
 
 @dataclass(frozen=True, slots=True)

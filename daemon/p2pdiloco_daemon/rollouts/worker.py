@@ -125,6 +125,8 @@ class RolloutOptions:
     threads: int = 1
     backend: str = TORCH
     forkserver: Forkserver | None = None
+    directory: str = ""
+    """The node's directory, which holds the run's files."""
 
 
 def running_rollouts(
@@ -277,6 +279,7 @@ class Rollouts(ChildKeeper[Command, Message]):
             waiting_max=WAITING_MAX + TURNS_MAX,
             cache_bytes=CACHE_BYTES,
             backend=self._options.backend,
+            directory=self._options.directory,
         )
 
     def _life_over(self, reason: str) -> None:

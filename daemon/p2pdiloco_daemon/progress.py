@@ -1,0 +1,133 @@
+"""Progress of long work, on stderr: a bar on a terminal, else a plain line now and then."""
+
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+
+from rich import progress as bars
+from rich.console import Console
+from rich.filesize import decimal
+
+from p2pdiloco.data.records import Progress
+
+LINE_EVERY_S = 10.0
+"""Work that ends sooner leaves no line in a log file."""
+
+SPEED_SAMPLES = 30
+"""The speed is measured over this many samples, which are at least a second apart."""
+
+
+class Meter:
+    """How far one piece of work is, and how fast it goes."""
+
+    def __init__(self, what: str, now: Callable[[], float] = time.monotonic) -> None:
+        self.what = what
+        self.done_bytes = 0
+        self.total_bytes: int | None = None
+        self._now = now
+        self._samples: deque[tuple[float, int]] = deque(maxlen=SPEED_SAMPLES)
+
+    def update(self, done_bytes: int, total_bytes: int | None) -> None:
+        """The first call sets the starting point, so that resumed work does not look fast."""
+        if done_bytes < self.done_bytes:
+            self._samples.clear()
+        self.done_bytes, self.total_bytes = done_bytes, total_bytes
+        if not self._samples or self._now() >= self._samples[-1][0] + 1:
+            self._samples.append((self._now(), done_bytes))
+
+    @property
+    def percent(self) -> float | None:
+        return min(100.0, 100 * self.done_bytes / self.total_bytes) if self.total_bytes else None
+
+    @property
+    def bytes_per_s(self) -> float | None:
+        if not self._samples or (elapsed_s := self._now() - self._samples[0][0]) < 1:
+            return None
+        return (self.done_bytes - self._samples[0][1]) / elapsed_s
+
+    @property
+    def left_s(self) -> float | None:
+        speed, total = self.bytes_per_s, self.total_bytes
+        return max(0, total - self.done_bytes) / speed if speed and total else None
+
+    def __str__(self) -> str:
+        """For example "42 % of 269.1 MB, 601.2 kB/s, 4 min left"."""
+        parts = [decimal(self.done_bytes)]
+        if self.total_bytes:
+            parts = [f"{int(self.percent or 0)} % of {decimal(self.total_bytes)}"]
+        if speed := self.bytes_per_s:
+            parts.append(f"{decimal(round(speed))}/s")
+        if left_s := self.left_s:
+            parts.append(f"{_duration(left_s)} left")
+        return ", ".join(parts)
+
+
+@contextmanager
+def progress_bar(what: str) -> Iterator[Progress]:
+    """Shows the progress that is reported to the yielded function, as long as the block lasts."""
+    with showing(Meter(what)) as progress:
+        yield progress
+
+
+@contextmanager
+def showing(meter: Meter) -> Iterator[Progress]:
+    """A `progress_bar` whose meter others can read, too."""
+    with (_bar if sys.stderr.isatty() else _lines)(meter) as progress:
+        yield progress
+
+
+@contextmanager
+def _lines(meter: Meter) -> Iterator[Progress]:
+    written_at = time.monotonic()
+
+    def progress(done_bytes: int, total_bytes: int | None) -> None:
+        nonlocal written_at
+        meter.update(done_bytes, total_bytes)
+        if time.monotonic() >= written_at + LINE_EVERY_S:
+            written_at = time.monotonic()
+            with suppress(OSError):  # a full disk under the log must not end the work
+                sys.stderr.write(f"{meter.what}: {meter}\n")
+
+    yield progress
+
+
+@contextmanager
+def _bar(meter: Meter) -> Iterator[Progress]:
+    display = _display()
+    task = display.add_task(meter.what, total=None, meter=meter)
+
+    def progress(done_bytes: int, total_bytes: int | None) -> None:
+        meter.update(done_bytes, total_bytes)
+        display.update(task, completed=done_bytes, total=total_bytes)
+
+    display.start()
+    try:
+        yield progress
+    finally:
+        display.remove_task(task)
+        if not display.tasks:
+            with suppress(OSError):  # the terminal was closed
+                display.stop()
+
+
+@cache
+def _display() -> bars.Progress:
+    """All bars share one display. While it runs, lines written to `sys.stderr` appear above it."""
+    return bars.Progress(
+        bars.TextColumn("{task.description}", markup=False),
+        bars.BarColumn(bar_width=20),
+        bars.TextColumn("{task.fields[meter]}", markup=False),
+        console=Console(stderr=True),
+        refresh_per_second=4,
+        transient=True,
+        redirect_stdout=sys.stdout.isatty(),
+    )
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 90:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"
