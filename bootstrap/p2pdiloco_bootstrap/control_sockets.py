@@ -15,7 +15,7 @@ _SOCKET_PREFIX_BYTES_MAX = 75
 
 @contextmanager
 def socket_prefix(identity_path: Path) -> Iterator[str]:
-    """What the paths of our control sockets begin with; whatever carries it is ours to remove.
+    """What the paths of our control sockets begin with; such sockets are ours to remove.
 
     They lie beside the identity: a `kill -9` leaves them there, and the next start takes them away.
     Where that path is too long for a socket, a short one that follows from it does the same.
@@ -47,8 +47,9 @@ def _short_directory(long: Path) -> Iterator[Path]:
 
 
 def _remove_sockets(directory: Path, prefix: str) -> None:
-    for path in directory.glob(f"{prefix}*.sock"):
-        path.unlink(missing_ok=True)
+    for path in directory.glob(f"{prefix}p2p*-*.sock"):  # as hivemind names them
+        if path.is_socket():
+            path.unlink(missing_ok=True)
 
 
 def remove_leftovers(identity_path: Path) -> None:

@@ -7,9 +7,9 @@ tokenizer's `model_max_length` is the trained length.
 Imports torch and takes seconds: for a process of its own, not for the daemon's loop.
 """
 
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import torch
@@ -89,16 +89,16 @@ def write_checkpoint(
     require_free_directory(directory)
     model = build_model(spec.architecture, spec.seed, spec.data.sequence_length)
     _load_fragments(model, fragments, anchors)
-    unfinished = directory.with_name(directory.name + ".tmp")
     try:
-        shutil.rmtree(unfinished, ignore_errors=True)
-        unfinished.mkdir(parents=True)
-        model.save_pretrained(unfinished)  # type: ignore[operator]
-        _tokenizer(spec.data).save_pretrained(unfinished)
-        _let_others_read(unfinished)
-        unfinished.replace(directory)
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix="unfinished-export-", dir=directory.parent) as scratch:
+            unfinished = Path(scratch) / "model"  # unlike `scratch`, it has the usual permissions
+            unfinished.mkdir()
+            model.save_pretrained(unfinished)  # type: ignore[operator]
+            _tokenizer(spec.data).save_pretrained(unfinished)
+            _let_others_read(unfinished)
+            unfinished.replace(directory)
     except (OSError, SafetensorError) as error:
-        shutil.rmtree(unfinished, ignore_errors=True)
         raise UserError(
             f"{directory} cannot be written: {error}; make room, or choose another place"
         ) from error

@@ -211,16 +211,16 @@ def test_a_place_that_is_taken_is_left_alone(node: Node, tmp_path: Path) -> None
     assert [path.name for path in tmp_path.iterdir()] == ["diary.txt"]
 
 
-def test_an_empty_directory_is_filled_and_a_broken_attempt_forgotten(
+def test_an_empty_directory_is_filled_and_its_neighbours_are_kept(
     node: Node, tmp_path: Path
 ) -> None:
-    target, unfinished = tmp_path / "model", tmp_path / "model.tmp"
+    target, own = tmp_path / "model", tmp_path / "model.tmp"
     target.mkdir()
-    unfinished.mkdir()
-    (unfinished / "half").write_bytes(b"x")
+    own.mkdir()
+    (own / "thesis").write_bytes(b"x")
     write_checkpoint(node.spec, fragments_of(node.spec), node.anchors, target)
-    assert [path.name for path in tmp_path.iterdir()] == ["model"]
-    assert not (target / "half").exists()
+    assert sorted(tmp_path.iterdir()) == [target, own]
+    assert (own / "thesis").read_bytes() == b"x"
 
 
 def test_what_is_missing_is_told(node: Node, tmp_path: Path) -> None:

@@ -149,11 +149,11 @@ def test_what_a_crash_left_half_written_is_removed_at_start(tmp_path: Path) -> N
         fill(store, 2)
     before = files(tmp_path)
     (tmp_path / "fragments" / "0000" / "0000000003.merge.tmp").write_bytes(b"half")
-    (tmp_path / "ledger.json.tmp").write_bytes(b"{")
+    (tmp_path / "node.json.tmp").write_bytes(b"{")
     with Store(tmp_path, 2) as store:
         assert loaded(store) == (0, [1, 2])
     assert files(tmp_path) == before
-    assert not (tmp_path / "ledger.json.tmp").exists()
+    assert not (tmp_path / "node.json.tmp").exists()
 
 
 def test_a_full_disk_is_a_store_error_and_nothing_is_lost(

@@ -15,6 +15,7 @@ from p2pdiloco_daemon.children.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.cli.directories import data_directory
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
+from p2pdiloco_daemon.demo.directory import claim_demo_directory
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
@@ -204,16 +205,17 @@ def _make_places(directory: Path | None, draft: RunSpec | None) -> _Places:
             raise UserError(
                 f"{places.work} is not empty and holds no demo; name an empty or a new directory"
             )
+        if continues and draft:
+            raise UserError(
+                f"{places.work} holds a demo already; --strategy and --task are for a new one"
+            )
+        if not continues:
+            write_draft(places.work / _SPEC_FILE, draft or RunSpec(name="demo"))
+        claim_demo_directory(places.work, NODES_MAX)
     except OSError as error:
         raise UserError(
             f"{error.filename}: cannot be used for the demo ({error.strerror}); name another --dir"
         ) from error
-    if continues and draft:
-        raise UserError(
-            f"{places.work} holds a demo already; --strategy and --task are for a new one"
-        )
-    if not continues:
-        write_draft(places.work / _SPEC_FILE, draft or RunSpec(name="demo"))
     return places
 
 

@@ -6,7 +6,6 @@ A child process, because it loads torch and the model, and the supervisor only w
 
 import asyncio
 import os
-import shutil
 import sys
 import tempfile
 import time
@@ -24,6 +23,7 @@ from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco_daemon.children.bound import bound_command
+from p2pdiloco_daemon.demo.directory import replacing_checkpoint
 from p2pdiloco_daemon.genesis import genesis_path, read_signed_spec
 from p2pdiloco_daemon.storage.replica import FragmentState, Vector, unpack_state
 from p2pdiloco_daemon.storage.store import Store
@@ -102,9 +102,9 @@ def examine(request: Request) -> Findings:
     states = {
         name: newest_states(spec, fragments, directory) for name, directory in request.nodes.items()
     }
-    shutil.rmtree(request.checkpoint, ignore_errors=True)
     newest = next(iter(states.values()))
-    write_checkpoint(spec, fragments, [state.anchor for state in newest], request.checkpoint)
+    with replacing_checkpoint(request.checkpoint) as folder:
+        write_checkpoint(spec, fragments, [state.anchor for state in newest], folder)
     with tempfile.TemporaryDirectory() as scratch:
         before = Path(scratch) / "genesis"
         write_checkpoint(spec, fragments, _genesis_anchors(request.bootstrap, spec), before)

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.storage.replica import Buffer
 
 logger = logging.getLogger(__name__)
@@ -65,10 +66,10 @@ def disk_access(path: Path) -> Iterator[None]:
 
 def lock_directory(directory: Path) -> BinaryIO:
     """The lock file: the directory is this process's as long as it is open. UserError if it is
-    another's, StoreError if the disk refuses.
+    another's or a person's files are in the way, StoreError if the disk refuses.
     """
     with disk_access(directory):
-        directory.mkdir(parents=True, exist_ok=True)
+        claim_directory(directory)
         file = (directory / "lock").open("a+b", buffering=0)
         try:
             _take_lock(file, directory)
@@ -111,7 +112,7 @@ def versioned(folder: Path, version: int, kind: str) -> Path:
 def versions_in(folder: Path, kind: str) -> list[int]:
     """Of the files of a kind, ascending, readable or not."""
     names = [path.stem for path in folder.glob(f"*.{kind}")]
-    return sorted(int(name) for name in names if name.isdecimal())
+    return sorted(int(name) for name in names if name.isdecimal() and name == f"{int(name):010d}")
 
 
 def seal(fragment: int, version: int, record: bytes, body: Sequence[Buffer], digest: str) -> bytes:

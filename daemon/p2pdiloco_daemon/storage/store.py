@@ -18,6 +18,7 @@ All calls block; the shell makes them in a thread. Records are opaque bytes here
 
 import json
 import logging
+import re
 import struct
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -41,6 +42,7 @@ from p2pdiloco_daemon.storage.files import (
     warn_skipped,
     write_whole,
 )
+from p2pdiloco_daemon.storage.ownership import TEMPORARY_NAMES
 from p2pdiloco_daemon.storage.part_files import PartFiles
 from p2pdiloco_daemon.storage.replica import (
     Buffer,
@@ -57,6 +59,8 @@ Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | Non
 
 LEASED_MAX = 2
 """Old snapshots of a fragment kept for readers: 8 bytes per parameter each, as the other two."""
+
+_HALF_WRITTEN = re.compile(r"(\d{10}\.(snapshot|merge)|records)\.tmp")
 
 _RECORD_HEAD = struct.Struct("<QI")
 """In the body of `records`: version and bytes of the record that follows."""
@@ -125,13 +129,22 @@ class Store:
         kept = max_snapshots + LEASED_MAX
         self._sound: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
         """Digests of the states that were read and found whole last."""
-        with disk_access(directory):
+        self._lock = None if is_locked else lock_directory(directory)
+        try:
+            self._prepare_folders()
+        except StoreError:
+            self.close()
+            raise
+
+    def _prepare_folders(self) -> None:
+        with disk_access(self._directory):
+            for name in TEMPORARY_NAMES:
+                (self._directory / name).unlink(missing_ok=True)
             for folder in self._fragments:
                 folder.mkdir(parents=True, exist_ok=True)
-            self._lock = None if is_locked else lock_directory(directory)
-            for folder in (directory, *self._fragments):
-                for leftover in folder.glob("*.tmp"):
-                    leftover.unlink()
+                for path in folder.iterdir():
+                    if _HALF_WRITTEN.fullmatch(path.name):
+                        path.unlink()
 
     def close(self) -> None:
         """Let another daemon have the directory."""

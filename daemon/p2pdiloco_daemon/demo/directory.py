@@ -1,0 +1,34 @@
+"""What a demo may write and replace in its directory."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from p2pdiloco_daemon.storage.ownership import claim_directory, is_ours, require_absent
+
+_OPTIONAL_FILES = ("chat_template.jinja", "generation_config.json")
+"""Files of an earlier demo's checkpoint that would change the meaning of one without them."""
+
+
+def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
+    """UserError if no demo has run here and something has the name of a log or the checkpoint."""
+    bootstrap, log = directory / "bootstrap", directory / "bootstrap.log"
+    if is_ours(bootstrap) and log.exists():
+        return
+    logs = [f"node-{index + 1}.log" for index in range(num_nodes_max)]
+    require_absent(directory, ["checkpoint", log.name, *logs])
+    claim_directory(bootstrap)
+    log.touch()
+
+
+@contextmanager
+def replacing_checkpoint(checkpoint: Path) -> Iterator[Path]:
+    """An empty folder whose files replace those of `checkpoint`. Other files there are kept."""
+    checkpoint.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(prefix="unfinished-", dir=checkpoint) as scratch:
+        yield Path(scratch)
+        for name in _OPTIONAL_FILES:
+            (checkpoint / name).unlink(missing_ok=True)
+        for path in Path(scratch).iterdir():
+            path.replace(checkpoint / path.name)
