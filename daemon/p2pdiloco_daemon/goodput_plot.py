@@ -27,7 +27,7 @@ def require_plot(path: Path) -> None:
     if find_spec("matplotlib") is None:
         raise UserError(
             "--plot needs matplotlib, which is not installed: "
-            "python -m pip install 'p2pdiloco[benchmarks]'"
+            "python -m pip install 'matplotlib>=3.8'"
         )
 
 

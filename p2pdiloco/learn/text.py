@@ -241,13 +241,8 @@ def _read_files(paths: Sequence[str]) -> bytes:
 
 def _read_dataset(spec: DataSpec) -> bytes:
     """All rows of one text column, separated by empty lines."""
-    try:
-        import datasets
-    except ImportError as error:
-        raise UserError(
-            'data.source "datasets" needs a package; install it with:'
-            " pip install 'p2pdiloco[datasets]'"
-        ) from error
+    import datasets  # imported late: it takes seconds
+
     try:
         rows = datasets.load_dataset(spec.dataset, spec.dataset_config, split=spec.split)
         column = rows[spec.text_column]

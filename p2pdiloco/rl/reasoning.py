@@ -58,7 +58,7 @@ class ReasoningGym:
         except ImportError as error:
             raise UserError(
                 "the task needs the package reasoning-gym; install it with"
-                " pip install 'p2pdiloco[reasoning]'"
+                f" pip install reasoning-gym=={VERSION}"
             ) from error
         if found != VERSION:
             raise UserError(

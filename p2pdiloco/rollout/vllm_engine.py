@@ -57,7 +57,7 @@ try:
 except ImportError as error:
     raise UserError(
         f"the rollout backend vllm cannot be loaded ({error}); install it with"
-        " pip install 'p2pdiloco[vllm]', or choose the backend torch"
+        " pip install 'vllm>=0.32,<0.34', or choose the backend torch"
     ) from error
 
 ERROR_MAX = 0.25

@@ -1,6 +1,6 @@
 """What every backend of the rollout worker must do, whatever computes its logits.
 
-The tests of vLLM run where it is installed: `pip install p2pdiloco[vllm]`, or a build for CPUs.
+The tests of vLLM run where it is installed: `pip install -e '.[vllm]'`, or a build for CPUs.
 """
 
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ VLLM = pytest.param(
     marks=[
         pytest.mark.skipif(
             find_spec("vllm") is None,
-            reason="vLLM is not installed: pip install 'p2pdiloco[vllm]'",
+            reason="vLLM is not installed: pip install 'vllm>=0.32,<0.34'",
         ),
         pytest.mark.filterwarnings("ignore"),
         pytest.mark.timeout(600),

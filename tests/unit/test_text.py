@@ -1,6 +1,5 @@
 """The split, the tokenizers and the nodes' streams."""
 
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -170,12 +169,6 @@ def test_a_tokenizer_that_is_not_there_is_named(tmp_path: Path) -> None:
     spec = DataSpec(tokenizer=str(tmp_path))
     with pytest.raises(UserError, match=r"data\.tokenizer .* cannot be loaded"):
         open_text(spec)
-
-
-def test_datasets_is_asked_for_when_it_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(UserError, match="pip install"):
-        open_text(DataSpec(source="datasets", dataset="x"))
 
 
 def test_the_king_james_text_has_no_brackets() -> None:

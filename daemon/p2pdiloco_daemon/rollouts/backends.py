@@ -17,5 +17,5 @@ def require_backend(backend: str) -> None:
     if backend == VLLM and find_spec("vllm") is None:
         raise UserError(
             "--rollout-backend vllm needs vLLM, which is not installed: "
-            "python -m pip install 'p2pdiloco[vllm]'"
+            "python -m pip install 'vllm>=0.32,<0.34'"
         )
