@@ -79,7 +79,7 @@ def require_memory(fragments: tuple[Fragment, ...], spec: RunSpec) -> None:
     per_parameter = REPLICA_BYTES_PER_PARAMETER + LEARNER_BYTES_PER_PARAMETER
     if spec.sync.gossips:
         partners = PARTNERS[spec.sync.mix]
-        remembered = RETURNING_MAX if _partners_return(spec) else 0
+        remembered = RETURNING_MAX if partners_return(spec) else 0
         swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if spec.sync.strategy == "factored" else 0)
         per_parameter += swaps * SWAP_BYTES_PER_PARAMETER
         per_parameter += min(remembered, partners + 2) * REMEMBERED_BYTES_PER_PARAMETER
@@ -151,7 +151,7 @@ def outer_parts(spec: RunSpec) -> tuple[Part, ...]:
     return tuple(part_of(fragment, names) for fragment in fragments)
 
 
-def _partners_return(spec: RunSpec) -> bool:
+def partners_return(spec: RunSpec) -> bool:
     """Whether the same few members are partners again and again."""
     return spec.sync.mix in ("hypercube", "exponential", "ring")
 
@@ -172,7 +172,7 @@ def mixing_of(spec: RunSpec, holdings: Holdings, me: PeerId) -> Mixing | None:
         outer_wire=spec.sync.wire,
         merge_rule=spec.sync.merge,
         outer_parts=outer_parts(spec),
-        partners_return=_partners_return(spec),
+        partners_return=partners_return(spec),
     )
     return Mixing(holdings, settings)
 

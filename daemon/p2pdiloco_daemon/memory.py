@@ -1,0 +1,177 @@
+"""The memory and disk that a node needs, and whether this machine has them.
+
+The estimates follow from the spec alone, so a node knows before it downloads anything.
+`benchmarks/node_memory.py` compares them with a real node.
+"""
+
+import logging
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from p2pdiloco.compress.codec import max_encoded_bytes
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.fit import Fit, Preferences, learner_bytes, smallest_fit
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.run_files import RunFiles, listed
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.children.bound import bound_command
+from p2pdiloco_daemon.storage import scratch
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.system_memory import free_host_bytes
+
+DAEMON_FIXED_BYTES = 500_000_000
+"""Daemon, forkserver and p2pd with their libraries, whatever the model."""
+LEARNER_FIXED_BYTES = 250_000_000
+
+STATE_BYTES_PER_PARAMETER = 8
+"""Anchor and momentum in float32."""
+MOMENTS_BYTES_PER_PARAMETER = 8
+"""Adam's moments in the inner checkpoint."""
+TRANSFER_BYTES_PER_PARAMETER = 4
+"""A fragment on its way to or from the learner."""
+ROLLOUTS_BYTES_PER_PARAMETER = 12
+"""In an rl run every node generates: the weights, and both areas of the shared memory."""
+REFERENCE_BYTES_PER_PARAMETER = 4
+"""The weights of the older policy, where there is a KL term."""
+SWAP_BYTES_PER_PARAMETER = 8
+"""In gossip, per partner of a round: its vector, and ours as it has it."""
+COPIES_BYTES_PER_PARAMETER = 13
+"""Below the quorum: our values, the partner's copy of them, its own values, and their encoding."""
+REMEMBERED_BYTES_PER_PARAMETER = 12
+"""In gossip, per partner that is sent differences."""
+
+PAYLOADS_PER_ROUND = 4
+"""Two contributions, their merge and the merge before. Each further contributor adds one."""
+STATES_ON_DISK = 3
+"""Two snapshots, and the current state in a scratch file."""
+MERGES_ON_DISK = 8
+"""Of each fragment, those since the older snapshot."""
+
+DEVICE_QUERY_S = 120.0
+
+logger = logging.getLogger(__name__)
+
+
+def node_bytes(spec: RunSpec, fit: Fit) -> int:
+    """The host memory of a whole node that trains on the CPU."""
+    return learner_bytes(spec, fit) + daemon_bytes(spec) + DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
+
+
+def daemon_bytes(spec: RunSpec) -> int:
+    """The peak of the host memory that grows with the model, beside `learner_bytes`."""
+    sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
+    states = [size * STATE_BYTES_PER_PARAMETER for size in sizes]
+    if scratch.IS_SUPPORTED and not spec.sync.gossips:
+        states = [num_bytes for num_bytes in states if num_bytes < scratch.LARGE_BYTES]
+    in_flight = sum(sizes[: spec.sync.overlap_steps])
+    return (
+        sum(states)
+        + sum(states[: spec.sync.overlap_steps])
+        + in_flight * TRANSFER_BYTES_PER_PARAMETER
+        + PAYLOADS_PER_ROUND * max_encoded_bytes(in_flight, spec.sync.wire)
+        + sum(sizes) * _strategy_bytes_per_parameter(spec)
+    )
+
+
+def disk_bytes(spec: RunSpec) -> int:
+    """The peak size of a node's directory without the run files. A file that is being replaced
+    exists twice."""
+    sizes = [fragment.size for fragment in fragments_of(spec)]
+    states = (STATES_ON_DISK * sum(sizes) + 2 * max(sizes)) * STATE_BYTES_PER_PARAMETER
+    merges = MERGES_ON_DISK * max_encoded_bytes(sum(sizes), spec.sync.wire)
+    return states + merges + 2 * sum(sizes) * MOMENTS_BYTES_PER_PARAMETER
+
+
+def free_memory_bytes(device: str) -> int:
+    """What can still be allocated on a device. For CUDA it creates a context in this process."""
+    if not device.startswith("cuda"):
+        return free_host_bytes()
+    import torch
+
+    return int(torch.cuda.mem_get_info(device)[0])
+
+
+def require_room(spec: RunSpec, device: str, preferences: Preferences, directory: Path) -> None:
+    """UserError if the run cannot fit this machine's memory, or a new node's disk. Blocks."""
+    fit = smallest_fit(spec, preferences)
+    host = node_bytes(spec, fit)
+    advice = _advice(spec, preferences)
+    if device.startswith("cuda"):
+        learner = learner_bytes(spec, fit)
+        _require(f"memory on {device}", learner, _free_bytes_by_child(device), advice)
+        host -= learner
+    # The caller is the daemon, which has taken its fixed part already.
+    _require("memory", host, free_memory_bytes("cpu") + DAEMON_FIXED_BYTES, advice)
+    with disk_access(directory):
+        if not any(directory.glob("fragments/*/*.snapshot")):
+            _require_disk(spec, directory.absolute())
+
+
+def _require_disk(spec: RunSpec, directory: Path) -> None:
+    root = RunFiles.in_directory(directory).root
+    lacking = sum(file.num_bytes for file in listed(spec) if not (root / file.name).exists())
+    existing = next(path for path in (directory, *directory.parents) if path.exists())
+    free = shutil.disk_usage(existing).free
+    advice = "free some space or choose another --dir"
+    _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice)
+
+
+def _require(what: str, needed: int, free: int, advice: str) -> None:
+    figures = f"this run needs about {needed / 1e9:.2f} GB of {what}, {free / 1e9:.2f} GB are free"
+    if needed > free:
+        raise UserError(f"{figures}; {advice}")
+    logger.info("%s", figures)
+
+
+def _advice(spec: RunSpec, wanted: Preferences) -> str:
+    ways = ["close other programs"]
+    least = learner_bytes(spec, smallest_fit(spec, Preferences()))
+    if least < learner_bytes(spec, smallest_fit(spec, wanted)):
+        ways.append("let the node choose precision, micro-batch and gradient checkpointing")
+    if spec.adapter and wanted.precision != "4bit":
+        ways.append("try --precision 4bit")
+    return f"{', '.join(ways)}, or join from a larger machine"
+
+
+def _free_bytes_by_child(device: str) -> int:
+    """A CUDA context would take hundreds of megabytes for as long as the daemon lives."""
+    command = bound_command("p2pdiloco_daemon.memory", device)
+    try:
+        child = subprocess.run(command, capture_output=True, text=True, timeout=DEVICE_QUERY_S)
+    except subprocess.TimeoutExpired:
+        cause = f"no answer within {DEVICE_QUERY_S:.0f} s"
+    else:
+        if child.returncode == 0:
+            return int(child.stdout.split()[-1])
+        cause = child.stderr.strip().rpartition("\n")[2]
+    raise UserError(
+        f"the free memory of {device} cannot be read ({cause}); check its driver, "
+        "or choose another --device"
+    )
+
+
+def _strategy_bytes_per_parameter(spec: RunSpec) -> int:
+    if spec.rl:
+        reference = REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
+        return ROLLOUTS_BYTES_PER_PARAMETER + reference
+    if spec.sync.gossips:
+        return _gossip_bytes_per_parameter(spec)
+    mixes = spec.sync.strategy == "quorum" and spec.sync.gossip_below_quorum
+    return COPIES_BYTES_PER_PARAMETER if mixes else 0
+
+
+def _gossip_bytes_per_parameter(spec: RunSpec) -> int:
+    # Imported late: the learner uses this module too, and needs none of the daemon's networking.
+    from p2pdiloco_daemon.mixing import RETURNING_MAX
+    from p2pdiloco_daemon.waking import GLOBAL_MEMBERS_MAX, PARTNERS, partners_return
+
+    partners = PARTNERS[spec.sync.mix]
+    swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if spec.sync.strategy == "factored" else 0)
+    remembered = min(RETURNING_MAX, partners + 2) if partners_return(spec) else 0
+    return swaps * SWAP_BYTES_PER_PARAMETER + remembered * REMEMBERED_BYTES_PER_PARAMETER
+
+
+if __name__ == "__main__":
+    sys.stdout.write(f"{free_memory_bytes(sys.argv[1])}\n")

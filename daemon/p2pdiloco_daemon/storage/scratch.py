@@ -1,0 +1,143 @@
+"""Large buffers that take memory only while they are used.
+
+Each is a private mapping of an unnamed file in the node's directory, so a crash leaves nothing
+behind. What is written to it is ordinary memory. `release` copies that to the file and drops the
+pages; the kernel reads them back on demand, from its cache if it had room. The file is never
+written through the mapping, so a full disk cannot raise SIGBUS: the bytes just stay in memory.
+
+All calls block.
+"""
+
+import logging
+import mmap
+import os
+import sys
+import tempfile
+import threading
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pdiloco.compress.codec import PIECE_VALUES
+
+T = TypeVar("T", bound=np.generic)
+
+LARGE_BYTES = 8 << 20
+"""Smaller buffers are not worth a file."""
+
+IS_SUPPORTED = sys.platform == "linux"
+"""Elsewhere MADV_DONTNEED does not drop private pages."""
+
+_PIECE_BYTES = 4 * PIECE_VALUES
+_BLOCK_BYTES = 1 << 18
+"""The unit of `release`, a multiple of every page size."""
+
+logger = logging.getLogger(__name__)
+
+
+class Scratch:
+    """Allocates buffers in `directory`, or in plain memory without one."""
+
+    def __init__(self, directory: Path | None = None) -> None:
+        self._directory = directory if IS_SUPPORTED else None
+        self._files: dict[_File, weakref.ref[_Mapping]] = {}
+        """Closed by a later `allocate`: a buffer often dies on the event loop, and closing its file
+        waits for the disk."""
+        self._lock = threading.Lock()
+        self._has_warned = False
+
+    @property
+    def num_bytes(self) -> int:
+        """What its files take on disk."""
+        return sum(file.num_bytes for file in list(self._files))
+
+    def allocate(self, num_bytes: int) -> npt.NDArray[np.uint8]:
+        """Writable zeros."""
+        if self._directory and num_bytes >= LARGE_BYTES:
+            try:
+                return np.frombuffer(self._map(self._directory, num_bytes), np.uint8)
+            except OSError as error:
+                if not self._has_warned:
+                    _warn(self._directory, error)
+                self._has_warned = True
+        return np.zeros(num_bytes, np.uint8)
+
+    def _map(self, directory: Path, num_bytes: int) -> "_Mapping":
+        with self._lock:
+            self._files = {file: user for file, user in self._files.items() if user() is not None}
+            file = _File(directory, num_bytes)
+            mapping = _Mapping(file.fd, num_bytes, access=mmap.ACCESS_COPY)
+            mapping.file = file
+            self._files[file] = weakref.ref(mapping)
+            self._has_warned = False
+            return mapping
+
+
+def release(values: npt.NDArray[Any] | memoryview) -> None:
+    """Takes a contiguous part of a scratch buffer out of memory. It stays readable, and must never
+    be written again. Does nothing to other memory."""
+    owner: object = values
+    while isinstance(owner, np.ndarray | memoryview):
+        owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
+    if isinstance(owner, _Mapping):
+        start = np.asarray(values).ctypes.data - np.frombuffer(owner, np.uint8).ctypes.data
+        owner.release(start, start + values.nbytes)
+
+
+def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
+    """Consecutive views of a flat array; for float32 they are the codec's pieces. Each is released
+    when the next is asked for."""
+    size = _PIECE_BYTES // values.itemsize
+    for start in range(0, values.size, size):
+        yield values[start : start + size]
+        release(values[max(0, start - size) : start + size])  # a block may lie across two pieces
+    release(values)  # a page fault maps the pages around it too
+
+
+class _File:
+    """An unnamed file with its space reserved, and the blocks that were written to it."""
+
+    def __init__(self, directory: Path, num_bytes: int) -> None:
+        self.num_bytes = num_bytes
+        self._directory = directory
+        self._written: set[int] = set()
+        self._has_failed = False
+        with tempfile.TemporaryFile(dir=directory) as file:
+            os.posix_fallocate(file.fileno(), 0, num_bytes)
+            self.fd = os.dup(file.fileno())
+        weakref.finalize(self, os.close, self.fd)
+
+    def keep(self, offset: int, block: memoryview) -> bool:
+        """Writes the block unless it was written before. False if the disk refuses."""
+        if offset not in self._written and not self._has_failed:
+            try:
+                if os.pwrite(self.fd, block, offset) == len(block):
+                    self._written.add(offset)
+            except OSError as error:
+                self._has_failed = True
+                _warn(self._directory, error)
+        return offset in self._written
+
+
+class _Mapping(mmap.mmap):
+    file: _File
+
+    def release(self, start: int, stop: int) -> None:
+        """Drops the blocks that lie wholly between these offsets."""
+        for offset in range(start + -start % _BLOCK_BYTES, stop, _BLOCK_BYTES):
+            block = memoryview(self)[offset : offset + _BLOCK_BYTES]
+            if offset + len(block) <= stop and self.file.keep(offset, block):
+                self.madvise(mmap.MADV_DONTNEED, offset, len(block))
+
+
+def _warn(directory: Path, error: OSError) -> None:
+    logger.warning(
+        "cannot write to %s (%s); the node takes up to 8 more bytes of memory per parameter until "
+        "there is room on the disk",
+        directory,
+        error.strerror or error,
+    )

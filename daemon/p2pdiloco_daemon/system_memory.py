@@ -1,0 +1,56 @@
+"""What the kernel says about this process's memory, in a container as well. All calls block."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+_ROOT = Path("/")
+_CGROUP_FILES = (
+    ("memory.max", "memory.current", ""),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
+"""For cgroups v2 and v1: the limit, the usage, and the prefix of the keys in memory.stat."""
+
+
+def free_host_bytes(root: Path = _ROOT) -> int:
+    """The least that the machine and our cgroups have left. Reclaimable cache counts as free."""
+    free = [psutil.virtual_memory().available]
+    for group in _cgroups(root):
+        stat = _counters(group / "memory.stat")
+        for limit, usage, prefix in _CGROUP_FILES:
+            cache = stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0)
+            with suppress(ValueError):  # the file is missing, or says "max"
+                free.append(int(_read(group / limit)) - int(_read(group / usage)) + cache)
+    return max(0, min(free))
+
+
+def count_oom_kills(root: Path = _ROOT) -> int:
+    """Processes killed for lack of memory in our cgroup, else on the machine; 0 if unknown."""
+    names = ("memory.events", "memory.oom_control")
+    paths = [group / name for group in _cgroups(root) for name in names]
+    counters = map(_counters, [*paths, root / "proc/vmstat"])
+    return next((each["oom_kill"] for each in counters if "oom_kill" in each), 0)
+
+
+def _cgroups(root: Path) -> Iterator[Path]:
+    """Our memory cgroup, then its ancestors. In a container only the last may exist."""
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, name = line.split(":", 2)
+        if not controllers or "memory" in controllers.split(","):
+            group = Path(name.lstrip("/"))
+            for each in (group, *group.parents):
+                yield root / "sys/fs/cgroup" / controllers / each
+
+
+def _counters(path: Path) -> dict[str, int]:
+    rows = (line.partition(" ") for line in _read(path).splitlines())
+    return {key: int(value) for key, _, value in rows if value.isdecimal()}
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
