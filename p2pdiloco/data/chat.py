@@ -1,0 +1,317 @@
+"""Renders a conversation with a chat template, and finds the assistant's turns in the text.
+
+The conversation is rendered twice: as it is, and with a marker after each message's content and
+each called function's name. The markers show where the template put each message, and which it left
+out. A turn runs from the end of the generation prompt through the end-of-turn token. Content is
+never searched for role headers, and a template may rewrite or move earlier messages.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from os.path import commonprefix
+
+from jinja2 import TemplateError, TemplateSyntaxError
+from pydantic import JsonValue
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.records import Conversation, DataReport, Message
+from p2pdiloco.errors import UserError
+
+IRREGULAR_TURNS_MAX = 1000
+"""Assistant turns of one conversation that call tools or do not follow a user's message. Each
+takes a rendering of all that precedes it, so their cost is quadratic."""
+
+_STEM = "7305918264"
+"""Markers are digits, which neither escaping nor a change of case alters."""
+_MARKER = re.compile(rf"{_STEM}\d{{12}}{_STEM}")
+_CLOSING_TAG = re.compile(r"</\w+>\Z")
+_RENDER_ERRORS = (
+    TemplateError,
+    TypeError,
+    ValueError,
+    LookupError,
+    AttributeError,
+    ArithmeticError,
+    RuntimeError,
+)
+
+Tools = list[JsonValue] | None
+
+
+class UnusableChatError(UserError):
+    """One conversation cannot be trained on. The message is the cause, without file and row."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    """What a template writes around a plain answer."""
+
+    opening: str
+    """From the end of the user's content to where the model starts to write."""
+    closing: re.Pattern[str]
+    """From the end of the answer through the end of the turn. It may match nothing."""
+    ending: str
+    """What ends the last turn: one token if all is well, else plain text or nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class RenderedChat:
+    """A conversation as text, with the positions of its messages."""
+
+    conversation: Conversation
+    text: str
+    marked: list[Message]
+    positions: dict[str, int]
+    """Where each marker would first stand in `text`."""
+
+
+def end_of_turn_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Returns the tokens that end an answer or a tool call; none without a usable template."""
+    return ChatTemplate(tokenizer, DataReport()).end_ids() if tokenizer.chat_template else []
+
+
+class ChatTemplate:
+    """A tokenizer's chat template, or its set of named ones."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, report: DataReport) -> None:
+        if not tokenizer.chat_template:
+            raise UserError(
+                "the tokenizer has no chat template, which training on conversations needs; use an "
+                'instruct model, name a Jinja file in data.chat_template, or set task = "text"'
+            )
+        self._tokenizer = tokenizer
+        self._report = report
+        self._added: dict[str, int] = tokenizer.get_added_vocab()
+        names = sorted(filter(str.strip, self._added), key=len, reverse=True)
+        self._added_pattern = re.compile("|".join(map(re.escape, names)) or "(?!)")
+        self._layouts: dict[bool, _Layout] = {}
+
+    def render(self, conversation: Conversation) -> RenderedChat:
+        """Raises UnusableChatError if the template refuses it or leaves a part of it out."""
+        messages, tools = conversation.messages, conversation.tools
+        text = self._render(messages, tools)
+        marked = [_with_markers(message, index) for index, message in enumerate(messages)]
+        marked_text = self._render(marked, tools)
+        if _MARKER.sub("", marked_text) != text:
+            raise UnusableChatError("the chat template rewrites messages, so turns cannot be found")
+        positions: dict[str, int] = {}
+        for num_before, match in enumerate(_MARKER.finditer(marked_text)):
+            positions.setdefault(match[0], match.start() - num_before * len(match[0]))
+        chat = RenderedChat(conversation, text, marked, positions)
+        for index in range(len(messages)):
+            self._require_message(chat, index)
+        if tools and self._ignores_tools(chat):
+            raise _left_out("the list of tools")
+        return chat
+
+    def answer_spans(self, chat: RenderedChat) -> Iterator[tuple[int, int]]:
+        """Yields the start and end in `chat.text` of each turn that is learnt, lazily."""
+        conversation = chat.conversation
+        layout = self._layout(conversation.tools)
+        self._warn_of_end_tokens(conversation, layout)
+        num_irregular = 0
+        for index, message in enumerate(conversation.messages):
+            if message["role"] != "assistant" or index in conversation.context_turns:
+                continue
+            if not _content(message).strip() and not _calls(message):
+                self._report.warn("an empty answer is not learnt", conversation.origin)
+                continue
+            num_irregular += bool(_calls(message)) or not _follows_user(chat, index)
+            if num_irregular > IRREGULAR_TURNS_MAX:
+                raise UnusableChatError(
+                    f"more than {IRREGULAR_TURNS_MAX:,} turns call tools or follow no user message"
+                )
+            yield self._start(chat, index, layout), self._end(chat, index, layout)
+
+    def end_ids(self) -> list[int]:
+        """Returns the tokens with which the template ends a last answer or tool call."""
+        endings = []
+        with suppress(UnusableChatError):
+            endings.append(self._layout(None).ending)
+            call: JsonValue = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
+            turn: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
+            chat = self.render(Conversation([{"role": "user", "content": "?"}, turn], ""))
+            text = chat.text[: self._end(chat, 1, self._layout(None))]
+            if endings[0]:
+                endings += filter(text.endswith, self._added_pattern.findall(text)[-1:])
+        return [self._added[name] for name in dict.fromkeys(endings) if name in self._added]
+
+    def _render(self, messages: list[Message], tools: Tools, *, prompt: bool = False) -> str:
+        try:
+            text = self._tokenizer.apply_chat_template(
+                messages, tools=tools or None, add_generation_prompt=prompt, tokenize=False
+            )
+        except TemplateSyntaxError as error:
+            raise UserError(
+                f"the chat template is not valid Jinja in line {error.lineno} ({error.message}); "
+                "name a correct one in data.chat_template"
+            ) from error
+        except _RENDER_ERRORS as error:
+            cause = " ".join(str(error).split())[:200]
+            raise UnusableChatError(f"the chat template refuses it ({cause})") from error
+        return str(text)
+
+    def _require_message(self, chat: RenderedChat, index: int) -> None:
+        message, origin = chat.conversation.messages[index], chat.conversation.origin
+        content, *calls = _markers(message, index)
+        if any(call not in chat.positions for call in calls):
+            raise _left_out("tool calls")
+        if _content(message).strip() and content not in chat.positions:
+            if not calls:
+                raise _left_out(f"{message['role']} messages")
+            self._report.warn("the chat template leaves out the text beside a tool call", origin)
+
+    def _ignores_tools(self, chat: RenderedChat) -> bool:
+        try:
+            return self._render(chat.conversation.messages, None) == chat.text
+        except UnusableChatError:
+            return False
+
+    def _warn_of_end_tokens(self, conversation: Conversation, layout: _Layout) -> None:
+        if layout.ending not in self._added:
+            what = "the chat template writes no end token, so the model does not learn to stop"
+            self._report.warn(what, conversation.origin)
+        elif any(layout.ending in _content(message) for message in conversation.messages):
+            what = f"a message contains {layout.ending}, which is read as the end-of-turn token"
+            self._report.warn(what, conversation.origin)
+
+    def _start(self, chat: RenderedChat, index: int, layout: _Layout) -> int:
+        messages = chat.conversation.messages
+        if _follows_user(chat, index):
+            anchor, rest = chat.positions[_marker(index - 1)], _split(messages[index - 1])[1]
+            rests = (rest, rest.rstrip())
+            start = max(_follow(chat.text, anchor, kept + layout.opening) for kept in rests)
+        else:
+            start = _align(chat, self._prompt(chat.marked[:index], chat.conversation.tools))
+        # An answer may begin like a part of the generation prompt that this turn lacks.
+        answer, end = _content(messages[index]).strip(), chat.positions.get(_marker(index), 0)
+        is_verbatim = answer and chat.text.endswith(answer, 0, end)
+        return min(start, end - len(answer)) if is_verbatim else start
+
+    def _end(self, chat: RenderedChat, index: int, layout: _Layout) -> int:
+        message = chat.conversation.messages[index]
+        end = max(chat.positions.get(marker, 0) for marker in _markers(message, index))
+        if not _calls(message):
+            closing = layout.closing.match(chat.text, end)
+            return closing.end() if closing else end
+        so_far = self._render(chat.marked[: index + 1], chat.conversation.tools)
+        rest = chat.text[end : _align(chat, so_far)].rstrip()
+        arguments, ending, _ = rest.rpartition(layout.ending) if layout.ending else ("", "", "")
+        return end + len(arguments + ending if ending else rest)
+
+    def _prompt(self, messages: list[Message], tools: Tools) -> str:
+        """Renders all that precedes the next answer, even if there is no generation prompt."""
+        marker = _marker(len(messages))
+        answered = self._render([*messages, {"role": "assistant", "content": marker}], tools)
+        before = answered.partition(marker)[0]
+        try:
+            prompt = self._render(messages, tools, prompt=True)
+            if prompt.rstrip() == before.rstrip() or prompt != self._render(messages, tools):
+                return prompt
+        except UnusableChatError:
+            pass  # Nothing can be generated at this point, as before a greeting.
+        return before
+
+    def _layout(self, tools: Tools) -> _Layout:
+        if bool(tools) not in self._layouts:
+            self._layouts[bool(tools)] = self._probe(tools)
+        return self._layouts[bool(tools)]
+
+    def _probe(self, tools: Tools) -> _Layout:
+        roles = enumerate(["user", "assistant"] * 2)
+        messages: list[Message] = [{"role": role, "content": _marker(i)} for i, role in roles]
+        exchange = self._render(messages[:2], tools)
+        head, last = exchange.partition(_marker(0))[0], _after(_marker(1), exchange)
+        between = last
+        with suppress(UnusableChatError):  # Some templates take a single exchange only.
+            between = _after(_marker(1), self._render(messages, tools))
+        tokens, tokens_between = map(self._added_pattern.findall, (last, between))
+        eos = self._tokenizer.eos_token
+        ending = eos if eos in tokens and eos in tokens_between else [*tokens, last.strip()][0]
+        closings = [_through(ending, last)]
+        # Earlier turns may have an end token of their own, ahead of the next role header.
+        openers = [t for t in self._added_pattern.findall(head) if t != self._tokenizer.bos_token]
+        if ending and len(tokens_between) > 1 and tokens_between[0] not in openers[:1]:
+            closings.append(_through(tokens_between[0], between))
+        choices = "|".join(re.escape(text.strip()) for text in closings if text.strip())
+        opening = _after(_marker(0), self._prompt(messages[:1], tools))
+        return _Layout(opening, re.compile(rf"\s*(?:{choices or '(?!)'})"), ending)
+
+
+def _marker(index: int, part: int = 0) -> str:
+    return f"{_STEM}{index:07d}{part:05d}{_STEM}"
+
+
+def _markers(message: Message, index: int) -> list[str]:
+    """Returns the marker of the content, then that of each tool call."""
+    return [_marker(index, part) for part in range(1 + len(_calls(message)))]
+
+
+def _with_markers(message: Message, index: int) -> Message:
+    marked = dict(message)
+    body, rest = _split(message)
+    if body:
+        marked["content"] = body + _marker(index) + rest
+    if calls := _calls(message):
+        marked["tool_calls"] = list(map(_marked_call, calls, _markers(message, index)[1:]))
+    return marked
+
+
+def _marked_call(call: JsonValue, marker: str) -> JsonValue:
+    if isinstance(call, dict) and "function" in call:
+        return {**call, "function": _marked_call(call["function"], marker)}
+    if isinstance(call, dict) and call.get("name"):
+        return {**call, "name": f"{call['name']}{marker}"}
+    raise UnusableChatError("a tool call has no function name")
+
+
+def _split(message: Message) -> tuple[str, str]:
+    """Splits the content where a marker changes nothing: templates trim white space, and some
+    recognize a tool's response in a user's message by its closing tag."""
+    content = _content(message)
+    body = content.rstrip()
+    if message["role"] == "user":
+        body = _CLOSING_TAG.sub("", body) or body
+    return body, content[len(body) :]
+
+
+def _content(message: Message) -> str:
+    return str(message.get("content") or "")
+
+
+def _calls(message: Message) -> list[JsonValue]:
+    calls = message.get("tool_calls") or []
+    return calls if isinstance(calls, list) else [calls]
+
+
+def _follows_user(chat: RenderedChat, index: int) -> bool:
+    return _marker(index - 1) in chat.positions and chat.marked[index - 1]["role"] == "user"
+
+
+def _align(chat: RenderedChat, partial: str) -> int:
+    """Finds where a rendering of the first messages ends in the whole text. Only what follows the
+    last message is compared, since the template may render earlier ones differently."""
+    markers = [marker for marker in _MARKER.findall(partial) if marker in chat.positions]
+    if not markers:
+        return _follow(chat.text, 0, partial)
+    last = max(markers, key=lambda marker: (marker[: len(_STEM) + 7], chat.positions[marker]))
+    return _follow(chat.text, chat.positions[last], _MARKER.sub("", partial.partition(last)[2]))
+
+
+def _follow(text: str, start: int, expected: str) -> int:
+    """Advances from `start` for as long as `text` agrees with `expected`."""
+    return start + len(commonprefix([text[start : start + len(expected)], expected]))
+
+
+def _after(marker: str, text: str) -> str:
+    return _MARKER.split(text.partition(marker)[2])[0]
+
+
+def _through(part: str, text: str) -> str:
+    return text[: text.index(part) + len(part)]
+
+
+def _left_out(what: str) -> UnusableChatError:
+    return UnusableChatError(f"the chat template leaves out {what} (see data.chat_template)")

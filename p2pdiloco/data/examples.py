@@ -1,0 +1,308 @@
+"""Turns records into examples, lazily and in file order."""
+
+import json
+import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from itertools import chain
+from operator import itemgetter
+from pathlib import Path
+from typing import Literal, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat import ChatTemplate, RenderedChat, UnusableChatError
+from p2pdiloco.data.packing import Continued, end_of_document_id
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Progress, Record
+from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+BATCH_CHARACTERS = 1 << 18
+"""Text per call of the tokenizer, which takes some hundred bytes of memory for each character."""
+
+BATCH_ROWS = 1000
+"""Rows per call of the tokenizer, where they are short."""
+
+CHUNK_CHARACTERS = 1 << 14
+"""A long document is tokenized in chunks of this size, which the tokenizer's threads share."""
+
+CONTEXT_CHARACTERS = 32
+"""Text before a chunk that is tokenized with it, so that it is not taken for a beginning."""
+
+_WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
+_UNKNOWN = "some text becomes the tokenizer's unknown token"
+
+Task = Literal["text", "chat"]
+Tokens = npt.NDArray[np.int64]
+_Item = TypeVar("_Item")
+
+
+def read_examples(
+    data: DataSpec,
+    task: Task | None,
+    tokenizer: PreTrainedTokenizerBase,
+    base: Path,
+    report: DataReport,
+    progress: Progress | None = None,
+) -> tuple[Task, Iterator[Example]]:
+    """Returns the task and the examples of the data that the spec names."""
+    return to_examples(read_records(data, base, report, progress), data, task, tokenizer, report)
+
+
+def to_examples(
+    records: Iterator[Record],
+    data: DataSpec,
+    task: Task | None,
+    tokenizer: PreTrainedTokenizerBase,
+    report: DataReport,
+) -> tuple[Task, Iterator[Example]]:
+    """Without a task, the kind of record that makes up most of the first batch decides.
+
+    The iterator raises UserError if nothing is usable.
+    """
+    is_guessed = task is None
+    if task is None:
+        head = next(_batches(records, _num_characters), [])
+        in_chats = sum(_num_characters(r) for r in head if isinstance(r, Conversation))
+        task = "chat" if 2 * in_chats > sum(map(_num_characters, head)) else "text"
+        records = chain(head, records)
+    if task == "chat":
+        examples = _ChatEncoder(data, tokenizer, report).examples(records)
+    else:
+        documents = _as_documents(records, tokenizer, report, warn=is_guessed)
+        examples = _TextEncoder(data, tokenizer, report).examples(documents)
+    return task, chain(_require_first(examples, report), examples)
+
+
+class _ChatEncoder:
+    """Makes one example of each conversation, with the assistant's turns as targets."""
+
+    def __init__(
+        self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
+    ) -> None:
+        self._template = ChatTemplate(tokenizer, report)
+        if not tokenizer.is_fast:
+            raise UserError(
+                "this tokenizer does not tell where its tokens lie in the text, so answers cannot "
+                'be found; set data.tokenizer to one with a tokenizer.json, or set task = "text"'
+            )
+        self._data = data
+        self._tokenizer = tokenizer
+        self._report = report
+        self._unknown = UnknownTokens(tokenizer)
+        self._stripping = {i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip}
+
+    def examples(self, records: Iterable[Record]) -> Iterator[Example]:
+        for batch in _batches(self._rendered(records), lambda chat: len(chat.text)):
+            texts = [chat.text for chat in batch]
+            encoded = self._tokenizer(texts, add_special_tokens=False, verbose=False)
+            for chat, encoding in zip(batch, encoded.encodings, strict=True):
+                try:
+                    yield self._example(chat, encoding.ids, encoding.offsets)
+                except UnusableChatError as error:
+                    self._report.skip(str(error), chat.conversation.origin)
+        self._unknown.require_mostly_known()
+
+    def _rendered(self, records: Iterable[Record]) -> Iterator[RenderedChat]:
+        for record in records:
+            if isinstance(record, Conversation):
+                try:
+                    yield self._template.render(record)
+                except UnusableChatError as error:
+                    self._report.skip(str(error), record.origin)
+            elif record.is_first:
+                cause = 'plain text in a chat task (task = "text" learns text and conversations)'
+                self._report.skip(cause, record.origin)
+
+    def _example(
+        self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]
+    ) -> Example:
+        length, origin = self._data.sequence_length, chat.conversation.origin
+        limit, is_long = f"data.sequence_length = {length} tokens", len(ids) > length
+        if is_long and self._data.long_rows == "skip":
+            raise UnusableChatError(f"longer than {limit}")
+        example = Example(np.array(ids[:length], np.int64), self._mask(chat, ids, offsets[:length]))
+        if not example.num_targets:
+            raise UnusableChatError(
+                f"no answer within {limit}" if is_long else "no answer to learn"
+            )
+        if is_long:
+            self._report.warn(f"truncated to {limit}", origin)
+        if self._unknown.count(example.tokens[example.is_target][:-1], origin):
+            self._report.warn(_UNKNOWN, origin)
+        return example
+
+    def _mask(
+        self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]
+    ) -> npt.NDArray[np.bool_]:
+        """Marks every token that overlaps an answer."""
+        is_target = np.zeros(len(offsets), np.bool_)
+        for start, end in self._template.answer_spans(chat):
+            first = bisect_right(offsets, start, key=itemgetter(1))
+            if first == len(offsets):
+                break
+            if ids[first] in self._stripping and not chat.text[start : offsets[first][1]].strip():
+                first += 1  # This role token has absorbed the white space that follows it.
+            is_target[max(first, 1) : bisect_left(offsets, end, key=itemgetter(0))] = True
+        return is_target
+
+
+@dataclass(frozen=True, slots=True)
+class _ChatText(Document):
+    """A rendered conversation, whose special tokens are the template's."""
+
+
+class _TextEncoder:
+    """Makes one example of each document, or several of a long one. All tokens are targets."""
+
+    def __init__(
+        self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
+    ) -> None:
+        self._length = data.sequence_length
+        self._tokenizer = tokenizer
+        self._report = report
+        self._is_bytes = is_byte_tokenizer(tokenizer)
+        self._unknown = UnknownTokens(tokenizer)
+        self._end = end_of_document_id(tokenizer)
+        probe = tokenizer("a", return_special_tokens_mask=True)
+        self._start: list[int] = probe["input_ids"][: [*probe["special_tokens_mask"], 0].index(0)]
+        self._inside_character = continuation_ids(tokenizer)
+
+    def examples(self, documents: Iterable[Document]) -> Iterator[Example]:
+        length, is_target = self._length, np.ones(self._length, np.bool_)
+        is_target.flags.writeable = False
+        rest: Tokens = np.empty(0, np.int64)
+        for document, new in self._encoded(documents):
+            tokens, start = np.concatenate([rest, new]) if len(rest) else new, 0
+            while (end := start + length) < len(tokens):
+                if tokens.item(end) in self._inside_character:
+                    end = self._character_start(tokens, end)
+                yield Continued(tokens[start:end], is_target[: end - start])
+                start = end
+            rest = tokens[start:]
+            if document.is_last and len(rest):
+                yield Example(rest, is_target[: len(rest)])
+                rest = rest[:0]
+
+    def _character_start(self, tokens: Tokens, end: int) -> int:
+        nearby = range(end - 1, end - 4, -1)
+        return next((i for i in nearby if tokens.item(i) not in self._inside_character), end)
+
+    def _encoded(self, documents: Iterable[Document]) -> Iterator[tuple[Document, Tokens]]:
+        chunks = _chunks(documents)
+        if self._is_bytes:
+            for _, chunk in chunks:
+                yield chunk, np.frombuffer(chunk.text.encode(), np.uint8).astype(np.int64)
+            return
+        for batch in _batches(chunks, lambda item: len(item[1].text)):
+            encoded = self._encode([context + chunk.text for context, chunk in batch])
+            for (context, chunk), with_context in zip(batch, encoded, strict=True):
+                ids = self._without(context, with_context, chunk.text)
+                if self._unknown.count(np.array(ids, np.int64), chunk.origin):
+                    self._report.warn(_UNKNOWN, chunk.origin)
+                yield chunk, np.array(self._with_special_tokens(chunk, ids), np.int64)
+        self._unknown.require_mostly_known()
+
+    def _encode(self, texts: list[str]) -> list[list[int]]:
+        encoded = self._tokenizer(
+            texts, add_special_tokens=False, return_attention_mask=False, verbose=False
+        )
+        return list(encoded["input_ids"])
+
+    def _without(self, context: str, ids: list[int], text: str) -> list[int]:
+        before = self._encode([context])[0] if context else []
+        return ids[len(before) :] if ids[: len(before)] == before else self._encode([text])[0]
+
+    def _with_special_tokens(self, chunk: Document, ids: list[int]) -> list[int]:
+        is_chat = isinstance(chunk, _ChatText)
+        if chunk.is_first and not is_chat and ids[: len(self._start)] != self._start:
+            ids = self._start + ids
+        last = ids[-3:] if is_chat else ids[-1:]  # Templates write white space after the end token.
+        if chunk.is_last and self._end is not None and self._end not in last:
+            ids = [*ids, self._end]
+        return ids
+
+
+def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
+    """Cuts documents anew where tokens do not merge, and yields each chunk after its context."""
+    context = rest = ""
+    for document in _terminated(documents):
+        text, start = rest + document.text, 0
+        while len(text) - start > 2 * CHUNK_CHARACTERS:
+            end = start + CHUNK_CHARACTERS
+            end = next((m.end() for p in _WORD_ENDS if (m := p.match(text, start, end))), end)
+            chunk = replace(document, text=text[start:end], is_first=not context, is_last=False)
+            yield context, chunk
+            context, start = chunk.text[-CONTEXT_CHARACTERS:], end
+        rest = text[start:]
+        if document.is_last and rest:
+            yield context, type(document)(rest, document.origin, is_first=not context)
+            context = rest = ""
+
+
+def _terminated(documents: Iterable[Document]) -> Iterator[Document]:
+    """Gives a last piece to a document that breaks off, as one in a damaged file does."""
+    ending: list[Document] = []
+    for document in documents:
+        if document.is_first:
+            yield from ending
+        yield document
+        ending = [] if document.is_last else [Document("", document.origin, is_first=False)]
+    yield from ending
+
+
+def _as_documents(
+    records: Iterable[Record], tokenizer: PreTrainedTokenizerBase, report: DataReport, *, warn: bool
+) -> Iterator[Document]:
+    template = ChatTemplate(tokenizer, report) if tokenizer.chat_template else None
+    for record in records:
+        if isinstance(record, Document):
+            yield record
+            continue
+        if warn:
+            what = 'a conversation among plain text is learnt whole (task = "chat" learns answers)'
+            report.warn(what, record.origin)
+        if template is None:
+            yield Document(_plain_text(record), record.origin)
+            continue
+        try:
+            yield _ChatText(template.render(record).text, record.origin)
+        except UnusableChatError as error:
+            report.skip(str(error), record.origin)
+
+
+def _plain_text(conversation: Conversation) -> str:
+    turns = (turn.get(key) for turn in conversation.messages for key in ("content", "tool_calls"))
+    parts = filter(None, [conversation.tools, *turns])
+    return "\n\n".join(
+        p if isinstance(p, str) else json.dumps(p, ensure_ascii=False) for p in parts
+    )
+
+
+def _num_characters(record: Record) -> int:
+    return len(record.text if isinstance(record, Document) else _plain_text(record))
+
+
+def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
+    batch, num_characters = [], 0
+    for item in items:
+        batch.append(item)
+        num_characters += size(item)
+        if num_characters >= BATCH_CHARACTERS or len(batch) == BATCH_ROWS:
+            yield batch
+            batch, num_characters = [], 0
+    if batch:
+        yield batch
+
+
+def _require_first(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
+    first = next(examples, None)
+    if first is None:
+        causes = DataReport(skipped=report.skipped).lines() or ["it is empty"]
+        raise UserError("\n  ".join(["nothing in the data can be trained on:", *causes]))
+    yield first

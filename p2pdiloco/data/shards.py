@@ -1,0 +1,235 @@
+"""Writes examples as one held-out shard and many training shards, and reads a shard.
+
+A shard is little-endian:
+
+    8 bytes           "P2PDSHD1"
+    uint32            CRC-32 of all that follows
+    uint16, uint16    bytes per token (1, 2 or 4); whether rows have a mask
+    uint64            n, the number of rows
+    int64[n + 1]      where each row begins, counted from the first, and where the last ends
+    rows              the tokens, then the mask if any: one bit per token, set for a target
+"""
+
+import mmap
+import os
+import struct
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import TYPE_CHECKING, Literal, overload
+
+import numpy as np
+
+from p2pdiloco.data.packing import pack
+from p2pdiloco.data.records import Example
+from p2pdiloco.data.spool import Spool, row_offsets
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.run_files import HELD_OUT_SHARD, shard_name
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+SHARD_TOKENS = 1 << 21
+"""A node needs one shard for its first step, and this many arrive in seconds on a slow link."""
+
+SHARDS_MAX = 1024
+"""The signed spec lists every shard. More data makes the shards larger."""
+
+TOKENS_MAX = 32_000_000_000
+"""Keeps a shard, which is assembled in memory, within about 128 MB."""
+
+SHARD_EXAMPLES_MAX = (1 << 26) - 1
+"""A stream's cursor has room for this many; `write_shards` stays well below it."""
+
+HELD_OUT_SHARE = 0.02
+HELD_OUT_MAX = 256
+"""Every node downloads the held-out examples and evaluates on them."""
+
+_MAGIC = b"P2PDSHD1"
+_PREAMBLE = struct.Struct("<8sI")
+_SHAPE = struct.Struct("<HHQ")
+_HEADER_BYTES = _PREAMBLE.size + _SHAPE.size
+_WIDTHS = (1, 2, 4)
+
+
+@dataclass(frozen=True, slots=True)
+class ShardSummary:
+    """What was written. Examples, tokens and targets are those of the training shards."""
+
+    num_shards: int
+    num_examples: int
+    num_held_out: int
+    num_tokens: int
+    num_targets: int
+    example_tokens_max: int
+    """Held-out examples included. A full window of text has `sequence_length` + 1 tokens."""
+
+
+class Shard(Sequence[Example]):
+    """A memory-mapped shard. Opening raises StoreError unless the file is whole and valid."""
+
+    def __init__(self, path: Path) -> None:
+        try:
+            with path.open("rb") as file:
+                self._data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+            self._read_index()
+        except OSError as error:
+            raise StoreError(f"the shard {path} cannot be read: {error.strerror}") from error
+        except (ValueError, struct.error) as error:
+            raise StoreError(
+                f"the shard {path} is damaged ({error}); remove it and start again"
+            ) from error
+
+    def __len__(self) -> int:
+        return len(self._offsets) - 1
+
+    @overload
+    def __getitem__(self, index: int) -> Example: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Example]: ...
+    def __getitem__(self, index: int | slice) -> Example | list[Example]:
+        if isinstance(index, slice):
+            return [self[row] for row in range(len(self))[index]]
+        row = range(len(self))[index]
+        start, end = self._offsets[row : row + 2] + _HEADER_BYTES + self._offsets.nbytes
+        return self._format.decode(self._data[start:end])
+
+    def _read_index(self) -> None:
+        magic, checksum = _PREAMBLE.unpack_from(self._data)
+        if magic != _MAGIC or checksum != zlib.crc32(memoryview(self._data)[_PREAMBLE.size :]):
+            raise ValueError("wrong format or checksum")
+        width, has_mask, count = _SHAPE.unpack_from(self._data, _PREAMBLE.size)
+        if width not in _WIDTHS or has_mask > 1 or not 0 < count <= SHARD_EXAMPLES_MAX:
+            raise ValueError("invalid header")
+        self._format = _RowFormat(width, bool(has_mask))
+        self._offsets = offsets = np.frombuffer(self._data, "<i8", count + 1, _HEADER_BYTES)
+        if offsets.min() != 0 or offsets.max() != len(self._data) - _HEADER_BYTES - offsets.nbytes:
+            raise ValueError("rows do not match the file's size")
+        if not all(map(self._format.is_row_size, np.unique(np.diff(offsets)).tolist())):
+            raise ValueError("invalid row size")
+
+
+def write_shards(
+    examples: Iterable[Example],
+    task: Literal["text", "chat"],
+    tokenizer: "PreTrainedTokenizerBase",
+    sequence_length: int,
+    folder: Path,
+) -> ShardSummary:
+    """Writes shards that each sample all of the data. Equal input gives equal bytes."""
+    id_max = max(tokenizer.get_vocab().values())
+    form = _RowFormat(next(w for w in _WIDTHS if id_max < 256**w), has_mask=task == "chat")
+    rows = (
+        map(form.encode, examples)
+        if form.has_mask
+        else pack(examples, tokenizer, sequence_length, form.width)
+    )
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with TemporaryFile(dir=folder) as file:
+            spool = Spool(file, _within_limit(rows, form))
+            if spool.num_rows < 2:
+                needed = "2 usable conversations" if form.has_mask else "3 tokens of text"
+                raise UserError(
+                    f"there is too little data: at least {needed} are needed, since a part is "
+                    "held out to measure the loss"
+                )
+            with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
+                summary = _deal(spool, form, Path(staging))
+                for path in sorted(Path(staging).iterdir()):
+                    path.replace(folder / path.name)
+    except OSError as error:
+        raise UserError(
+            f"the tokenized data cannot be written to {folder} ({error}); make room for twice "
+            f"its size, {2 * form.width} bytes per token, or choose another directory"
+        ) from error
+    return summary
+
+
+@dataclass(frozen=True, slots=True)
+class _RowFormat:
+    width: int
+    has_mask: bool
+
+    @property
+    def bits_per_token(self) -> int:
+        return 8 * self.width + self.has_mask
+
+    def num_tokens(self, num_bytes: int) -> int:
+        return 8 * num_bytes // self.bits_per_token
+
+    def is_row_size(self, num_bytes: int) -> bool:
+        return self.num_tokens(num_bytes) >= 2 and 8 * num_bytes % self.bits_per_token < 8
+
+    def encode(self, example: Example) -> bytes:
+        tokens = example.tokens.astype(f"<u{self.width}")
+        return tokens.tobytes() + np.packbits(example.is_target).tobytes()
+
+    def decode(self, row: bytes) -> Example:
+        tokens = np.frombuffer(row, f"<u{self.width}", self.num_tokens(len(row)))
+        mask = np.frombuffer(row, np.uint8, offset=tokens.nbytes)
+        bits = np.unpackbits(mask, count=len(tokens)) if self.has_mask else np.ones_like(tokens)
+        return Example(tokens.astype(np.int64), bits.astype(np.bool_))
+
+    def count(self, rows: list[bytes]) -> tuple[int, int]:
+        """Returns the number of tokens and of targets."""
+        num_tokens = sum(self.num_tokens(size) * n for size, n in Counter(map(len, rows)).items())
+        if self.has_mask:
+            return num_tokens, sum(self.decode(row).num_targets for row in rows)
+        return num_tokens, num_tokens - len(rows)
+
+
+def _within_limit(rows: Iterable[bytes], form: _RowFormat) -> Iterator[bytes]:
+    bytes_left = TOKENS_MAX * form.bits_per_token // 8
+    for row in rows:
+        bytes_left -= len(row)
+        if bytes_left < 0:
+            raise UserError(f"the data has more than {TOKENS_MAX:,} tokens; name a part of it")
+        yield row
+
+
+def _deal(spool: Spool, form: _RowFormat, folder: Path) -> ShardSummary:
+    held_out, excluded = _hold_out(spool)
+    _write(folder / HELD_OUT_SHARD, held_out, form)
+    num_samples = min(SHARDS_MAX, -(-form.num_tokens(spool.num_bytes) // SHARD_TOKENS))
+    counts, size_max = list[tuple[int, int, int]](), max(map(len, held_out))
+    for index in range(num_samples):
+        if rows := [row for row in spool.sample(index, num_samples) if row not in excluded]:
+            _write(folder / shard_name(len(counts)), rows, form)
+            counts.append((len(rows), *form.count(rows)))
+            size_max = max(size_max, *map(len, rows))
+    num_examples, num_tokens, num_targets = map(sum, zip(*counts, strict=True))
+    return ShardSummary(
+        len(counts), num_examples, len(held_out), num_tokens, num_targets, form.num_tokens(size_max)
+    )
+
+
+def _hold_out(spool: Spool) -> tuple[list[bytes], frozenset[bytes]]:
+    """Returns the held-out rows, and the rows of which no copy is trained on.
+
+    The two differ only if all rows are equal. Rows that are repeated so often that training would
+    lose more than twice the held-out share are passed over.
+    """
+    count = max(1, min(HELD_OUT_MAX, round(spool.num_rows * HELD_OUT_SHARE)))
+    strata = sorted(range(count), key=lambda i: f"{i:016b}"[::-1])  # Every prefix is spread.
+    candidates = spool.rows_at([(2 * i + 1) * spool.num_rows // (2 * count) for i in strata])
+    copies = Counter(filter(frozenset(candidates).__contains__, spool))
+    chosen, num_lost = set[bytes](), 0
+    for row in sorted(dict.fromkeys(candidates), key=copies.__getitem__):
+        if chosen and num_lost + copies[row] > 2 * HELD_OUT_SHARE * spool.num_rows:
+            break
+        chosen.add(row)
+        num_lost += copies[row]
+    held_out = [row for row in dict.fromkeys(candidates) if row in chosen]
+    return held_out, frozenset(chosen if num_lost < spool.num_rows else ())
+
+
+def _write(path: Path, rows: list[bytes], form: _RowFormat) -> None:
+    body = b"".join([_SHAPE.pack(form.width, form.has_mask, len(rows)), row_offsets(rows), *rows])
+    with path.open("xb") as file:
+        file.writelines([_PREAMBLE.pack(_MAGIC, zlib.crc32(body)), body])
+        file.flush()
+        os.fsync(file.fileno())

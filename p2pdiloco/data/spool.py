@@ -1,0 +1,87 @@
+"""Deals rows out into evenly spread samples, through a temporary file and in bounded memory.
+
+Rows are written in shuffled blocks. A sample takes one slice of every block, so it covers all the
+data with one read per block rather than one per row.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import IO
+
+import numpy as np
+import numpy.typing as npt
+
+BLOCK_BYTES = 1 << 22
+"""Rows that are held and shuffled at once: a page of the file for each of 1,024 samples."""
+
+
+def permutation(size: int, key: int) -> npt.NDArray[np.intp]:
+    """Shuffles `range(size)`. NumPy keeps raw bit streams, unlike its shuffles, across versions."""
+    return np.argsort(np.random.PCG64(key).random_raw(size), kind="stable")
+
+
+def row_offsets(rows: list[bytes]) -> bytes:
+    """Returns where each row begins and the last one ends, as little-endian int64."""
+    return np.cumsum([0, *map(len, rows)]).astype("<i8").tobytes()
+
+
+@dataclass(frozen=True, slots=True)
+class _Block:
+    position: int
+    first_row: int
+    num_rows: int
+
+
+class Spool:
+    """Writes all of `rows` to `file`, and reads them back from there."""
+
+    def __init__(self, file: IO[bytes], rows: Iterable[bytes]) -> None:
+        self._file = file
+        self._blocks: list[_Block] = []
+        self.num_rows = self.num_bytes = 0
+        block, size = [], 0
+        for row in rows:
+            block.append(row)
+            size += len(row)
+            if size >= BLOCK_BYTES:
+                self._append(block)
+                block, size = [], 0
+        self._append(block)
+
+    def __iter__(self) -> Iterator[bytes]:
+        for block in self._blocks:
+            yield from self._read(block, 0, block.num_rows)
+
+    def rows_at(self, indexes: list[int]) -> list[bytes]:
+        """Returns the rows that came in at these positions."""
+        found = {}
+        for block in self._blocks:
+            if wanted := [i for i in indexes if 0 <= i - block.first_row < block.num_rows]:
+                places = np.argsort(permutation(block.num_rows, block.first_row))
+                for index in wanted:
+                    place = int(places[index - block.first_row])
+                    (found[index],) = self._read(block, place, place + 1)
+        return [found[index] for index in indexes]
+
+    def sample(self, index: int, num_samples: int) -> Iterator[bytes]:
+        """Yields one of `num_samples` disjoint samples, whose sizes differ by at most one row."""
+        for block in self._blocks:
+            share, extra = divmod(block.num_rows, num_samples)
+            turn = (index - block.first_row) % num_samples
+            start = turn * share + min(turn, extra)
+            yield from self._read(block, start, start + share + (turn < extra))
+
+    def _append(self, rows: list[bytes]) -> None:
+        shuffled = [rows[index] for index in permutation(len(rows), self.num_rows).tolist()]
+        self._blocks.append(_Block(self._file.tell(), self.num_rows, len(rows)))
+        self._file.write(row_offsets(shuffled))
+        self.num_bytes += self._file.write(b"".join(shuffled))
+        self.num_rows += len(rows)
+
+    def _read(self, block: _Block, start: int, stop: int) -> list[bytes]:
+        self._file.seek(block.position + 8 * start)
+        offsets = np.frombuffer(self._file.read(8 * (stop - start + 1)), "<i8")
+        self._file.seek(block.position + 8 * (block.num_rows + 1) + offsets.item(0))
+        data = self._file.read(offsets.item(-1) - offsets.item(0))
+        return [data[begin:end] for begin, end in pairwise((offsets - offsets[0]).tolist())]

@@ -1,0 +1,73 @@
+"""A node's endless, resumable order of examples, over the shards that it holds at the moment."""
+
+from dataclasses import dataclass
+from hashlib import blake2b
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pdiloco.data.records import Example
+from p2pdiloco.data.shards import SHARD_EXAMPLES_MAX, Shard
+from p2pdiloco.data.spool import permutation
+from p2pdiloco.errors import StoreError
+from p2pdiloco.run_files import first_shard, shard_name
+
+_POSITIONS = SHARD_EXAMPLES_MAX + 1
+_VISITS = (1 << 63) // _POSITIONS
+
+
+@dataclass(frozen=True, slots=True)
+class _Visit:
+    number: int
+    shard: Shard
+    order: npt.NDArray[np.intp]
+
+
+class ShardStream:
+    """Goes through one shard in a shuffled order, then through the next one that is present."""
+
+    def __init__(self, folder: Path, num_shards: int, seed: int, node_key: str) -> None:
+        self._folder = folder
+        self._num_shards = num_shards
+        self._key = f"{seed}/{node_key}"
+        self._first = first_shard(seed, node_key, num_shards)
+        self._visit: _Visit | None = None
+        self.cursor = 0
+        """The whole state, within int64: the shards passed, and the examples taken of this one."""
+
+    @property
+    def shard(self) -> int:
+        """The index of the shard that is being read."""
+        return self._index(self.cursor // _POSITIONS)
+
+    def next_batch(self, n: int) -> list[Example]:
+        """Returns `n` examples without waiting. Raises StoreError if no shard is present."""
+        return [self._next() for _ in range(n)]
+
+    def _next(self) -> Example:
+        number, position = divmod(self.cursor, _POSITIONS)
+        # Two laps, since a shard may arrive behind the search while another is evicted ahead.
+        for _ in range(2 * self._num_shards + 1):
+            visit = self._open(number)
+            if visit and position < len(visit.order):
+                self.cursor = number * _POSITIONS + position + 1
+                return visit.shard[int(visit.order[position])]
+            number, position = (number + 1) % _VISITS, 0
+        raise StoreError(f"there is no training shard in {self._folder}; start the node again")
+
+    def _open(self, number: int) -> _Visit | None:
+        if self._visit and self._visit.number == number:
+            return self._visit
+        try:
+            shard = Shard(self._folder / shard_name(self._index(number)))
+        except StoreError as error:
+            if isinstance(error.__cause__, FileNotFoundError):
+                return None
+            raise
+        key = blake2b(f"{self._key}/{number}".encode(), digest_size=16).digest()
+        self._visit = _Visit(number, shard, permutation(len(shard), int.from_bytes(key, "little")))
+        return self._visit
+
+    def _index(self, number: int) -> int:
+        return (self._first + number) % self._num_shards

@@ -1,0 +1,114 @@
+"""Loads a run's tokenizer, and refuses one that would misread the data."""
+
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
+
+from p2pdiloco.errors import UserError
+
+UNKNOWN_SAMPLE_TOKENS = 100_000
+"""Tokens after which mostly unknown data is refused without reading the rest."""
+
+_ADVICE = 'set data.tokenizer to a folder or hub name that has the model\'s tokenizer, or "bytes"'
+
+
+def load_tokenizer(source: str, chat_template: Path | None = None) -> PreTrainedTokenizerBase:
+    """Loads "bytes", a folder or a hub name. Code that comes with a tokenizer is never run."""
+    tokenizer = byte_tokenizer() if source == "bytes" else _load_pretrained(source)
+    if chat_template is not None:
+        tokenizer.chat_template = _read_template(chat_template)
+    return tokenizer
+
+
+def byte_tokenizer() -> PreTrainedTokenizerFast:
+    """Builds a byte-level BPE without merges: every byte is a token, and its id is the byte."""
+    tokenizer = Tokenizer(models.BPE(vocab=_byte_vocabulary(), merges=[]))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, clean_up_tokenization_spaces=False)
+
+
+def is_byte_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Tells whether this is `byte_tokenizer()`, or a saved copy of it."""
+    return bool(
+        len(tokenizer) == 256
+        and tokenizer.get_vocab() == _byte_vocabulary()
+        and tokenizer.encode("Aé") == list("Aé".encode())
+    )
+
+
+def continuation_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
+    """Returns the tokens that begin inside a UTF-8 character."""
+    vocabulary, inner = tokenizer.get_vocab(), range(0x80, 0xC0)
+    if "<0x80>" in vocabulary:
+        starts = tuple(f"<0x{byte:X}>" for byte in inner)
+    else:
+        starts = tuple(name for name, byte in _byte_vocabulary().items() if byte in inner)
+    return frozenset(index for name, index in vocabulary.items() if name.startswith(starts))
+
+
+class UnknownTokens:
+    """Counts the tokens that stand for text outside the vocabulary."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
+        # GPT-2 and others name their end token as the unknown one, and never need it.
+        is_shared = tokenizer.unk_token_id in (tokenizer.eos_token_id, tokenizer.bos_token_id)
+        self._id = None if is_shared else tokenizer.unk_token_id
+        self._num_tokens = self._num_unknown = 0
+        self._first_origin = ""
+
+    def count(self, tokens: npt.NDArray[np.int64], origin: str) -> int:
+        """Returns how many of `tokens` are unknown."""
+        num_unknown = 0 if self._id is None else int(np.count_nonzero(tokens == self._id))
+        if not self._num_unknown:
+            self._first_origin = origin
+        self._num_unknown += num_unknown
+        self._num_tokens += len(tokens)
+        if self._num_tokens >= UNKNOWN_SAMPLE_TOKENS:
+            self.require_mostly_known()
+        return num_unknown
+
+    def require_mostly_known(self) -> None:
+        if 2 * self._num_unknown > self._num_tokens:
+            raise UserError(
+                f"the tokenizer turns {self._num_unknown / self._num_tokens:.0%} of the data into "
+                f"its unknown token, first in {self._first_origin}; use a model or a "
+                "data.tokenizer that covers the data's language"
+            )
+
+
+def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
+    try:
+        tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    except Exception as error:  # The tokenizers library raises a bare Exception for a bad file.
+        cause = " ".join(str(error).split())[:300]
+        raise UserError(f"no tokenizer can be loaded from {source} ({cause}); {_ADVICE}") from error
+    # From a config.json alone, transformers builds special tokens and at most a word separator.
+    ordinary = tokenizer.get_vocab().keys() - tokenizer.get_added_vocab().keys()
+    if len(ordinary - set(tokenizer.all_special_tokens)) < 2:
+        raise UserError(f"{source} has no tokenizer files, or their vocabulary is empty; {_ADVICE}")
+    return tokenizer
+
+
+def _read_template(path: Path) -> str:
+    try:
+        template = path.read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise UserError(
+            f"data.chat_template: {path} cannot be read ({error}); name a Jinja file in UTF-8"
+        ) from error
+    if not template.strip() or path.suffix == ".json":
+        raise UserError(f"data.chat_template: {path} is empty or JSON; name a plain Jinja file")
+    return template
+
+
+@cache
+def _byte_vocabulary() -> dict[str, int]:
+    """As in GPT-2, printable Latin-1 stands for itself and other bytes for U+0100 onwards."""
+    printable = frozenset([*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)])
+    others = iter(range(0x100, 0x200))
+    return {chr(byte if byte in printable else next(others)): byte for byte in range(256)}
