@@ -1,11 +1,16 @@
 """Finds the files that the paths, folders and glob patterns of a spec stand for."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 
+from p2pdiloco.data import exclusions
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
+
+FOLDER_DEPTH_MAX = 100
+"""Levels of a path, well below what would exhaust the stack."""
 
 
 def locate(name: str, base: Path) -> Path | None:
@@ -14,11 +19,137 @@ def locate(name: str, base: Path) -> Path | None:
     return next((path for path in paths if name and os.path.exists(path)), None)
 
 
-def find_files(patterns: Sequence[str], base: Path, report: DataReport) -> list[Path]:
-    """Returns each file once, in the order of the patterns and then of the names."""
-    found: list[Path] = []
+def find_files(
+    patterns: Sequence[str], base: Path, report: DataReport, split: str = "train"
+) -> list[Path]:
+    """Returns each file once, in the order of the patterns and then of the names.
+
+    Of a folder written by `DatasetDict.save_to_disk`, only `split` is taken.
+    """
+    files: dict[tuple[int, int], Path] = {}
     for pattern in patterns:
-        if (path := locate(pattern, base)) is None:
-            raise UserError(f"{pattern}: no such file or folder")
-        found += sorted(p for p in path.rglob("*") if p.is_file()) if path.is_dir() else [path]
-    return found
+        for path in _expand(pattern, base, report, split):
+            if (identity := _identity(path)) in files:
+                report.skip("the same file a second time", shown(path))
+            else:
+                files[identity] = path
+    return list(files.values())
+
+
+def shown(path: Path | str) -> str:
+    """Returns a path as messages name it, with control characters and stray bytes escaped."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in str(path))
+
+
+def skipped_lines(report: DataReport) -> str:
+    """Returns what was skipped, as the end of a message that says nothing is left."""
+    return "".join(f"\n  {line}" for line in DataReport(skipped=report.skipped).lines())
+
+
+def _expand(pattern: str, base: Path, report: DataReport, split: str) -> list[Path]:
+    path = locate(pattern, base)
+    if path is not None and not path.is_dir():
+        if cause := _unusable(path):
+            raise UserError(f"{shown(path)}: {cause}; name another file")
+        return [path]
+    search = _Search(report, split)
+    found = list(search.below(path, ())) if path else search.glob(pattern, base)
+    metadata = exclusions.metadata_names(file.name for file in found)
+    metadata.pop(Path(pattern).name, None)
+    for file in found:
+        if file.name in metadata:
+            report.skip(metadata[file.name], shown(file))
+    if files := [file for file in found if file.name not in metadata]:
+        return files
+    if path:
+        raise UserError(f"{shown(path)}: the folder has no data files{skipped_lines(report)}")
+    what = "no file matches" if _is_glob(pattern) else "no such file or folder"
+    is_absolute = os.path.isabs(os.path.expanduser(pattern))
+    where = "" if is_absolute else f" in {base.absolute()} or the working directory"
+    advice = "write / in place of backslashes" if "\\" in pattern else "correct the path"
+    raise UserError(f"{shown(pattern)}: {what}{where}; {advice}{skipped_lines(report)}")
+
+
+class _Search:
+    """One walk through folders. Unlike `glob`, it follows links without running in circles."""
+
+    def __init__(self, report: DataReport, split: str) -> None:
+        self._report, self._split = report, split
+        self._visited: set[tuple[tuple[int, int], tuple[str, ...]]] = set()
+
+    def glob(self, pattern: str, base: Path) -> list[Path]:
+        for root in (base, Path()) if _is_glob(pattern) else ():
+            whole = root / os.path.expanduser(pattern)
+            start = next(parent for parent in whole.parents if os.path.isdir(parent))
+            if found := sorted(set(self.below(start, whole.relative_to(start).parts))):
+                return found
+        return []
+
+    def below(self, path: Path, parts: tuple[str, ...]) -> Iterator[Path]:
+        """Yields the files below `path` that match `parts`, or all of them if there are none."""
+        parts = () if parts == ("**",) else parts
+        if os.path.isdir(path):
+            yield from self._in_folder(path, parts)
+        elif not parts:
+            if cause := _unusable(path) or _linked_into_peer(path):
+                self._report.skip(cause, shown(path))
+            else:
+                yield path
+
+    def _in_folder(self, folder: Path, parts: tuple[str, ...]) -> Iterator[Path]:
+        names = self._names(folder, parts)
+        part = parts[0] if parts else "*"
+        if part == "**" and names:
+            yield from self.below(folder, parts[1:])
+        has_splits = part in ("*", "**") and "dataset_dict.json" in names
+        for name in names:
+            if not fnmatchcase(name.lower(), part.lower()):
+                continue
+            if exclusions.is_hidden(name) and not part.startswith("."):
+                self._report.skip(exclusions.HIDDEN, shown(folder / name))
+            elif has_splits and name != self._split:
+                self._report.skip(f'not part of data.split "{self._split}"', shown(folder / name))
+            else:
+                yield from self.below(folder / name, parts if part == "**" else parts[1:])
+
+    def _names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
+        if (visit := (_identity(folder), parts)) in self._visited:
+            cause = "the same folder a second time"
+        elif _is_peer(folder):
+            cause = exclusions.PEER_DIRECTORY
+        elif len(folder.parts) > FOLDER_DEPTH_MAX:
+            cause = f"a folder more than {FOLDER_DEPTH_MAX} levels deep"
+        else:
+            self._visited.add(visit)
+            try:
+                return sorted(os.listdir(folder))
+            except OSError as error:
+                cause = f"a folder that cannot be read ({error.strerror})"
+        self._report.skip(cause, shown(folder))
+        return []
+
+
+def _unusable(path: Path) -> str | None:
+    if not os.path.exists(path):
+        return "a link to nothing" if os.path.islink(path) else "a file that cannot be reached"
+    if not path.is_file():
+        return "a pipe, socket or device, not a regular file"
+    return exclusions.private_name(path.name) or exclusions.private_name(path.resolve().name)
+
+
+def _linked_into_peer(path: Path) -> str | None:
+    is_inside = path.is_symlink() and any(map(_is_peer, path.resolve().parents))
+    return f"a link into {exclusions.PEER_DIRECTORY}" if is_inside else None
+
+
+def _is_peer(folder: Path) -> bool:
+    return any(os.path.exists(folder / name) for name in exclusions.PEER_FILES)
+
+
+def _is_glob(pattern: str) -> bool:
+    return any(character in pattern for character in "*?[")
+
+
+def _identity(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_dev, status.st_ino

@@ -1,0 +1,88 @@
+"""Checks and converts single values of a row."""
+
+import json
+import math
+import re
+from decimal import Decimal
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.limits import NESTING_MAX, TOO_DEEP, RowError
+
+Row = tuple[str, JsonValue | RowError]
+"""Where a row is, and its value or the cause for which it could not be parsed."""
+
+_SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+def _without_duplicates(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
+    table = dict(pairs)
+    if len(table) < len(pairs) and any(table[key] != value for key, value in pairs):
+        raise RowError("a key occurs twice in one object")
+    return table
+
+
+JSON_DECODER = json.JSONDecoder(
+    strict=False, object_pairs_hook=_without_duplicates, parse_constant=lambda _name: None
+)
+"""It accepts raw tabs in strings, and takes NaN, which pandas writes for a gap, as null."""
+
+
+def parse_json(text: str, what: str) -> JsonValue:
+    try:
+        value: JsonValue = JSON_DECODER.decode(text)
+    except (ValueError, RecursionError) as error:
+        raise RowError(json_problem(error, what)) from error
+    return value
+
+
+def json_problem(error: ValueError | RecursionError, what: str) -> str:
+    if isinstance(error, json.JSONDecodeError):
+        return (
+            f"{what} is not valid JSON ({error.msg.removesuffix(' at').removesuffix(' starting')})"
+        )
+    if isinstance(error, RecursionError):
+        return TOO_DEEP
+    return str(error) if isinstance(error, RowError) else "a number has too many digits"
+
+
+def structured(value: JsonValue, what: str) -> JsonValue:
+    """Returns a list or object, which a table may hold as a string of JSON."""
+    if isinstance(value, str):
+        value = parse_json(value, what) if value.strip() else None
+        check_value(value)
+    return value
+
+
+def check_value(value: object, depth: int = 1) -> None:
+    """Refuses deep nesting, broken characters and types that JSON does not have."""
+    if isinstance(value, str):
+        if not value.isascii() and _SURROGATE.search(value):
+            raise RowError("the text has half of a Unicode character (a lone surrogate)")
+    elif isinstance(value, list | dict):
+        if depth > NESTING_MAX:
+            raise RowError(TOO_DEEP)
+        for item in (*value, *value.values()) if isinstance(value, dict) else value:
+            check_value(item, depth + 1)
+    elif not (value is None or isinstance(value, int | float)):
+        raise RowError(f"a value is of type {type(value).__name__}, not text")
+
+
+def as_text(value: JsonValue, what: str) -> str:
+    """Returns a string as it is, a number or truth value written out, and "" for a gap."""
+    if isinstance(value, list | dict):
+        raise RowError(
+            f"{what} is {'a list' if isinstance(value, list) else 'an object'}, not text"
+        )
+    if isinstance(value, float):
+        return format(Decimal(repr(value)), "f") if math.isfinite(value) else ""
+    return json.dumps(value) if isinstance(value, int) else value or ""
+
+
+def column_name(name: str) -> str:
+    """Returns the form in which the names of columns are compared."""
+    return "_".join(name.strip("\ufeff\u200b").lower().split())
+
+
+def is_blank(value: JsonValue) -> bool:
+    return value is None or value == [] or (isinstance(value, str) and not value.strip())

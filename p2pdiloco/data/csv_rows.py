@@ -1,0 +1,155 @@
+"""Reads rows from CSV and TSV as spreadsheets save them. Every cell stays a string."""
+
+import csv
+import io
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from p2pdiloco.data.cells import Row, column_name
+from p2pdiloco.data.decoding import split_lines
+from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, NotDataError, RowError
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.rows import Shapes
+from p2pdiloco.errors import UserError
+
+TITLE_LINES_MAX = 20
+"""The header is looked for in this many lines."""
+
+_DELIMITERS = ",\t;|"
+_SEP_LINE = re.compile(r'"?sep=([^"\n])"?[,;\t]*\n', re.IGNORECASE)
+_QUOTE_ADVICE = 'a quote is not closed, or one inside a quoted cell is not doubled ("")'
+
+
+@dataclass(frozen=True, slots=True)
+class CsvLayout:
+    """How a table is written. `header_line` counts from 1."""
+
+    delimiter: str
+    header_line: int
+    names: list[str]
+    has_quoting: bool
+    has_padding: bool
+
+
+def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout | None:
+    """Returns the layout of the table that begins with `head`, or None if it is no table."""
+    csv.field_size_limit(max(csv.field_size_limit(), ROW_CHARACTERS_MAX))
+    declared = _SEP_LINE.match(head)
+    is_table = bool(declared) or ending in (".csv", ".tsv")
+    delimiters = declared[1] if declared else "\t,;|" if ending == ".tsv" else _DELIMITERS
+    lines = head.split("\n")
+    if declared:
+        lines[0] = ""
+    layouts = [layout for d in delimiters for layout in _headers(lines, d, shapes)]
+    if not is_table:
+        layouts = [
+            layout
+            for layout in layouts
+            if layout.delimiter != "|"
+            and (layout.header_line == 1 or ending in (".txt", ""))
+            and _is_regular("\n".join(lines[layout.header_line - 1 :]), layout.delimiter, 2)
+            and all(name.count("_") < 3 for name in layout.names)
+        ]
+    if is_table and not layouts:
+        first = next(filter(str.strip, lines), "")
+        names = max((_cells(first, delimiter) for delimiter in delimiters), key=len)
+        raise NotDataError(place, f"in the header line, {shapes.mismatch(names)}")
+    return min(layouts, key=lambda one: (len(one.names) == 1, one.header_line), default=None)
+
+
+def looks_like_table(head: str) -> bool:
+    """Tells whether a text has a line of short names above rows with as many cells."""
+    header = re.match(r'"?\w+"?([,;\t])("?\w+"?\1)*"?\w+"?\n', head[:1000])
+    return header is not None and _is_regular(head, header[1], 3)
+
+
+def csv_rows(
+    chunks: Iterable[str], layout: CsvLayout, shapes: Shapes, report: DataReport, place: str
+) -> Iterator[Row]:
+    names = layout.names
+    if twice := sorted(name for name in shapes.columns if names.count(name) > 1):
+        raise UserError(f"{place}: the header has column {twice[0]} twice; rename one")
+    lines = split_lines(chunks, place)
+    for number, line in enumerate(islice(lines, layout.header_line - 1), 1):
+        if line.strip(layout.delimiter + " \n") and not _SEP_LINE.match(line):
+            report.skip("a line above the header", f"{place}, line {number}")
+    next(lines)
+    for origin, cells in _parsed(lines, layout, place):
+        if cells is None:
+            yield origin, RowError(_QUOTE_ADVICE)
+        elif not any(map(str.strip, cells)):
+            continue
+        elif len(cells) < len(names) or any(map(str.strip, cells[len(names) :])):
+            counts = f"the header has {len(names)} cells and the row has {len(cells)}"
+            yield origin, RowError(f"{counts}; quote cells that hold a separator or line break")
+        elif all(column_name(cell) == name for cell, name in zip(cells, names, strict=False)):
+            report.skip("the header a second time", origin)
+        else:
+            yield origin, {name: cell for name, cell in zip(names, cells, strict=False) if name}
+
+
+def _parsed(
+    lines: Iterable[str], layout: CsvLayout, place: str
+) -> Iterator[tuple[str, list[str] | None]]:
+    """Yields the cells of each row, or None where quotes are wrong within one line."""
+    num_characters = 0
+
+    def bounded() -> Iterator[str]:
+        nonlocal num_characters
+        for line in lines:
+            if (num_characters := num_characters + len(line)) > ROW_CHARACTERS_MAX:
+                raise UserError(f"{origin}: a quote is not closed, or {TOO_LARGE}")
+            yield line
+
+    reader = csv.reader(
+        bounded(),
+        delimiter=layout.delimiter,
+        quoting=csv.QUOTE_MINIMAL if layout.has_quoting else csv.QUOTE_NONE,
+        skipinitialspace=layout.has_padding,
+        strict=True,
+    )
+    while True:
+        first, num_characters = reader.line_num + 1, 0
+        origin = f"{place}, line {layout.header_line + first}"
+        try:
+            yield origin, next(reader)
+        except StopIteration:
+            return
+        except csv.Error as error:
+            if reader.line_num > first:
+                raise UserError(f"{origin}: {_QUOTE_ADVICE}; correct the row") from error
+            yield origin, None
+
+
+def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLayout]:
+    """A header has known columns, and more cells than the lines directly above it."""
+    width_above = 0
+    for index, line in enumerate(lines[:TITLE_LINES_MAX]):
+        names = [column_name(cell) for cell in _cells(line, delimiter)]
+        while names and not names[-1]:
+            names.pop()
+        if (len(names) > width_above or len(names) == width_above == 1) and shapes.matching(names):
+            has_quoting = delimiter != "\t" or not _has_literal_quotes(lines[index:])
+            yield CsvLayout(delimiter, index + 1, names, has_quoting, delimiter + " " in line)
+        width_above = max(width_above, len(names)) if names and line[0] != "#" else 0
+
+
+def _cells(line: str, delimiter: str) -> list[str]:
+    return next(csv.reader([line], delimiter=delimiter, skipinitialspace=delimiter != " "), [])
+
+
+def _has_literal_quotes(lines: list[str]) -> bool:
+    """Many TSV files have one row per line and no quoting, so that quotes belong to the text."""
+    rows = [line.split("\t") for line in lines[:-1] or lines if line]
+    if len(set(map(len, rows))) > 1:
+        return False
+    quoted = r'"(?:[^"]|"")*+"' if len(rows[0]) > 1 else r'"?(?:[^"]|"")*+"?'
+    return any('"' in cell and not re.fullmatch(quoted, cell) for row in rows for cell in row)
+
+
+def _is_regular(text: str, delimiter: str, rows_min: int) -> bool:
+    rows = islice(filter(None, csv.reader(io.StringIO(text), delimiter=delimiter)), 50)
+    widths = [len(row) for row in rows]
+    return widths[0] > 1 and widths.count(widths[0]) >= max(rows_min, 0.8 * len(widths))

@@ -1,0 +1,56 @@
+"""Decides which files are not training data. Data is sent to members, so secrets must stay out."""
+
+import re
+from collections.abc import Iterable
+from pathlib import PurePath
+
+PEER_FILES = ("identity.key", "peer.key", "run.spec", "join.json")
+PEER_DIRECTORY = "the directory of a p2pdiloco peer, which is never training data"
+KEY_FILE = "a key file, which is never training data"
+HIDDEN = "a hidden or system file"
+
+_SYSTEM = {"__macosx", "__pycache__", "thumbs.db", "desktop.ini"}
+_KEY_NAME = re.compile(r".*\.(key|pem|p12|pfx|ppk)(\.bak|\.old|~)?|id_(rsa|dsa|ecdsa|ed25519)")
+_PEM_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----\s+[\w+/-]{4}")
+_SPEC_NAME = re.compile(r"""(?:[ \t]*+(?:#.*+|\w++ *=.*+)?\n){0,200}?[ \t]*name *= *["']""")
+_SPEC_TABLE = re.compile(r"^[ \t]*+\[(data|model|inner|sync|rl)\]|^data\.\w+ *=", re.MULTILINE)
+_METADATA = re.compile(
+    r"((.*[-_.])?licen[cs]e|license-\w+)"
+    r"|(readme([-_.][a-z]{2})?|licen[cs]e|copying|notice|citation|changelog|dataset_card)"
+    r"(\.(md|txt|rst|cff|bib))?"
+    r"|(dataset_infos?|dataset_dict|dataset-metadata|state)\.json|cache-\w+\.arrow|\w+\dsums(\.txt)?"
+)
+_TABLE_ENDINGS = {".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arrow", ".zip"}
+
+
+def is_hidden(name: str) -> bool:
+    return name.startswith((".", "~$")) or name.endswith("~") or name.lower() in _SYSTEM
+
+
+def private_name(name: str) -> str | None:
+    """Returns why a file of this name is never read, or None."""
+    if _KEY_NAME.fullmatch(name.lower()):
+        return KEY_FILE
+    return f"part of {PEER_DIRECTORY}" if name in PEER_FILES else None
+
+
+def private_text(head: str) -> str | None:
+    """Returns why a text file that begins with `head` is never read, or None."""
+    if _PEM_KEY.search(head):
+        return KEY_FILE
+    if _SPEC_NAME.match(head) and _SPEC_TABLE.search(head):
+        return "a run spec, which is never training data"
+    return None
+
+
+def metadata_names(names: Iterable[str]) -> dict[str, str]:
+    """Returns the names among a folder's files that describe the data, each with the cause.
+
+    A README is data only in a collection of Markdown without tables.
+    """
+    names = set(names)
+    found = {name for name in names if _METADATA.fullmatch(name.lower())}
+    endings = {ending for name in names - found for ending in PurePath(name.lower()).suffixes}
+    if ".md" in endings and not endings & _TABLE_ENDINGS:
+        found = {name for name in found if not name.lower().startswith("readme")}
+    return dict.fromkeys(found, "a description of the data; name the file itself to train on it")

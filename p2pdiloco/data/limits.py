@@ -1,0 +1,27 @@
+"""The limits of what is read, and the errors for files and rows that cannot be used."""
+
+from p2pdiloco.errors import UserError
+
+CHUNK_BYTES = 1 << 18
+"""Files are read in chunks of this size, and recognized by the first."""
+
+ROW_CHARACTERS_MAX = 1 << 24
+"""A row is held in memory at once. This is four times the King James Bible."""
+
+NESTING_MAX = 64
+"""Levels of lists and objects in a row. The JSON schema of a tool has about ten."""
+
+TOO_LARGE = f"a row has more than {ROW_CHARACTERS_MAX:,} characters; split it, or save it as text"
+TOO_DEEP = f"a row is nested more than {NESTING_MAX} levels deep"
+
+
+class NotDataError(UserError):
+    """A file holds no training data. It is skipped in a folder and refused when it is named."""
+
+    def __init__(self, place: str, cause: str) -> None:
+        super().__init__(f"{place}: {cause}")
+        self.cause = cause
+
+
+class RowError(ValueError):
+    """A row cannot be used. The message is the cause, without the place."""

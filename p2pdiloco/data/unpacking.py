@@ -1,0 +1,204 @@
+"""Recognizes binary formats by their first bytes, and unpacks compressed files and archives."""
+
+import bz2
+import gzip
+import io
+import lzma
+import re
+import shutil
+import tarfile
+import tempfile
+import zipfile
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import PurePosixPath
+from typing import IO, Any, cast
+
+from p2pdiloco.data import exclusions
+from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
+from p2pdiloco.errors import UserError
+
+UNPACKED_RATIO_MAX = 200
+"""Real text packs to a third, and repetitive tables to a fiftieth."""
+
+UNPACKED_BYTES_FREE = 1 << 28
+"""Up to this size, any ratio is accepted."""
+
+LAYERS_MAX = 4
+"""A compressed file in a compressed tar archive has three."""
+
+MEMBER_BYTES = 2048
+"""What each file of an archive counts beside its content, so that their number is bounded too."""
+
+COMPRESSIONS = ("gzip", "bzip2", "xz", "zstd")
+_FORMATS = {
+    "gzip": rb"\x1f\x8b",
+    "bzip2": rb"BZh[1-9](1AY&SY|\x17rE8P)",
+    "xz": rb"\xfd7zXZ\x00",
+    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",
+    "zip": rb"PK(\x03\x04|\x05\x06)",
+    "tar": rb".{257}ustar(\x00|  \x00)",
+    "Parquet": rb"PAR1[\x00-\x09\x0e-\x1f]",
+    "Arrow": rb"ARROW1\x00|\xff\xff\xff\xff...\x00",
+}
+_OFFICE = "an office document or e-book (such as xlsx or docx); export it as CSV or text"
+_UNSUPPORTED = {
+    "a PDF file; extract its text first, for example with pdftotext": rb"%PDF-\d",
+    _OFFICE: rb"\xd0\xcf\x11\xe0|\{\\rtf1",
+    "a 7z or RAR archive; unpack it first": rb"7z\xbc\xaf|Rar!\x1a",
+    "an image, not text": rb"\x89PNG|\xff\xd8\xff|GIF8[79]a",
+    "an SQLite database; export its table as CSV": rb"SQLite format 3\x00",
+    "a Python pickle, which is never loaded; save the rows as JSON Lines": rb"\x80[\x02-\x05]",
+    exclusions.KEY_FILE: rb"\x08\x01\x12\x40",
+}
+_DAMAGE = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
+
+Member = tuple[str, IO[bytes] | str]
+"""A name in an archive, with its content or with the cause for which it is skipped."""
+
+
+class UnpackedSize:
+    """Counts what one file unpacks to, and refuses a decompression bomb."""
+
+    def __init__(self, place: str, packed_bytes: int) -> None:
+        self._place, self._num_bytes = place, 0
+        self._bytes_max = max(UNPACKED_BYTES_FREE, UNPACKED_RATIO_MAX * packed_bytes)
+
+    def add(self, num_bytes: int) -> None:
+        self._num_bytes += num_bytes
+        if self._num_bytes > self._bytes_max:
+            raise UserError(
+                f"{self._place}: unpacks to more than {UNPACKED_RATIO_MAX} times its size; "
+                "if that is intended, unpack it yourself"
+            )
+
+
+def binary_format(head: bytes, place: str) -> str | None:
+    """Returns the name of a supported binary format, or None for what may be text."""
+    if head.startswith(b"version https://git-lfs.github.com/spec/"):
+        raise UserError(f"{place}: a Git LFS pointer, not the data itself; run `git lfs pull`")
+    for cause, pattern in _UNSUPPORTED.items():
+        if re.match(pattern, head):
+            raise NotDataError(place, cause)
+    return next((name for name, magic in _FORMATS.items() if re.match(magic, head, re.S)), None)
+
+
+def metered(
+    stream: IO[bytes], place: str, count: Callable[[int], None], can_seek: bool = False
+) -> io.BufferedReader:
+    """Wraps a stream so that it can be peeked at, counts its bytes and raises only UserError."""
+    return io.BufferedReader(_Metered(stream, place, count, can_seek), CHUNK_BYTES)
+
+
+def decompressed(stream: IO[bytes], compression: str) -> IO[bytes]:
+    if compression == "zstd":
+        import pyarrow  # Unlike the reader of `zstandard`, it notices a truncated file.
+
+        return cast(IO[bytes], pyarrow.CompressedInputStream(stream, "zstd"))
+    return cast(IO[bytes], {"gzip": gzip, "bzip2": bz2, "xz": lzma}[compression].open(stream))
+
+
+@contextmanager
+def seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
+    """Gives the stream itself, or else a copy of it in an unnamed temporary file."""
+    if stream.seekable():
+        yield stream
+        return
+    with tempfile.TemporaryFile() as copy:
+        shutil.copyfileobj(stream, copy)
+        copy.seek(0)
+        yield copy
+
+
+def members(stream: IO[bytes], kind: str, place: str, size: UnpackedSize) -> Iterator[Member]:
+    """Yields the files of an archive in the order of their names. No name becomes a path."""
+    try:
+        with seekable(stream) as file:
+            yield from (
+                _zip_members(file, place, size) if kind == "zip" else _tar_members(file, size)
+            )
+    except (*_DAMAGE, ValueError, NotImplementedError) as error:
+        raise damaged(place, error) from error
+
+
+def damaged(place: str, error: Exception) -> UserError:
+    return UserError(
+        f"{place}: cannot be read ({str(error)[:200].strip()}); "
+        "if it is truncated or damaged, copy or download it again"
+    )
+
+
+def _zip_members(file: IO[bytes], place: str, size: UnpackedSize) -> Iterator[Member]:
+    with zipfile.ZipFile(file) as archive:
+        entries = [entry for entry in archive.infolist() if not entry.filename.endswith("/")]
+        names = [entry.filename for entry in entries]
+        if "[Content_Types].xml" in names or "mimetype" in names:
+            raise NotDataError(place, _OFFICE)
+        if any(entry.flag_bits & 1 for entry in entries):
+            raise NotDataError(place, "an encrypted archive; unpack it first")
+        if any(e.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED) for e in entries):
+            # For the other methods, zipfile does not bound what one read unpacks.
+            raise NotDataError(place, "a zip archive with an unusual method; unpack it first")
+        if any(name.endswith("/data.pkl") for name in names):
+            raise NotDataError(place, "a PyTorch file, not text")
+        size.add(sum(MEMBER_BYTES + entry.file_size for entry in entries))
+        causes = _excluded(names)
+        for entry in sorted(entries, key=lambda entry: entry.filename):
+            link = "a link or device in an archive" if entry.external_attr >> 28 == 0xA else None
+            yield entry.filename, causes.get(entry.filename) or link or archive.open(entry)
+
+
+def _tar_members(file: IO[bytes], size: UnpackedSize) -> Iterator[Member]:
+    with tarfile.open(fileobj=file, mode="r:") as archive:
+        for entry in archive:
+            size.add(MEMBER_BYTES + max(0, entry.size))
+        file.seek(archive.offset)
+        if file.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
+            raise tarfile.ReadError("the end of the archive is missing")
+        entries = {entry.name: entry for entry in archive if not entry.isdir()}
+        causes = _excluded(list(entries))
+        for name, entry in sorted(entries.items()):
+            content = archive.extractfile(entry) if entry.isfile() else None
+            yield name, causes.get(name) or content or "a link or device in an archive"
+
+
+def _excluded(names: list[str]) -> dict[str, str]:
+    """Applies the rules for folders to the names in an archive."""
+    paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
+    peers = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
+    metadata = exclusions.metadata_names(path.name for path in paths.values())
+    causes = {}
+    for name, path in paths.items():
+        if any(exclusions.is_hidden(part) for part in path.parts if part != ".."):
+            causes[name] = exclusions.HIDDEN
+        elif peers and peers.intersection(path.parents):
+            causes[name] = f"part of {exclusions.PEER_DIRECTORY}"
+        elif cause := exclusions.private_name(path.name) or metadata.get(path.name):
+            causes[name] = cause
+    return causes
+
+
+class _Metered(io.RawIOBase):
+    def __init__(
+        self, stream: IO[bytes], place: str, count: Callable[[int], None], can_seek: bool
+    ) -> None:
+        self._stream, self._place, self._count, self._can_seek = stream, place, count, can_seek
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return self._can_seek
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        return self._stream.seek(offset, whence) if self._can_seek else 0
+
+    def readinto(self, buffer: Any) -> int:
+        try:
+            content = self._stream.read(min(len(buffer), CHUNK_BYTES))
+        except _DAMAGE as error:
+            raise damaged(self._place, error) from error
+        self._count(len(content))
+        buffer[: len(content)] = content
+        return len(content)
