@@ -2,6 +2,7 @@
 
 import difflib
 import json
+import re
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,30 +10,68 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from p2pdiloco.data.unicode import unicode_encoding
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
 from p2pdiloco.spec import RunSpec
+
+SPEC_BYTES_MAX = 1 << 20
+"""A signed spec must fit one message of this size."""
+
+SPEC_NESTING_MAX = 32
+"""Levels of tables and lists. The config of a model has about four."""
+
+_PATH_KEYS = (
+    "model.checkpoint",
+    "data.paths",
+    "data.dataset",
+    "data.tokenizer",
+    "data.chat_template",
+)
+_BACKSLASHES = "in double quotes a backslash begins an escape; write paths with / in its place"
+_HINTS = {
+    r"\\": _BACKSLASHES,
+    "[\u2018-\u201f\xab\xbb]": 'replace the typographic quotes with straight ones (")',
+    "[\xa0\u2000-\u200b\u202f\u3000\ufeff]": "replace the no-break or invisible space",
+}
+_DEEP_KEY = re.compile(
+    rf"""(\.[ \t]*+([\w-]++|"(\\.|[^"\\\n])*+"|'[^'\n]*+')[ \t]*+){{{SPEC_NESTING_MAX}}}"""
+)
+"""It is refused before parsing, which takes quadratic time and memory for a dotted key."""
 
 
 def read_spec_file(path: Path) -> RunSpec:
     """Reads a draft from TOML; a UserError names file, key, what was expected and what was got."""
     try:
-        text = path.read_text(encoding="utf-8")
+        with path.open("rb") as file:
+            content = file.read(SPEC_BYTES_MAX + 1)
     except FileNotFoundError:
         raise UserError(
             f"{path}: no such file; `p2pdiloco new {path}` writes a commented one"
         ) from None
-    except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"{path}: cannot be read as UTF-8 text: {error}") from error
-    return parse_spec(text, str(path))
+    except OSError as error:
+        raise UserError(f"{path}: cannot be read: {error.strerror}") from error
+    if len(content) > SPEC_BYTES_MAX:
+        raise UserError(
+            f"{path}: a run spec has at most {SPEC_BYTES_MAX:,} bytes; name the TOML file that "
+            "`p2pdiloco new` wrote"
+        )
+    try:
+        text = content.decode(unicode_encoding(content) or "utf-8")
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise UserError(
+            f"{path}: line {line} cannot be read as UTF-8 text; save the file as UTF-8"
+        ) from error
+    return parse_spec(re.sub("\r\n?", "\n", text.lstrip("\ufeff")), str(path))
 
 
 def parse_spec(text: str, source: str) -> RunSpec:
     """Parses a draft in TOML; `source` names it in errors."""
-    try:
-        values = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise UserError(f"{source}: not valid TOML: {error}") from error
+    values = _parse_toml(text, source)
+    _check_paths(values, source)
+    if isinstance(data := values.get("data"), dict):
+        _complete_data(data)
     if "genesis" in values:
         raise UserError(
             f"{source}: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table"
@@ -45,6 +84,54 @@ def parse_spec(text: str, source: str) -> RunSpec:
         return RunSpec.model_validate_json(json.dumps(values, default=str))
     except ValidationError as error:
         raise UserError(describe_errors(error, source)) from error
+
+
+def _parse_toml(text: str, source: str) -> dict[str, Any]:
+    try:
+        values = None if _DEEP_KEY.search(text) else tomllib.loads(text)
+        json.dumps(values, default=str)  # Raises for an integer with thousands of digits.
+    except RecursionError:
+        values = None
+    except ValueError as error:
+        raise UserError(f"{source}: not valid TOML: {error}{_hint(text, error)}") from error
+    if values is None or _is_deeper(values, SPEC_NESTING_MAX):
+        raise UserError(f"{source}: tables or lists are nested more than {SPEC_NESTING_MAX} deep")
+    return values
+
+
+def _hint(text: str, error: ValueError) -> str:
+    number = re.search(r"\(at line (\d+), column \d+\)$", str(error))
+    line = text.split("\n")[int(number[1]) - 1 if number else -1]
+    return "".join(f"; {hint}" for pattern, hint in _HINTS.items() if re.search(pattern, line))
+
+
+def _is_deeper(value: object, levels: int) -> bool:
+    if not isinstance(value, dict | list):
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    return levels == 0 or any(_is_deeper(item, levels - 1) for item in items)
+
+
+def _check_paths(values: Mapping[str, Any], source: str) -> None:
+    """Refuses a Windows path whose backslashes TOML has turned into tabs and line breaks."""
+    flat = flatten(values)
+    for key in _PATH_KEYS:
+        value = flat.get(key)
+        for path in value if isinstance(value, list) else [value]:
+            if isinstance(path, str) and re.search("[\0\b\t\n\f\r]", path):
+                raise UserError(
+                    f"{source}: {key}: {_shown(path)} has a control character: {_BACKSLASHES}"
+                )
+
+
+def _complete_data(data: dict[str, Any]) -> None:
+    """Accepts one path without brackets, and derives a source that is left out."""
+    if isinstance(data.get("paths"), str):
+        data["paths"] = [data["paths"]]
+    if data.get("paths"):
+        data.setdefault("source", "files")
+    elif "dataset" in data:
+        data.setdefault("source", "datasets")
 
 
 def protocol_problem(version: int) -> str | None:
@@ -82,6 +169,12 @@ def _describe_error(item: Mapping[str, Any]) -> str:
         return f"{key}: unknown key; {_nearest_keys(location)}"
     if item["type"] == "missing":
         return f"{key}: missing; add it"
+    if key == "name" and item["type"] == "string_pattern_mismatch":
+        example = "-".join(re.findall("[a-z0-9]+", item["input"].lower()))[:63] or "my-run"
+        return (
+            "name: expected 1 to 63 lower-case letters (a-z), digits and dashes, with no dash "
+            f'first, such as "{example}", got {_shown(item["input"])}'
+        )
     expected = item["msg"].removeprefix("Value error, ")
     if item["type"] == "value_error":
         return f"{key}: {expected}" if key else expected

@@ -90,7 +90,10 @@ def test_lists_become_tuples() -> None:
         ("", "run.toml: name: missing; add it"),
         (
             'name = "Big Run"',
-            "run.toml: name: expected match pattern '^[a-z0-9][a-z0-9-]{0,62}$', got \"Big Run\"",
+            (
+                "run.toml: name: expected 1 to 63 lower-case letters (a-z), digits and dashes, "
+                'with no dash first, such as "big-run", got "Big Run"'
+            ),
         ),
         (
             'name = "a"\n[sync]\ninner_steps = -5',
@@ -240,6 +243,42 @@ def test_a_binary_file_is_refused(tmp_path: Path) -> None:
     path.write_bytes(b"\xff\xfe\x00")
     with pytest.raises(UserError, match="cannot be read as UTF-8 text"):
         read_spec_file(path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_a_spec_is_read_as_windows_saves_it(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "run.toml"
+    path.write_text('name = "a"\r\n[data]\r\npaths = ["café"]\r\n', encoding)
+    assert read_spec_file(path).data.paths == ("café",)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        (r'data.paths = ["D:\texts\new.txt"]', "data.paths: .* backslash"),
+        (r'model.checkpoint = "C:\Users\me"', "line 2.* backslash"),
+        ("task = “chat”", "line 2.* typographic quotes"),
+        ("seed\xa0= 1", "no-break"),
+        ("a = " + "[" * 100_000, "nested more than 32"),
+        ("a = " + "[" * 40 + "]" * 40, "nested more than 32"),
+        ("a." * 100_000 + "a = 1", "nested more than 32"),
+        ("seed = 0x" + "f" * 9000, "not valid TOML"),
+        ("#" * 2_000_000, "at most 1,048,576 bytes"),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_a_mistyped_file_is_refused_with_the_cause(tmp_path: Path, line: str, words: str) -> None:
+    path = tmp_path / "run.toml"
+    path.write_text(f'name = "a"\n{line}\n')
+    with pytest.raises(UserError, match=words):
+        read_spec_file(path)
+
+
+def test_the_source_follows_from_paths_or_dataset() -> None:
+    data = parse_spec('name = "a"\ndata.paths = "notes"', "run.toml").data
+    assert (data.source, data.paths) == ("files", ("notes",))
+    assert parse_spec('name = "a"\ndata.dataset = "a/b"', "run.toml").data.source == "datasets"
+    assert "belong together" in refusal('name = "a"\ndata = {source = "kjv", paths = "notes"}')
 
 
 def test_a_spec_is_frozen() -> None:
