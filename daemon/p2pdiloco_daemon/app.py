@@ -1,6 +1,6 @@
 """The composition root: makes a node's parts, in the order in which they need each other.
 
-    page -> network (p2pd, DHT, HTTP) -> spec -> replica and store -> core and shell -> learner
+    page -> network (p2pd, DHT, HTTP) -> spec -> files -> replica -> core and shell -> learner
 
 Leaving is the reverse of the reading order. The parts do not know this module.
 """
@@ -12,13 +12,12 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from importlib.metadata import version
-from pathlib import Path
+from typing import TypeVar
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.protocol.node import Node
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.addresses import split_peer
@@ -26,27 +25,33 @@ from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host, HostOptions
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_bootstrap.shelf import exchange_application
-from p2pdiloco_daemon.children.forkserver import Forkserver
+from p2pdiloco_bootstrap.shelf import add_files, exchange_application
+from p2pdiloco_daemon.board import StatusBoard
 from p2pdiloco_daemon.chores import (
     SettleRequest,
     compare_with_partners,
     discover,
     keep_house,
     settle_when_asked,
+    show_first_fetch,
     tell_of_sleep,
 )
 from p2pdiloco_daemon.exchange import Exchange, ExchangeError, Unreachable
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_learner
+from p2pdiloco_daemon.learner_report import LearnerReport
 from p2pdiloco_daemon.log import configure_logging
 from p2pdiloco_daemon.machine import ServedLog, measure_machine
+from p2pdiloco_daemon.memory import require_room
 from p2pdiloco_daemon.network import Network, running_network
 from p2pdiloco_daemon.node import Expected, NodeShell
-from p2pdiloco_daemon.report import LearnerReport, Reporter
+from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.provision.donors import Donors
+from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
+from p2pdiloco_daemon.provision.provisioner import Provisioner
+from p2pdiloco_daemon.report import Reporter
 from p2pdiloco_daemon.rl.part import RlPart
-from p2pdiloco_daemon.rollouts.backends import TORCH
 from p2pdiloco_daemon.rollouts.completions import Completions
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.rollouts.worker import (
@@ -57,65 +62,20 @@ from p2pdiloco_daemon.rollouts.worker import (
     running_rollouts,
 )
 from p2pdiloco_daemon.signals import stop_signals
-from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.app import COMPLETIONS_PATH, build_app, serving_page
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.holdings import Holdings
 from p2pdiloco_daemon.storage.place import Place, open_place
 from p2pdiloco_daemon.storage.shelf import NodeShelf
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.waking import mixing_of, replica_of, require_memory, wake_up
+from p2pdiloco_daemon.waking import mixing_of, replica_of, wake_up
 
 SPEC_RETRY_S = 2.0
 GOODBYE_S = 2.0
 
+T = TypeVar("T")
+
 logger = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeOptions:
-    """What a person decides about a node."""
-
-    directory: Path
-    invite: str | None
-    status_port: int
-    listen: tuple[str, int]
-    device: str
-    threads: int
-    rollouts: bool = False
-    """Whether to answer completions, too; in an rl run a node generates in any case."""
-    rollout_backend: str = TORCH
-    supervisor_fd: int | None = None
-    """See `stop_signals`."""
-    forkserver: Forkserver | None = None
-    """Makes learners and rollout workers at once."""
-
-
-class StatusBoard:
-    """What the page reads: a few words while the node starts, then the reporter's."""
-
-    def __init__(self, place: Place, peer_id: str, started: float) -> None:
-        self._place = place
-        self.started = started
-        self.sentence = "Starting."
-        self.peer_id = peer_id
-        self.page_url: str | None = None
-        self.reporter: Reporter | None = None
-
-    def read(self) -> view.Status:
-        if self.reporter:
-            return self.reporter.status()
-        return view.Status(
-            protocol_version=PROTOCOL_VERSION,
-            app_version=version("p2pdiloco"),
-            peer_id=self.peer_id,
-            node_name=self.peer_id[-8:],
-            run=view.Run(id=self._place.run_id, name=""),
-            state=view.NodeState.STARTING,
-            sentence=self.sentence,
-            uptime_s=asyncio.get_running_loop().time() - self.started,
-            page_url=self.page_url,
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +108,7 @@ class Part:
     """Set when members should be looked for at once."""
     rl: RlPart | None
     """Only in a run that learns from rollouts."""
+    provisioner: Provisioner
 
 
 async def run_node(options: NodeOptions) -> None:
@@ -157,6 +118,9 @@ async def run_node(options: NodeOptions) -> None:
         async with _ground(options, stop) as ground:
             signed = await _until_stopped(_find_spec(ground), stop)
             if signed:
+                options.require_suitable(signed.spec)
+                machine = options.device, options.preferences, options.directory
+                await asyncio.to_thread(require_room, signed.spec, *machine)
                 await _take_part(ground, signed)
 
 
@@ -208,8 +172,8 @@ def _host_options(options: NodeOptions, place: Place) -> HostOptions:
     )
 
 
-async def _until_stopped(wanted: Awaitable[SignedSpec], stop: asyncio.Event) -> SignedSpec | None:
-    """The spec, or None if the person stops first."""
+async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
+    """The result, or None if the person stops first."""
     finding = asyncio.ensure_future(wanted)
     stopping = asyncio.create_task(stop.wait(), name="stop")
     try:
@@ -227,9 +191,8 @@ async def _find_spec(ground: Ground) -> SignedSpec:
     place, exchange, board = ground.place, ground.exchange, ground.board
     if kept := place.spec():
         return kept
-    bootstraps = list(dict.fromkeys(split_peer(address)[1] for address in place.bootstraps))
     while True:
-        peers = dict.fromkeys(bootstraps)
+        peers = dict.fromkeys(_first_peers(place))
         if host := ground.network.host:
             with suppress(*Expected):
                 members = await Discovery(host, place.run_id).members()
@@ -248,21 +211,42 @@ async def _find_spec(ground: Ground) -> SignedSpec:
         await asyncio.sleep(SPEC_RETRY_S)
 
 
+def _first_peers(place: Place) -> list[str]:
+    return list(dict.fromkeys(split_peer(address)[1] for address in place.bootstraps))
+
+
+async def _provision(ground: Ground, spec: RunSpec, holdings: Holdings) -> Provisioner:
+    """Returns when the files for the first step are on disk, if the run carries any."""
+    board, network, run_id = ground.board, ground.network, ground.place.run_id
+    members = partial(find_members, network, run_id, holdings)
+    donors = Donors(ground.exchange, _first_peers(ground.place), members)
+    provisioner = Provisioner(
+        spec, ground.options, ground.identity.peer_id, ground.exchange, donors, board.provision
+    )
+    if spec.manifest:
+        board.run_name, board.sentence = spec.name, "Getting the files that the first step needs."
+        await prepare_while_serving(provisioner, network, run_id, ground.traffic)
+    return provisioner
+
+
 async def _take_part(ground: Ground, signed: SignedSpec) -> None:
     """From the spec to the goodbye."""
     fragments = fragments_of(signed.spec)
-    require_memory(fragments, signed.spec)
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         disk = stack.enter_context(ThreadPoolExecutor(1, "disk"))
         store = stack.enter_context(Store(ground.place.directory, len(fragments), is_locked=True))
         holdings = Holdings(replica_of(signed.spec, fragments), store, worker, disk)
+        provisioner = await _until_stopped(_provision(ground, signed.spec, holdings), ground.stop)
+        if provisioner is None:
+            return
         node = await _wake(ground, signed, holdings)
         tasks = await stack.enter_async_context(_tasks())
         mixing = mixing_of(signed.spec, holdings, node.state.me)
         shell = NodeShell(node, holdings, ground.exchange, tasks, mixing)
-        rl = RlPart(signed, shell, ground.traffic) if signed.spec.rl else None
-        part = Part(signed, holdings, shell, LearnerReport(), asyncio.Event(), rl)
+        files = RunFiles.in_directory(ground.place.directory)
+        rl = RlPart(signed, shell, ground.traffic, files) if signed.spec.rl else None
+        part = Part(signed, holdings, shell, LearnerReport(), asyncio.Event(), rl, provisioner)
         on_the_network = partial(_on_the_network, ground, part)
         await stack.enter_async_context(ground.network.working(on_the_network))
         lag = LagMonitor(partial(tell_of_sleep, shell, part.look_again))
@@ -302,6 +286,7 @@ async def _on_the_network(ground: Ground, part: Part, host: Host) -> None:
     server = exchange_application(
         shelf, ground.traffic, part.shell.take_message, gossip=part.shell.gossip
     )
+    add_files(server, part.provisioner.store.served, ground.traffic)
     if ground.completions:
         server.router.add_post(COMPLETIONS_PATH, ground.completions.handle)
     if part.rl:
@@ -383,7 +368,12 @@ def _chores(
         ),
         "settling": settle_when_asked(ground.settle, learner, part.shell, part.report),
         "comparing": compare_with_partners(part.shell),
+        "first fetch": show_first_fetch(
+            part.holdings.replica, ground.exchange, ground.board.provision
+        ),
     }
+    if part.provisioner.shards:
+        chores["fetching shards"] = part.provisioner.shards.run()
     if part.rl:
         chores["dispatching"] = part.rl.dispatch(ground.exchange, ground.network.session)
     if part.signed.spec.sync.slack_steps:
@@ -425,6 +415,7 @@ def _learner_options(
         fragments=fragments,
         directory=ground.place.directory,
         node_key=ground.identity.peer_id,
+        preferences=ground.options.preferences,
         device=ground.options.device,
         threads=ground.options.threads,
         forkserver=ground.options.forkserver,
@@ -434,5 +425,7 @@ def _learner_options(
 def _on_learner(part: Part, event: learners.LearnerEvent) -> None:
     part.report.take(event, asyncio.get_running_loop().time())
     part.shell.on_learner(event)
+    if isinstance(event, learners.ShardOpened) and part.provisioner.shards:
+        part.provisioner.shards.on_opened(event.index)
     if part.rl:
         part.rl.on_learner(event)

@@ -10,12 +10,16 @@ from p2pdiloco.protocol.naming import PeerId
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host
 from p2pdiloco_bootstrap.serving import Traffic
+from p2pdiloco_daemon.exchange import Exchange
 from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.learner_report import LearnerReport
 from p2pdiloco_daemon.node import Expected, NodeShell
-from p2pdiloco_daemon.report import LearnerReport
+from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.storage.holdings import Holdings
+from p2pdiloco_daemon.storage.replica import Replica, packed_state_bytes
 
 HOUSEKEEPING_S = 2.0
+PROGRESS_S = 0.5
 DISCOVERY_S = (1.0, 60.0)
 """First and longest pause between looks into the DHT; it doubles."""
 LEARNER_ROLE = "learner"
@@ -49,6 +53,20 @@ async def compare_with_partners(shell: NodeShell) -> None:
     gossiper = shell.node.gossiper
     if shell.gossip and gossiper:
         await shell.gossip.compare(lambda: gossiper.partners)
+
+
+async def show_first_fetch(replica: Replica, exchange: Exchange, report: ProvisionReport) -> None:
+    """Shows a progress bar until the node holds every fragment."""
+    sizes = [packed_state_bytes(fragment.size) for fragment in replica.fragments]
+    done = [0] * len(sizes)
+    with report.working("Fetching the model's fragments") as progress:
+        while missing := {p for p in range(len(sizes)) if replica.state(p) is None}:
+            for path, body in exchange.arriving.items():
+                if path.startswith("/v1/state/"):
+                    p = int(path.split("/")[3])
+                    done[p], sizes[p] = body.num_bytes_here, len(body.data)
+            progress(sum(sizes) - sum(sizes[p] - done[p] for p in missing), sum(sizes))
+            await asyncio.sleep(PROGRESS_S)
 
 
 def tell_of_sleep(shell: NodeShell, look_again: asyncio.Event, seconds: float) -> None:

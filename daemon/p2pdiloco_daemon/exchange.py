@@ -146,6 +146,8 @@ class Exchange:
         self._traffic = traffic
         self._url = url
         self._slots = asyncio.Semaphore(CHUNKS_IN_FLIGHT_MAX)
+        self.arriving: dict[str, Gathering] = {}
+        """The bodies that are being gathered, by path."""
 
     async def send(self, peer: str, message: bytes) -> None:
         """Delivers a message into the peer's inbox; returns when it lies there."""
@@ -268,7 +270,11 @@ class Exchange:
             chunk = Chunk(path, start, whole, place, idle_timeout_s, progress)
             await self.fetch_chunk(donor, chunk)
 
-        await gather_chunks(donors, body, fetch, self._slots)
+        self.arriving[path] = body
+        try:
+            await gather_chunks(donors, body, fetch, self._slots)
+        finally:
+            self.arriving.pop(path, None)
 
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
         """Puts the chunk into its place."""

@@ -139,6 +139,7 @@ class MemoryExchange(Exchange):
         self._me = me
         self._network = network
         self._slots = asyncio.Semaphore(CHUNKS_IN_FLIGHT_MAX)
+        self.arriving = {}
 
     async def send(self, peer: str, message: bytes) -> None:
         await self._network.reach(self._me, peer)

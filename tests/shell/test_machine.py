@@ -19,6 +19,7 @@ from p2pdiloco.protocol.calibration import Answer
 from p2pdiloco.protocol.pacer import Served
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.learner.learner import Died, Saving
+from p2pdiloco_daemon.learner_report import LearnerReport
 from p2pdiloco_daemon.machine import (
     SILENT_S,
     Processors,
@@ -26,7 +27,6 @@ from p2pdiloco_daemon.machine import (
     SyncSpans,
     measure_machine,
 )
-from p2pdiloco_daemon.report import LearnerReport
 from p2pdiloco_daemon.rollouts import messages, worker
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 

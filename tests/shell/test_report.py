@@ -28,7 +28,8 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.learner import learner as learners
-from p2pdiloco_daemon.report import STILL_S, LearnerReport, Reporter
+from p2pdiloco_daemon.learner_report import STILL_S, LearnerReport
+from p2pdiloco_daemon.report import Reporter
 from p2pdiloco_daemon.rollouts import worker as rollouts
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.status import view

@@ -23,16 +23,18 @@ dispatching.groups_waiting dispatching.phase dispatching.step dispatching.trajec
 dispatching.trajectories.waiting dispatching.workers[].cached_share
 dispatching.workers[].failures dispatching.workers[].last_problem dispatching.workers[].lies
 dispatching.workers[].peer dispatching.workers[].tokens dispatching.workers[].turns
-first_merge_s
+files.base_source files.data_notes[] files.data_source files.problem files.shards_held
+files.shards_total first_merge_s
 fragments[].digest fragments[].head_version fragments[].index fragments[].local_steps
 fragments[].damaged_times fragments[].mended_s_ago fragments[].merged_tokens
 fragments[].num_values fragments[].record_digest fragments[].state fragments[].version
-held_out_curve[]
+held_out_curve[] held_out_per_token_curve[]
 learning.drift learning.dropped learning.episodes learning.learnt_from learning.reward
 learning.step
 learner.compute_queued_s learner.compute_s
 learner.device learner.evaluation_s learner.held_out_loss learner.last_error learner.loss
-learner.num_parameters
+learner.fit.gradient_checkpointing learner.fit.micro_batch_size learner.fit.precision
+learner.fit.reason learner.fit.words learner.held_out_loss_per_token learner.num_parameters
 learner.restarts learner.stall_queued_s learner.stall_s learner.stall_share
 learner.state learner.step learner.step_s learner.tokens_per_s
 loop_lag.max_ms loop_lag.p50_ms loop_lag.p99_ms
@@ -48,6 +50,8 @@ pacing.fragments[].steps pacing.policy pacing.pressure.link pacing.quiet.bound_s
 pacing.quiet.coverage pacing.quiet.late pacing.relearned pacing.sentence
 pacing.syncing.bound_s pacing.syncing.coverage pacing.syncing.late pacing.target_s
 peer_id protocol_version
+progress[].bytes_per_s progress[].done_bytes progress[].left_s progress[].percent
+progress[].total_bytes progress[].what progress[].words
 refusals.old_term reward_curve[]
 rollouts.draft_acceptance rollouts.last_error rollouts.policy_version rollouts.refused
 rollouts.restarts rollouts.running rollouts.served rollouts.state rollouts.tokens
@@ -83,8 +87,36 @@ def status(name: str = "birch") -> view.Status:
         state=view.NodeState.TRAINING,
         sentence="Training with 1 other node.",
         uptime_s=61.5,
+        progress=[
+            view.Progress(
+                what="Fetching",
+                done_bytes=1,
+                total_bytes=4,
+                percent=25.0,
+                bytes_per_s=1.0,
+                left_s=3.0,
+                words="25 %",
+            )
+        ],
+        files=view.Files(
+            data_source="a.txt",
+            data_notes=["read: a.txt"],
+            base_source="from peers",
+            shards_held=1,
+            shards_total=2,
+            problem="no peer can be reached",
+        ),
+        held_out_per_token_curve=[(0, 5.5)],
         page_url="http://127.0.0.1:8737/",
         learner=view.Learner(
+            held_out_loss_per_token=2.6,
+            fit=view.Fit(
+                precision="bf16",
+                micro_batch_size=2,
+                gradient_checkpointing=True,
+                reason="it fits",
+                words="bf16",
+            ),
             state=view.LearnerState.TRAINING,
             step=120,
             tokens_per_s=2100.5,

@@ -2,11 +2,14 @@
 
 import argparse
 import asyncio
+import glob
 import os
 import time
+from importlib.util import find_spec
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.learn.fit import Preferences
 from p2pdiloco_bootstrap.invite import parse_invite
 from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number, require_free
@@ -60,8 +63,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--rollout-backend",
         choices=BACKENDS,
         default=TORCH,
-        help="what generates: p2pdiloco's own engine, or vLLM, for which `pip install "
-        "p2pdiloco[vllm]` is needed; the tokens are the same (default: %(default)s)",
+        help="what generates: p2pdiloco's own engine, or vLLM, which needs `python -m pip install "
+        "'vllm>=0.32,<0.34'`; the tokens are the same (default: %(default)s)",
     )
     parser.add_argument(
         "--listen",
@@ -70,12 +73,58 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="HOST:PORT",
         help="address for the other nodes (default: any address, any free port)",
     )
+    _add_file_options(parser)
+    _add_fit_options(parser)
     add_supervisor_option(parser)
     parser.set_defaults(run=run)
 
 
+def _add_file_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("files on this machine")
+    group.add_argument(
+        "--data",
+        action="append",
+        metavar="PATH",
+        help="in a run whose members bring their own data: a file, folder or quoted pattern to "
+        "train on; may be repeated, and is remembered. The files never leave this machine, but "
+        "what the model learns from them does",
+    )
+    group.add_argument(
+        "--base",
+        metavar="FOLDER",
+        help="in a run with an adapter: your copy of the pretrained model, which is checked by "
+        "digest and never changed (default: the hub's cache, else the hub, else other peers)",
+    )
+
+
+def _add_fit_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("memory and speed (default: the fastest way that fits)")
+    group.add_argument(
+        "--precision",
+        choices=("auto", "float32", "bf16", "4bit"),
+        default="auto",
+        help="of the computation and of a frozen base; 4bit needs a run with an adapter, and "
+        "`python -m pip install bitsandbytes`",
+    )
+    group.add_argument(
+        "--micro-batch",
+        type=_micro_batch_size,
+        metavar="N",
+        help="examples to compute at once; fewer take less memory and give the same gradient",
+    )
+    group.add_argument(
+        "--gradient-checkpointing",
+        choices=("auto", "on", "off"),
+        default="auto",
+        help="compute activations again instead of keeping them: less memory, slower steps",
+    )
+
+
 def run(arguments: argparse.Namespace) -> int:
     require_backend(arguments.rollout_backend)
+    preferences = _preferences(arguments)
+    data = tuple(map(_data_path, arguments.data or ()))
+    base = None if arguments.base is None else _base_folder(arguments.base)
     directory = _directory(arguments.invite, arguments.dir)
     require_free("127.0.0.1", arguments.port, "--port")
     host, port = arguments.listen
@@ -87,9 +136,10 @@ def run(arguments: argparse.Namespace) -> int:
     os.environ.update(OMP_NUM_THREADS=str(arguments.threads), GOMP_SPINCOUNT="0")
 
     # imported late: hivemind and torch take seconds, and a wrong invite should be told at once
-    from p2pdiloco_daemon.app import NodeOptions, run_node
+    from p2pdiloco_daemon.app import run_node
     from p2pdiloco_daemon.children.forkserver import running_forkserver
     from p2pdiloco_daemon.learner.device import choose_device
+    from p2pdiloco_daemon.options import NodeOptions
 
     with running_forkserver() as forkserver:
         options = NodeOptions(
@@ -103,6 +153,9 @@ def run(arguments: argparse.Namespace) -> int:
             rollout_backend=arguments.rollout_backend,
             supervisor_fd=arguments.supervisor_fd,
             forkserver=forkserver,
+            preferences=preferences,
+            data=data,
+            base=base,
         )
         asyncio.run(run_node(options))
     return 0
@@ -113,6 +166,44 @@ def thread_count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"expected a number of threads from 1, got {text!r}")
     return int(text)
+
+
+def _micro_batch_size(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"expected a number of examples from 1, got {text!r}")
+    return int(text)
+
+
+def _preferences(arguments: argparse.Namespace) -> Preferences:
+    if arguments.precision == "4bit" and arguments.rollouts:
+        raise UserError("--rollouts cannot generate with --precision 4bit; leave out one of them")
+    if arguments.precision == "4bit" and find_spec("bitsandbytes") is None:
+        raise UserError(
+            "--precision 4bit needs bitsandbytes, which is not installed: "
+            "python -m pip install bitsandbytes"
+        )
+    return Preferences(
+        precision=None if arguments.precision == "auto" else arguments.precision,
+        micro_batch_size=arguments.micro_batch,
+        gradient_checkpointing={"on": True, "off": False}.get(arguments.gradient_checkpointing),
+    )
+
+
+def _data_path(name: str) -> str:
+    """Makes it absolute, because a later `join` may be started in another directory."""
+    path = os.path.expanduser(name)
+    if os.path.exists(path):
+        return str(Path(path).absolute())
+    if any(glob.iglob(path, recursive=True)):
+        return os.path.join(glob.escape(os.getcwd()), path)
+    raise UserError(f"--data {name}: there is no such file or folder")
+
+
+def _base_folder(name: str) -> Path:
+    path = os.path.expanduser(name)
+    if not os.path.isdir(path):
+        raise UserError(f"--base {name}: there is no such folder; name one with the model's files")
+    return Path(path).absolute()
 
 
 def _directory(invite: str | None, chosen: Path | None) -> Path:

@@ -91,6 +91,7 @@ def summary(status: JsonObject) -> list[str]:
         _leads(status),
         f"tokens        {ledger}",
         f"traffic       {sent} sent, {received} received",
+        *_setup(status),
     ]
     if learner["last_error"] and learner["state"] == LearnerState.RESTARTING:
         lines.append(f"problem       {learner['last_error']}")
@@ -110,11 +111,33 @@ def in_bytes(count: float) -> str:
     return f"{count:.1f} TB"
 
 
+def _setup(status: JsonObject) -> list[str]:
+    """Lines on fit, files and progress. A node of version 0.1.0 reports none of these."""
+    files, fit = status.get("files", {}), status["learner"].get("fit")
+    num_shards = files.get("shards_total")
+    rows = [
+        ("computes in", fit and f"{fit['words']} ({fit['reason']})"),
+        ("base model", files.get("base_source")),
+        ("data", files.get("data_source")),
+        *(("", note) for note in files.get("data_notes", ())),
+        ("shards", num_shards and f"{files['shards_held']} of {num_shards} on this machine"),
+        *(("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ())),
+        ("problem", files.get("problem")),
+    ]
+    return [f"{name:<14}{text}" for name, text in rows if text]
+
+
+def _held_out(learner: JsonObject) -> str:
+    for key, unit in (("held_out_loss_per_token", "token"), ("held_out_loss", "byte")):
+        if learner.get(key) is not None:
+            return f"{_number(learner[key])} nats per {unit}"
+    return _number(None)
+
+
 def _progress(status: JsonObject) -> str:
     learner, learning = status["learner"], status["learning"]
     if learning is None:
-        held_out = _number(learner["held_out_loss"])
-        return f"loss          {_number(learner['loss'])}, held out {held_out}"
+        return f"loss          {_number(learner['loss'])}, held out {_held_out(learner)}"
     step = "no step yet" if learning["step"] is None else f"of step {learning['step']}"
     return f"reward        {_number(learning['reward'])}, {step}"
 

@@ -12,6 +12,7 @@ from p2pdiloco.protocol.naming import PeerId
 from p2pdiloco.protocol.placement import Rules
 from p2pdiloco.protocol.turns import Step
 from p2pdiloco.rl.rules import limits_of, rl_of, rulebook_of, step_of, task_of
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco_bootstrap.serving import Traffic, sender
 from p2pdiloco_daemon.exchange import Exchange
@@ -31,19 +32,21 @@ from p2pdiloco_daemon.status import view
 class RlPart:
     """`learner` and `rollouts` are None before they are started."""
 
-    def __init__(self, signed: SignedSpec, shell: NodeShell, traffic: Traffic) -> None:
+    def __init__(
+        self, signed: SignedSpec, shell: NodeShell, traffic: Traffic, files: RunFiles
+    ) -> None:
         """UserError if this machine lacks what the run's tasks need."""
         task_of(signed.spec)
         self.learner: learners.Learner | None = None
         self.rollouts: Rollouts | None = None
-        self._spec = signed.spec
+        self._spec = files.localized(signed.spec)
         self._run_id = signed.run_id
         self._traffic = traffic
         self._swarm = SwarmView(shell)
         rl = rl_of(signed.spec)
         self._checker = Checker(
             own=lambda: self.rollouts,
-            rulebook_of=partial(rulebook_of, signed.spec, signed.run_id),
+            rulebook_of=partial(rulebook_of, self._spec, signed.run_id),
             replayed_share=rl.replayed_share,
             rng=random.SystemRandom(),
         )

@@ -35,6 +35,8 @@ def metrics_text(status: Status) -> str:
 def _families(status: Status) -> Iterator[_Family]:
     yield from _node(status)
     yield from _learner(status)
+    yield from _fit(status)
+    yield from _files(status)
     yield from _tokens(status)
     yield from _learning(status)
     yield from _rollouts(status)
@@ -71,6 +73,9 @@ def _learner(status: Status) -> Iterator[_Family]:
     yield _gauge("step_seconds", "Recent duration of one inner step.", learner.step_s)
     yield _gauge("training_loss", "Training loss, nats per token.", learner.loss)
     yield _gauge("held_out_loss", "Held-out loss, nats per byte.", learner.held_out_loss)
+    yield _gauge(
+        "held_out_loss_per_token", "Held-out loss, nats per token.", learner.held_out_loss_per_token
+    )
     yield _gauge("stall_ratio", "Share of time the swarm costs the learner.", learner.stall_share)
     yield _counter("compute_seconds_total", "Time in inner steps.", learner.compute_s)
     yield _counter(
@@ -84,6 +89,23 @@ def _learner(status: Status) -> Iterator[_Family]:
         "Part of it in which other programs had the cores.",
         learner.stall_queued_s,
     )
+
+
+def _fit(status: Status) -> Iterator[_Family]:
+    if fit := status.learner.fit:
+        precision = (({"precision": fit.precision}, 1),)
+        yield _Family("precision_info", "gauge", "The learner's precision; always 1.", precision)
+        yield _gauge("micro_batch_size", "Examples computed at once.", fit.micro_batch_size)
+        yield _gauge("gradient_checkpointing", "1 if it is on.", fit.gradient_checkpointing)
+
+
+def _files(status: Status) -> Iterator[_Family]:
+    files = status.files
+    left = sum(max(0, p.total_bytes - p.done_bytes) for p in status.progress if p.total_bytes)
+    yield _gauge("shards_held", "Training shards on this node's disk.", files.shards_held)
+    yield _gauge("shards_in_run", "Training shards that the run carries.", files.shards_total)
+    yield _gauge("file_unavailable", "1 while a needed file cannot be had.", bool(files.problem))
+    yield _gauge("progress_left_bytes", "What is left of the files being fetched or read.", left)
 
 
 def _tokens(status: Status) -> Iterator[_Family]:

@@ -92,6 +92,46 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Fit:
+    """How the learner computes on this machine."""
+
+    precision: str
+    micro_batch_size: int
+    gradient_checkpointing: bool
+    reason: str
+    words: str
+    """The three settings, for people."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """Tokenizing, checking, downloading or fetching that is under way."""
+
+    what: str
+    done_bytes: int
+    total_bytes: int | None
+    percent: float | None
+    bytes_per_s: float | None
+    left_s: float | None
+    words: str
+    """The numbers, for people."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Files:
+    """Where the data and the base model come from; None for what the run does not carry."""
+
+    data_source: str | None = None
+    data_notes: Sequence[str] = ()
+    """What was read and skipped of this member's own data."""
+    base_source: str | None = None
+    shards_held: int | None = None
+    shards_total: int | None = None
+    problem: str | None = None
+    """Why a file cannot be had just now."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Learner:
     state: LearnerState = LearnerState.STARTING
     step: int = 0
@@ -102,6 +142,9 @@ class Learner:
     """Recent training loss, nats per token."""
     held_out_loss: float | None = None
     """Nats per byte of text that nobody trains on."""
+    held_out_loss_per_token: float | None = None
+    """The same in nats per token, the unit of `loss`."""
+    fit: Fit | None = None
     device: str | None = None
     num_parameters: int | None = None
     stall_share: float = 0.0
@@ -426,11 +469,15 @@ class Status:
     """What this node is doing, in one sentence that a volunteer understands."""
     uptime_s: float
     page_url: str | None = None
+    progress: Sequence[Progress] = ()
+    files: Files = field(default_factory=Files)
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()
     """(inner step, training loss in nats per token)."""
     held_out_curve: Sequence[CurvePoint] = ()
     """(inner step, held-out loss in nats per byte)."""
+    held_out_per_token_curve: Sequence[CurvePoint] = ()
+    """(inner step, held-out loss in nats per token)."""
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share of it)."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
@@ -468,6 +515,7 @@ class Status:
             self,
             loss_curve=self.loss_curve[-CURVE_POINTS_MAX:],
             held_out_curve=self.held_out_curve[-CURVE_POINTS_MAX:],
+            held_out_per_token_curve=self.held_out_per_token_curve[-CURVE_POINTS_MAX:],
             reward_curve=self.reward_curve[-CURVE_POINTS_MAX:],
             rounds=self.rounds[:ROUNDS_MAX],
             members=self.members[:MEMBERS_MAX],

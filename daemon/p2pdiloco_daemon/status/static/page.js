@@ -146,6 +146,25 @@ function drawHero(status) {
   document.title = `${STATES[status.state] || status.state} · ${clean(status.run.name)}`;
 }
 
+function drawProgress({ progress }) {
+  fill(byId("progress"), progress.map(({ what, words, percent }) => el("li", "",
+    el("span", "", what), el("span", "soft", words),
+    withAttributes(el("progress", ""), { "max": 100, "aria-label": what, ...(percent === null ? {} : { value: percent }) }))));
+}
+
+function drawSetup({ files, learner: { fit } }) {
+  const facts = [
+    ["Computes in", fit && `${fit.words} (${fit.reason})`],
+    ["Base model", files.base_source],
+    ["Data", files.data_source],
+    ["Shards here", files.shards_total && `${count(files.shards_held)} of ${count(files.shards_total)}`],
+  ].filter(([, words]) => words);
+  byId("setup-card").hidden = !facts.length;
+  fill(byId("setup"), facts.map(([term, words]) => el("div", "", el("dt", "", term), el("dd", "", words))));
+  byId("data-notes").hidden = !files.data_notes.length;
+  fill(byId("data-notes"), files.data_notes.map((note) => el("li", "soft", note)));
+}
+
 function problems(status) {
   const { learner, checkpoint, tokens, rollouts } = status;
   const found = [];
@@ -154,6 +173,7 @@ function problems(status) {
   if (rollouts && rollouts.last_error && rollouts.state !== "serving") {
     found.push(`Rollouts: ${rollouts.last_error}`);
   }
+  if (status.files.problem) found.push(status.files.problem);
   if (checkpoint.error) found.push(`Checkpoint not saved, training goes on: ${checkpoint.error}`);
   if (!tokens.adds_up) found.push("The token ledger does not add up. Please report this as a bug.");
   return found;
@@ -176,7 +196,7 @@ function drawFigures(status) {
 
 /** The figure that says how well the model has learnt so far. */
 function learntFigure({ learner, learning }) {
-  if (!learning) return ["Held-out loss", decimals(learner.held_out_loss, 3), "nats per byte"];
+  if (!learning) return ["Held-out loss", decimals(learner.held_out_loss_per_token, 3), "nats per token"];
   const note = learning.step === null
     ? "no rollouts yet" : `step ${whole.format(learning.step)}, drift ${decimals(learning.drift, 4)}`;
   return ["Reward", decimals(learning.reward, 3), note];
@@ -437,7 +457,7 @@ const LOSS_CHART = {
   why: "Lower is better: how surprised the model is by the next piece of text.",
   training: "training",
   heldOut: "held out",
-  unit: "nats",
+  unit: "nats per token",
   over: "inner steps of this node",
 };
 const REWARD_CHART = {
@@ -473,7 +493,7 @@ const chart = {
     setText("chart-title", this.words.title);
     setText("chart-why", this.words.why);
     this.training = status.learning ? [] : known(status.loss_curve);
-    this.heldOut = known(status.learning ? status.reward_curve : status.held_out_curve);
+    this.heldOut = known(status.learning ? status.reward_curve : status.held_out_per_token_curve);
     this.draw();
   },
 
@@ -663,6 +683,8 @@ function axes(scale, width, height, words) {
 function draw(status) {
   drawFrame(status);
   drawHero(status);
+  drawProgress(status);
+  drawSetup(status);
   drawFigures(status);
   chart.show(status);
   apart.show(status);

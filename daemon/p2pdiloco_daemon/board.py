@@ -1,0 +1,42 @@
+"""The status of a node from its first second on, before most of its parts exist."""
+
+import asyncio
+from dataclasses import replace
+from importlib.metadata import version
+
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.report import Reporter
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.storage.place import Place
+
+
+class StatusBoard:
+    """What the page reads: a few words while the node starts, then the reporter's."""
+
+    def __init__(self, place: Place, peer_id: str, started: float) -> None:
+        self._place = place
+        self.started = started
+        self.sentence = "Starting."
+        self.peer_id = peer_id
+        self.page_url: str | None = None
+        self.reporter: Reporter | None = None
+        self.run_name = ""
+        self.provision = ProvisionReport()
+
+    def read(self) -> view.Status:
+        status = self.reporter.status() if self.reporter else self._starting()
+        return replace(status, files=self.provision.files, progress=self.provision.progress())
+
+    def _starting(self) -> view.Status:
+        return view.Status(
+            protocol_version=PROTOCOL_VERSION,
+            app_version=version("p2pdiloco"),
+            peer_id=self.peer_id,
+            node_name=self.peer_id[-8:],
+            run=view.Run(id=self._place.run_id, name=self.run_name),
+            state=view.NodeState.STARTING,
+            sentence=self.sentence,
+            uptime_s=asyncio.get_running_loop().time() - self.started,
+            page_url=self.page_url,
+        )

@@ -1,0 +1,48 @@
+"""The options of a node, and which of them a run allows."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.fit import Preferences
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.children.forkserver import Forkserver
+from p2pdiloco_daemon.rollouts.backends import TORCH
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeOptions:
+    """What a person decides about a node."""
+
+    directory: Path
+    invite: str | None
+    status_port: int
+    listen: tuple[str, int]
+    device: str
+    threads: int
+    rollouts: bool = False
+    """Whether to answer completions, too; in an rl run a node generates in any case."""
+    rollout_backend: str = TORCH
+    supervisor_fd: int | None = None
+    """See `stop_signals`."""
+    forkserver: Forkserver | None = None
+    """Makes learners and rollout workers at once."""
+    preferences: Preferences = field(default_factory=Preferences)
+    data: tuple[str, ...] = ()
+    """The member's own data, as absolute paths or patterns."""
+    base: Path | None = None
+    """A folder with the checkpoint that the run adapts."""
+
+    def require_suitable(self, spec: RunSpec) -> None:
+        """UserError for an option that this run cannot honour."""
+        if self.data and spec.data.source != "own":
+            raise UserError(
+                f"the run {spec.name} trains on what its owner chose, so your data would not be "
+                'used; leave out --data, which is for runs with data.source = "own"'
+            )
+        if spec.adapter is None and (self.base or self.preferences.precision == "4bit"):
+            flag = "--base" if self.base else "--precision 4bit"
+            raise UserError(
+                f"{flag} is for the frozen base under an adapter, but the run {spec.name} trains "
+                f"all weights; leave out {flag}"
+            )

@@ -1,0 +1,107 @@
+"""Finds the peers that have a file, by asking a sample of them for its first byte."""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from math import inf
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.spec import RunFile
+from p2pdiloco_bootstrap.shelf import file_path
+from p2pdiloco_daemon.exchange import Busy, Chunk, Exchange
+
+MEMBERS_ASKED_MAX = 16
+
+SAMPLE_KEPT_S = 30.0
+"""After this time the members are looked up again, and unreachable ones get another chance."""
+
+ANSWER_S = 20.0
+"""A peer whose uplink is full may take seconds to send one byte."""
+
+GRACE_S = 0.5
+"""Once one peer has the file, the others are waited for only this long."""
+
+BAN_S = 600.0
+"""A peer that sent a wrong file is not asked for it meanwhile; a restart repairs its copy."""
+
+
+class Donors:
+    """`find_members` returns the other members that are known now, alive or not."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        first_peers: Sequence[str],
+        find_members: Callable[[], Awaitable[Sequence[str]]],
+    ) -> None:
+        self.first_peers = first_peers
+        self._exchange = exchange
+        self._find_members = find_members
+        self._sample: list[str] = []
+        self._sampled_at = -inf
+        self._banned_until: dict[tuple[str, RunFile], float] = {}
+        self._now = asyncio.get_running_loop().time
+
+    async def of(self, file: RunFile, *, patient: bool = False) -> list[str]:
+        """Members that have it, then first peers that do, then peers that are slow to answer.
+
+        A `patient` call waits for every answer instead, and returns only peers that have it.
+        """
+        await self._renew_sample()
+        asked = [peer for peer in self._sample if (peer, file) not in self._banned_until]
+        answers = await self._ask_all(asked, file, ANSWER_S if patient else GRACE_S)
+        holders = [peer for peer in asked if answers.get(peer)]
+        slow = [peer for peer in asked if peer not in answers]
+        return holders + slow if holders and not patient else holders
+
+    def why_none(self, file: RunFile) -> str:
+        if any(banned == file for _, banned in self._banned_until):
+            return "the peers that have it sent wrong bytes"
+        return "no reachable peer has it" if self._sample else "no peer can be reached"
+
+    def ban(self, peer: str, file: RunFile) -> None:
+        self._banned_until[peer, file] = self._now() + BAN_S
+
+    def look_again(self) -> None:
+        self._sampled_at = -inf
+
+    async def _renew_sample(self) -> None:
+        if self._now() < self._sampled_at + SAMPLE_KEPT_S:
+            return
+        members = sorted(set(await self._find_members()) - set(self.first_peers))
+        random.shuffle(members)
+        self._sample = [*members[:MEMBERS_ASKED_MAX], *self.first_peers]
+        self._sampled_at = now = self._now()
+        self._banned_until = {key: end for key, end in self._banned_until.items() if end > now}
+
+    async def _ask_all(
+        self, peers: Sequence[str], file: RunFile, grace_s: float
+    ) -> dict[str, bool]:
+        answers: dict[str, bool] = {}
+
+        async def ask(peer: str) -> None:
+            has_it = await self._has(peer, file)
+            if has_it and not any(answers.values()) and not deadline.expired():
+                deadline.reschedule(self._now() + grace_s)
+            answers[peer] = has_it
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2 * ANSWER_S) as deadline, asyncio.TaskGroup() as group:
+                for peer in peers:
+                    group.create_task(ask(peer), name=f"asking {peer}")
+        return answers
+
+    async def _has(self, peer: str, file: RunFile) -> bool:
+        place = memoryview(bytearray(1))
+        chunk = Chunk(file_path(file.sha256), 0, file.num_bytes, place, ANSWER_S, lambda: None)
+        try:
+            await self._exchange.fetch_chunk(peer, chunk)
+        except Busy:
+            return True
+        except PeerError:
+            return False
+        except OSError:
+            self._sample = [other for other in self._sample if other != peer]
+            return False
+        return True

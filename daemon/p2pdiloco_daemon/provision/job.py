@@ -1,0 +1,149 @@
+"""One piece of blocking work in a child process, which is killed when its caller is cancelled."""
+
+import asyncio
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+
+from p2pdiloco.data.records import Progress
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco_daemon.children.channel import MessageReader, pack
+from p2pdiloco_daemon.children.child import EXIT_S, Child, start_child
+from p2pdiloco_daemon.children.forkserver import FORK_S, Forkserver
+
+PROGRESS_EVERY_S = 0.2
+TEXT_CHARACTERS_MAX = 4000
+_READ_BYTES = 1 << 16
+
+OnNote = Callable[[str], None]
+
+
+class JobFailed(Exception):
+    """The job refused, died or fell silent; the message says which."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Job:
+    """`module` calls `serve_job` when it is run."""
+
+    name: str
+    module: str
+    arguments: str
+    first_answer_s: float
+    """How long the work may take to report anything, once the process has done its imports."""
+    silence_s: float
+    """How long it may be silent after that."""
+    forkserver: Forkserver | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Start:
+    """The job's arguments; the child answers with an empty one when it begins."""
+
+    arguments: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Progressed:
+    done_bytes: int
+    total_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Noted:
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Ended:
+    error: str
+
+
+async def run_job(job: Job, progress: Progress, on_note: OnNote = lambda text: None) -> None:
+    """Returns when the work is done and its process is gone; JobFailed otherwise."""
+    child = await _start(job)
+    last_words = asyncio.create_task(child.keep_last_words(), name=job.name)
+    try:
+        child.send(_Start(job.arguments))
+        with suppress(ConnectionError):
+            return await _listen(job, child, progress, on_note)
+        await child.ends_within(EXIT_S)
+    finally:
+        child.kill()
+        child.writer.close()
+        await child.ends_within(EXIT_S)
+        await asyncio.wait((last_words,), timeout=EXIT_S)
+    raise JobFailed(child.last_words())
+
+
+def serve_job(work: Callable[[str, Progress, OnNote], None]) -> None:
+    """The child's side: calls `work` with the job's arguments."""
+    control, reader = socket.socket(fileno=int(sys.argv[1])), MessageReader([_Start])
+    sent_at = -inf
+
+    def progress(done_bytes: int, total_bytes: int | None) -> None:
+        nonlocal sent_at
+        if time.monotonic() >= sent_at + PROGRESS_EVERY_S:
+            sent_at = time.monotonic()
+            control.sendall(pack(_Progressed(int(done_bytes), int(total_bytes or 0))))
+
+    def note(text: str) -> None:
+        control.sendall(pack(_Noted(_sendable(text))))
+
+    with control:
+        pieces = iter(lambda: control.recv(_READ_BYTES), b"")
+        start = next(message for piece in pieces for message in reader.feed(piece))
+        control.sendall(pack(_Start("")))
+        try:
+            work(start.arguments, progress, note)
+        except P2PDilocoError as error:
+            control.sendall(pack(_Ended(_sendable(str(error)))))
+        else:
+            control.sendall(pack(_Ended("")))
+
+
+async def _start(job: Job) -> Child[_Start]:
+    no_memory = os.open(os.devnull, os.O_RDONLY)
+    try:
+        return await start_child(job.name, job.module, 1, no_memory, job.forkserver)
+    except OSError as error:
+        raise JobFailed(f"{job.name} cannot be started: {error}") from error
+    finally:
+        os.close(no_memory)
+
+
+async def _listen(job: Job, child: Child[_Start], progress: Progress, on_note: OnNote) -> None:
+    """ConnectionError if the process ends without a result."""
+    reader: MessageReader[object] = MessageReader([_Start, _Progressed, _Noted, _Ended])
+    timeout_s = FORK_S
+    while data := await _read(child, timeout_s):
+        for message in reader.feed(data):
+            timeout_s = job.first_answer_s if isinstance(message, _Start) else job.silence_s
+            match message:
+                case _Progressed(done_bytes, total_bytes):
+                    progress(done_bytes, total_bytes or None)
+                case _Noted(text):
+                    on_note(text)
+                case _Ended(""):
+                    return
+                case _Ended(error):
+                    raise JobFailed(error)
+    raise ConnectionError
+
+
+async def _read(child: Child[_Start], timeout_s: float) -> bytes:
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await child.reader.read(_READ_BYTES)
+    except TimeoutError:
+        raise JobFailed(f"{child.name} made no progress for {timeout_s:.0f} s") from None
+
+
+def _sendable(text: str) -> str:
+    """File names need not be valid Unicode."""
+    return text[:TEXT_CHARACTERS_MAX].encode(errors="backslashreplace").decode()

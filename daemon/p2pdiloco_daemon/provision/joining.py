@@ -1,0 +1,45 @@
+"""The node on the network while it gets its files, before it takes part in the protocol."""
+
+import asyncio
+from contextlib import suppress
+
+from p2pdiloco_bootstrap.discovery import Discovery
+from p2pdiloco_bootstrap.host import Host
+from p2pdiloco_bootstrap.serving import Traffic, new_application
+from p2pdiloco_bootstrap.shelf import MESSAGE_BYTES_MAX, add_files
+from p2pdiloco_daemon.network import Network
+from p2pdiloco_daemon.node import Expected
+from p2pdiloco_daemon.provision.provisioner import Provisioner
+from p2pdiloco_daemon.storage.holdings import Holdings
+
+
+async def find_members(network: Network, run_id: str, holdings: Holdings) -> list[str]:
+    """The other members: those in the DHT, and those remembered on disk."""
+    remembered = await holdings.disk.run(holdings.load_peers)
+    if (host := network.host) is None:
+        return []
+    found: list[str] = []
+    with suppress(*Expected):
+        found = [member.peer for member in await Discovery(host, run_id).members()]
+    for peer in remembered.keys() - found:
+        host.remember(peer, remembered[peer])
+    return [peer for peer in (*found, *remembered) if peer != host.peer_id]
+
+
+async def prepare_while_serving(
+    provisioner: Provisioner, network: Network, run_id: str, traffic: Traffic
+) -> None:
+    """Serves what is here already: two restarted nodes may each lack a file that the other has."""
+    is_serving = asyncio.Event()
+
+    async def serve(host: Host) -> None:
+        host.consult(Discovery(host, run_id))
+        app = new_application(MESSAGE_BYTES_MAX)
+        add_files(app, provisioner.store.served, traffic)
+        async with host.serving(app):
+            is_serving.set()
+            await asyncio.Event().wait()
+
+    async with network.working(serve):
+        await is_serving.wait()
+        await provisioner.prepare()

@@ -1,0 +1,115 @@
+"""Fetches a file from several peers at once, one segment after the other.
+
+Only the whole file has a digest. If a file from several sources is wrong, it is fetched again from
+one donor at a time, which shows who sends wrong bytes.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+
+from p2pdiloco.data.records import Progress
+from p2pdiloco.spec import RunFile
+from p2pdiloco_bootstrap.shelf import file_path
+from p2pdiloco_daemon.exchange import Chunk, Exchange
+from p2pdiloco_daemon.fetch import KEPT, Gathering, NotGathered, gather_chunks
+from p2pdiloco_daemon.provision.donors import ANSWER_S, Donors
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.provision.store import FileStore
+
+SEGMENT_BYTES = 32 << 20
+"""What is in memory of a file. Donors are chosen anew for each segment."""
+
+WRITE_EVERY_S = 0.5
+
+ATTEMPTS_MAX = 3
+"""One from all donors, then from single ones; the next `fetch` goes on with those that are left."""
+
+logger = logging.getLogger(__name__)
+
+
+class Unavailable(Exception):
+    """A file cannot be had from peers just now."""
+
+    def __init__(self, file: RunFile, reason: str) -> None:
+        super().__init__(f"Cannot get {file.name}: {reason}.")
+
+
+class PeerFetcher:
+    """Fetches one file at a time."""
+
+    def __init__(
+        self, exchange: Exchange, donors: Donors, store: FileStore, report: ProvisionReport
+    ) -> None:
+        self.donors = donors
+        self._exchange = exchange
+        self._store = store
+        self._report = report
+        self._was_wrong: set[RunFile] = set()
+
+    async def fetch(self, file: RunFile) -> None:
+        """Returns when the store has the file. After Unavailable or StoreError it can resume."""
+        twin = self._store.served.get(file.sha256)
+        if self._store.has(file) or (twin and await self._store.adopt(file, [twin])):
+            return
+        for _ in range(ATTEMPTS_MAX):
+            sources = await self._download(file)
+            if await self._store.finish(file):
+                return
+            names = ", ".join(sorted(source[-8:] or "an earlier attempt" for source in sources))
+            logger.warning("%s from %s has a wrong digest; it is fetched again", file.name, names)
+            self._was_wrong.add(file)
+            if len(sources) == 1 and KEPT not in sources:
+                self.donors.ban(sources.pop(), file)
+        raise Unavailable(file, "peers sent wrong bytes")
+
+    async def _download(self, file: RunFile) -> set[str]:
+        """Completes the partial file, and returns where its bytes came from."""
+        offset = await self._store.resume_offset(file)
+        sources = {KEPT} if offset else set()
+        with self._report.working(f"Fetching {file.name} from peers") as progress:
+            progress(offset, file.num_bytes)
+            for start in range(offset, file.num_bytes, SEGMENT_BYTES):
+                donors = await self._choose_donors(file, sources)
+                try:
+                    sources |= await self._segment(file, start, donors, progress)
+                except NotGathered as error:
+                    raise Unavailable(file, "the peers that have it stopped sending") from error
+        return sources
+
+    async def _choose_donors(self, file: RunFile, sources: set[str]) -> list[str]:
+        is_suspect = file in self._was_wrong
+        donors = await self.donors.of(file, patient=is_suspect)
+        if not donors:
+            raise Unavailable(file, self.donors.why_none(file))
+        if is_suspect:
+            return [max(donors, key=lambda d: (d in sources, d in self.donors.first_peers))]
+        return donors
+
+    async def _segment(
+        self, file: RunFile, start: int, donors: Sequence[str], progress: Progress
+    ) -> set[str]:
+        """Appends each chunk to the partial file soon after all chunks before it have arrived."""
+        body, path = Gathering(min(SEGMENT_BYTES, file.num_bytes - start)), file_path(file.sha256)
+
+        async def fetch(donor: str, at: int, place: memoryview, alive: Callable[[], None]) -> None:
+            chunk = Chunk(path, start + at, file.num_bytes, place, ANSWER_S, alive)
+            await self._exchange.fetch_chunk(donor, chunk)
+
+        gathering = asyncio.create_task(gather_chunks(donors, body, fetch), name=file.name)
+        num_written, has_ended = 0, False
+        try:
+            while not has_ended:
+                await asyncio.wait((gathering,), timeout=WRITE_EVERY_S)
+                has_ended = gathering.done()
+                while num_written in body.donors:
+                    await self._store.append(file, memoryview(body.data)[body.span(num_written)])
+                    self._report.set_problem(None)
+                    num_written += 1
+                progress(start + body.num_bytes_here, file.num_bytes)
+            gathering.result()
+        finally:
+            gathering.cancel()
+            await asyncio.wait((gathering,))
+            body.data = bytearray()  # cancelled tasks hold `body` until the next garbage collection
+        return set(body.donors.values())

@@ -1,0 +1,97 @@
+"""Gets everything that the learner's first step needs. What may be refused comes first."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.run_files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.provision.base_model import BaseFetcher
+from p2pdiloco_daemon.provision.donors import Donors
+from p2pdiloco_daemon.provision.own_data import own_paths, tokenize
+from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.provision.shards import ShardKeeper
+from p2pdiloco_daemon.provision.store import FileStore
+
+RETRY_S = (2.0, 30.0)
+"""The first and the longest pause after a failure; it doubles."""
+
+
+class Provisioner:
+    """`store` has what this node serves; `shards` is None unless the run carries its data."""
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        options: NodeOptions,
+        node_key: str,
+        exchange: Exchange,
+        donors: Donors,
+        report: ProvisionReport,
+    ) -> None:
+        self._spec = spec
+        self._options = options
+        self._report = report
+        self._files = RunFiles.in_directory(options.directory)
+        self._is_own = spec.data.source == "own"
+        self.store = FileStore(self._files.root, report)
+        self._peers = PeerFetcher(exchange, donors, self.store, report)
+        self.shards: ShardKeeper | None = None
+        if not self._is_own and (shards := training_shards(spec)):
+            first = first_shard(spec.seed, node_key, len(shards))
+            self.shards = ShardKeeper(shards, first, self.store, self._peers, report)
+
+    async def prepare(self) -> None:
+        """Tries for ever, and says what is in the way. UserError for what waiting cannot mend."""
+        spec, options = self._spec, self._options
+        self._require_tokenizer()
+        paths = await self._choose_data()
+        await self.store.scan(f for f in listed(spec) if not (paths and f.name.startswith("data/")))
+        base = BaseFetcher(spec, self.store, self._peers, self._report)
+        if options.base:
+            await self._retry(partial(base.take_from, options.base))
+        await self._fetch("tokenizer/")
+        await self._fetch("model/")
+        if paths:
+            await tokenize(spec, self._files, paths, self._report, options.forkserver)
+        await self._retry(base.fetch)
+        if self.shards:
+            await self._fetch(f"data/{HELD_OUT_SHARD}")
+            await self._retry(self.shards.fetch_first)
+
+    def _require_tokenizer(self) -> None:
+        """A path in the spec is the owner's, and must not be opened on this machine."""
+        if self._spec.data.tokenizer != "bytes" and not listed(self._spec, "tokenizer/"):
+            raise UserError("this run does not carry its tokenizer; its owner must make it anew")
+
+    async def _choose_data(self) -> list[str]:
+        """Says where the data comes from, and returns the member's own paths, if any."""
+        if self._is_own:
+            paths = await asyncio.to_thread(own_paths, self._files, self._options.data)
+            self._report.set_data_source(f"{', '.join(paths)}, which never leaves this machine")
+            return paths
+        if self.shards:
+            self._report.set_data_source("carried by the run, fetched from peers as needed")
+        return []
+
+    async def _fetch(self, prefix: str) -> None:
+        for file in listed(self._spec, prefix):
+            await self._retry(partial(self._peers.fetch, file))
+
+    async def _retry(self, step: Callable[[], Awaitable[None]]) -> None:
+        pause_s, longest_s = RETRY_S
+        while True:
+            try:
+                await step()
+            except (Unavailable, StoreError) as error:
+                self._report.set_problem(f"{error} This node keeps trying.")
+            else:
+                self._report.set_problem(None)
+                return
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, longest_s)
+            self._peers.donors.look_again()

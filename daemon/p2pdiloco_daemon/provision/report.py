@@ -1,0 +1,66 @@
+"""What the log, the terminal and the page say about getting a run's files."""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from p2pdiloco.data.records import Progress
+from p2pdiloco_daemon.progress import Meter, showing
+from p2pdiloco_daemon.status import view
+
+logger = logging.getLogger(__name__)
+
+
+class ProvisionReport:
+    """It may name the member's own files, so nothing in it is ever sent to a peer."""
+
+    def __init__(self) -> None:
+        self.files = view.Files()
+        self._meters: list[Meter] = []
+
+    @contextmanager
+    def working(self, what: str) -> Iterator[Progress]:
+        """Shows a progress bar in the terminal and on the page, as long as the block lasts."""
+        meter = Meter(what)
+        self._meters.append(meter)
+        try:
+            with showing(meter) as progress:
+                yield progress
+        finally:
+            self._meters.remove(meter)
+
+    def progress(self) -> list[view.Progress]:
+        return [
+            view.Progress(
+                what=meter.what,
+                done_bytes=meter.done_bytes,
+                total_bytes=meter.total_bytes,
+                percent=meter.percent,
+                bytes_per_s=meter.bytes_per_s,
+                left_s=meter.left_s,
+                words=str(meter),
+            )
+            for meter in self._meters
+        ]
+
+    def set_problem(self, problem: str | None) -> None:
+        if problem and problem != self.files.problem:
+            logger.warning("%s", problem)
+        self.files = replace(self.files, problem=problem)
+
+    def set_data_source(self, source: str) -> None:
+        logger.info("data: %s", source)
+        self.files = replace(self.files, data_source=source)
+
+    def add_data_note(self, line: str) -> None:
+        logger.info("%s", line)
+        self.files = replace(self.files, data_notes=(*self.files.data_notes, line))
+
+    def set_base_source(self, source: str) -> None:
+        if source != self.files.base_source:
+            logger.info("base model: %s", source)
+        self.files = replace(self.files, base_source=source)
+
+    def set_shards(self, num_held: int, num_total: int) -> None:
+        self.files = replace(self.files, shards_held=num_held, shards_total=num_total)

@@ -1,0 +1,107 @@
+"""Keeps the training shards on disk that the learner will read next."""
+
+import asyncio
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+
+from p2pdiloco.errors import StoreError
+from p2pdiloco.spec import RunFile
+from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.provision.store import FileStore
+from p2pdiloco_daemon.storage.files import disk_access
+
+SHARDS_AHEAD = 2
+
+BUDGET_BYTES = 2_000_000_000
+"""Of training shards. The one being read and those ahead of it are kept in any case."""
+
+FREE_BYTES_MIN = 1_000_000_000
+"""Shards make way for checkpoints when less than this is free."""
+
+RETRY_S = 30.0
+
+
+class ShardKeeper:
+    """The learner reads the shards that are on disk, in a circle that begins at `first`."""
+
+    def __init__(
+        self,
+        shards: Sequence[RunFile],
+        first: int,
+        store: FileStore,
+        peers: PeerFetcher,
+        report: ProvisionReport,
+    ) -> None:
+        self._shards = shards
+        self._current = first
+        self._store = store
+        self._peers = peers
+        self._report = report
+        self._moved = asyncio.Event()
+
+    def on_opened(self, index: int) -> None:
+        self._current = index
+        self._moved.set()
+
+    async def fetch_first(self) -> None:
+        """Makes sure of one shard; raises as `PeerFetcher.fetch` does."""
+        if not self._held():
+            failure = await self._fetch(self._circle(), 1)
+            if failure and not self._held():
+                raise failure
+        self._report.set_shards(len(self._held()), len(self._shards))
+
+    async def run(self) -> None:
+        """Follows the learner for ever."""
+        while True:
+            await self._moved.wait()
+            self._moved.clear()
+            if not await self.fetch_ahead():
+                await asyncio.sleep(RETRY_S)
+                self._moved.set()
+
+    async def fetch_ahead(self) -> bool:
+        """Gets the next shards that can be had. Returns whether none had to be skipped."""
+        failure: Exception | None
+        try:
+            failure = await self._fetch(self._circle()[1:], SHARDS_AHEAD)
+        except StoreError as error:
+            failure = error
+        with suppress(StoreError):
+            await self._evict()
+        num_held, num_total = len(self._held()), len(self._shards)
+        self._report.set_shards(num_held, num_total)
+        meanwhile = f"the learner repeats the shards that it holds ({num_held} of {num_total})"
+        self._report.set_problem(f"{failure} Until it arrives, {meanwhile}." if failure else None)
+        return failure is None
+
+    async def _fetch(self, shards: Sequence[RunFile], num_wanted: int) -> Unavailable | None:
+        """Gets the first `num_wanted` of `shards` that can be had, and returns the first miss."""
+        failure = None
+        for shard in shards:
+            try:
+                await self._peers.fetch(shard)
+                num_wanted -= 1
+            except Unavailable as error:
+                failure = failure or error
+            if not num_wanted:
+                break
+        return failure
+
+    async def _evict(self) -> None:
+        """Removes the shards whose next turn is furthest away."""
+        while len(self._held()) > 1 + SHARDS_AHEAD:
+            with disk_access(self._store.root):
+                free = (await asyncio.to_thread(shutil.disk_usage, self._store.root)).free
+            held = self._held()
+            if sum(shard.num_bytes for shard in held) <= BUDGET_BYTES and free >= FREE_BYTES_MIN:
+                return
+            await self._store.remove(held[-1])
+
+    def _circle(self) -> list[RunFile]:
+        return [*self._shards[self._current :], *self._shards[: self._current]]
+
+    def _held(self) -> list[RunFile]:
+        return [shard for shard in self._circle() if self._store.has(shard)]

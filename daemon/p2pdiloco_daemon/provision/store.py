@@ -1,0 +1,152 @@
+"""The run's files on this node's disk. A file gets its name only after its digest was checked.
+
+An unfinished file is `partial/SHA256` and holds the file's first bytes, so any source can resume
+it. A finished one may be a link to a person's own file: it is replaced or unlinked, never written.
+The disk is used in threads and in small blocks, so that every call can be cancelled.
+"""
+
+import asyncio
+import hashlib
+import logging
+import os
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from p2pdiloco.errors import StoreError
+from p2pdiloco.spec import RunFile
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.storage.files import disk_access
+
+BLOCK_BYTES = 8 << 20
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+class FileStore:
+    """Methods that write raise StoreError where the disk refuses."""
+
+    def __init__(self, root: Path, report: ProvisionReport) -> None:
+        self.root = root
+        self.served: dict[str, Path] = {}
+        """The checked files by SHA-256. Peers get these and no others."""
+        self._held: set[RunFile] = set()
+        self._report = report
+
+    def has(self, file: RunFile) -> bool:
+        return file in self._held
+
+    def missing(self, files: Iterable[RunFile]) -> list[RunFile]:
+        return [file for file in files if not self.has(file)]
+
+    async def scan(self, files: Iterable[RunFile]) -> None:
+        """Takes those of the files that are on disk and intact, and removes the damaged ones."""
+        found = await asyncio.to_thread(
+            lambda: [file for file in files if os.path.lexists(self.root / file.name)]
+        )
+        for file in found:
+            if await self._matches(file, self.root / file.name):
+                self._hold(file)
+            else:
+                logger.warning("%s is damaged and will be fetched again", self.root / file.name)
+                await self.remove(file)
+
+    async def adopt(self, file: RunFile, sources: Iterable[Path]) -> bool:
+        """Links, or else copies, the first of `sources` that has the file's digest."""
+        for source in sources:
+            if await self._matches(file, source):
+                return await self._link_or_copy(file, source)
+        return False
+
+    async def remove(self, file: RunFile) -> None:
+        self._held.discard(file)
+        self.served.clear()
+        self.served.update({held.sha256: self.root / held.name for held in self._held})
+        await _on_disk(self.root / file.name, _unlink)
+
+    def partial(self, file: RunFile) -> Path:
+        return self.root / "partial" / file.sha256
+
+    async def resume_offset(self, file: RunFile) -> int:
+        """How many bytes of the file have arrived."""
+        return await _on_disk(self.partial(file), lambda p: p.stat().st_size if p.exists() else 0)
+
+    async def append(self, file: RunFile, data: bytes | memoryview) -> None:
+        await _on_disk(self.partial(file), lambda path: _append(path, data))
+
+    async def finish(self, file: RunFile) -> bool:
+        """Gives what has arrived its name, or discards it and returns False if it is wrong."""
+        partial = self.partial(file)
+        if not await self._matches(file, partial):
+            await _on_disk(partial, _unlink)
+            return False
+        await _on_disk(self.root / file.name, partial.replace)  # `scan` catches a power cut
+        self._hold(file)
+        return True
+
+    def _hold(self, file: RunFile) -> None:
+        self._held.add(file)
+        self.served[file.sha256] = self.root / file.name
+
+    async def _link_or_copy(self, file: RunFile, source: Path) -> bool:
+        await _on_disk(self.partial(file), _unlink)
+        with suppress(StoreError):
+            await _on_disk(self.root / file.name, lambda path: _link(source.resolve(), path))
+            self._hold(file)
+            return True
+        with disk_access(source), self._report.working(f"Copying {file.name}") as progress:
+            async for end, block in _blocks(source, file.num_bytes):
+                await self.append(file, block)
+                progress(end, file.num_bytes)
+        return await self.finish(file)
+
+    async def _matches(self, file: RunFile, path: Path) -> bool:
+        digest = hashlib.sha256()
+        with suppress(OSError):
+            if (await asyncio.to_thread(path.stat)).st_size == file.num_bytes:
+                with self._report.working(f"Checking {file.name}") as progress:
+                    async for end, block in _blocks(path, file.num_bytes):
+                        await asyncio.to_thread(digest.update, block)
+                        progress(end, file.num_bytes)
+                return digest.hexdigest() == file.sha256
+        return False
+
+
+async def _on_disk(path: Path, action: Callable[[Path], T]) -> T:
+    """Runs `action(path)` in a thread, after creating the path's folder."""
+    with disk_access(path):
+        await asyncio.to_thread(path.parent.mkdir, parents=True, exist_ok=True)
+        return await asyncio.to_thread(action, path)
+
+
+async def _blocks(path: Path, num_bytes: int) -> AsyncIterator[tuple[int, bytes]]:
+    """Yields each block after the offset of its end."""
+    for offset in range(0, num_bytes, BLOCK_BYTES):
+        block = await asyncio.to_thread(_read, path, offset)
+        yield offset + len(block), block
+
+
+def _read(path: Path, offset: int) -> bytes:
+    with path.open("rb") as file:
+        file.seek(offset)
+        return file.read(BLOCK_BYTES)
+
+
+def _append(path: Path, data: bytes | memoryview) -> None:
+    with path.open("ab") as file:
+        file.write(data)
+
+
+def _unlink(path: Path) -> None:
+    path.unlink(missing_ok=True)
+
+
+def _link(source: Path, path: Path) -> None:
+    """A hard link outlives its source, but only a symbolic one can cross file systems."""
+    try:
+        path.hardlink_to(source)
+    except OSError:
+        path.symlink_to(source)

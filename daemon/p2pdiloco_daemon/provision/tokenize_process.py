@@ -1,0 +1,83 @@
+"""The job that turns a member's own files into shards, unless those on disk are up to date."""
+
+import hashlib
+import json
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+from p2pdiloco.data.examples import read_examples
+from p2pdiloco.data.paths import find_files
+from p2pdiloco.data.records import DataReport, Progress
+from p2pdiloco.data.shards import write_shards
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import DataSpec
+from p2pdiloco_daemon.children.background import work_in_background
+from p2pdiloco_daemon.provision.job import OnNote, serve_job
+from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.storage.place import IDENTITY_FILE
+
+RECEIPT_FILE = "own-shards.json"
+"""Says which files the shards were made of. It is written last."""
+
+
+def update_shards(
+    data: DataSpec, task: Literal["text", "chat"], files: RunFiles, progress: Progress
+) -> list[str]:
+    """Returns the report for the member. `data.paths` are absolute."""
+    receipt_path, inputs = files.root / RECEIPT_FILE, _fingerprint(data, files.root.parent)
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        receipt = json.loads(receipt_path.read_bytes())
+        if receipt["inputs"] == inputs and receipt["shards"] == _digests(files.data):
+            return [*receipt["lines"], "the files have not changed and were not tokenized again"]
+    report, tokenizer = DataReport(), load_tokenizer(data.tokenizer)
+    _, examples = read_examples(data, task, tokenizer, files.root, report, progress)
+    with disk_access(files.data):
+        with suppress(FileNotFoundError):
+            shutil.rmtree(files.data)
+        files.data.mkdir(parents=True)
+        made = write_shards(examples, task, tokenizer, data.sequence_length, files.data)
+        counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
+        lines = [*report.lines(), f"{counts}, {made.num_held_out:,} held out"]
+        receipt = {"inputs": inputs, "shards": _digests(files.data), "lines": lines}
+    write_whole(receipt_path, json.dumps(receipt).encode(), ())
+    return lines
+
+
+def _fingerprint(data: DataSpec, directory: Path) -> str:
+    """Changes when a file is added, removed or written."""
+    digest, key = hashlib.sha256(), (directory / IDENTITY_FILE).resolve()
+    for path in find_files(data.paths, directory, DataReport()):
+        if path.resolve() == key:
+            raise UserError(
+                f"it includes the node's directory {directory}, and so its private key; name a "
+                "folder that holds only data, or choose another --dir"
+            )
+        with disk_access(path):
+            stat = path.stat()
+        digest.update(ascii((str(path), stat.st_size, stat.st_mtime_ns, stat.st_ino)).encode())
+    return digest.hexdigest()
+
+
+def _digests(folder: Path) -> dict[str, str]:
+    digests = {}
+    for path in folder.glob("*.shard"):
+        with path.open("rb") as file:
+            digests[path.name] = hashlib.file_digest(file, "sha256").hexdigest()
+    return digests
+
+
+def _work(arguments: str, progress: Progress, note: OnNote) -> None:
+    packed, task, root, paths = json.loads(arguments)
+    local = {"paths": tuple(paths), "chat_template": None}  # the spec's are the owner's paths
+    data = DataSpec.model_validate_json(packed).model_copy(update=local)
+    for line in update_shards(data, task, RunFiles(Path(root)), progress):
+        note(line)
+
+
+if __name__ == "__main__":
+    work_in_background()
+    serve_job(_work)

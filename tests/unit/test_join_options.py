@@ -1,0 +1,28 @@
+"""What `join` refuses before it contacts anybody."""
+
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli import join
+from p2pdiloco_daemon.cli.main import build_parser
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        (["--data", ".", "--data", "chats.jsonl"], "chats.jsonl: there is no such file"),
+        (["--data", ""], "no such file"),
+        (["--base", "model"], "model: there is no such folder"),
+        (["--precision", "4bit", "--rollouts"], "leave out one"),
+        (["--precision", "4bit"], "python -m pip install bitsandbytes"),
+    ],
+)
+def test_a_mistake_is_told_at_once(
+    flags: list[str], words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(join, "find_spec", lambda name: None)
+    with pytest.raises(UserError, match=words):
+        join.run(build_parser().parse_args(["join", "--dir", "node", *flags]))
