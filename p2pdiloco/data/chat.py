@@ -6,11 +6,11 @@ out. A turn runs from the end of the generation prompt through the end-of-turn t
 never searched for role headers, and a template may rewrite or move earlier messages.
 """
 
+import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from os.path import commonprefix
+from dataclasses import dataclass, replace
 
 from jinja2 import TemplateError, TemplateSyntaxError
 from pydantic import JsonValue
@@ -37,6 +37,7 @@ _RENDER_ERRORS = (
     RuntimeError,
 )
 
+Span = tuple[int, int]
 Tools = list[JsonValue] | None
 
 
@@ -50,6 +51,8 @@ class _Layout:
 
     opening: str
     """From the end of the user's content to where the model starts to write."""
+    header: str
+    """The same in earlier turns, which may lack the start of a think block."""
     closing: re.Pattern[str]
     """From the end of the answer through the end of the turn. It may match nothing."""
     ending: str
@@ -86,10 +89,64 @@ class ChatTemplate:
         self._added: dict[str, int] = tokenizer.get_added_vocab()
         names = sorted(filter(str.strip, self._added), key=len, reverse=True)
         self._added_pattern = re.compile("|".join(map(re.escape, names)) or "(?!)")
+        self._unrecognized = {
+            token.content
+            for index, token in tokenizer.added_tokens_decoder.items()
+            if index not in tokenizer.encode(f"a{token.content}", add_special_tokens=False)
+        }
         self._layouts: dict[bool, _Layout] = {}
 
     def render(self, conversation: Conversation) -> RenderedChat:
         """Raises UnusableChatError if the template refuses it or leaves a part of it out."""
+        try:
+            return self._locate(conversation)
+        except UnusableChatError:
+            if any(map(_calls, conversation.messages)):
+                with suppress(UnusableChatError):
+                    messages = list(map(_in_openai_form, conversation.messages))
+                    return self._locate(replace(conversation, messages=messages))
+            raise
+
+    def answer_spans(self, chat: RenderedChat) -> Iterator[Span]:
+        """Yields the start and end in `chat.text` of each turn that is learnt, lazily."""
+        conversation = chat.conversation
+        layout = self._layout(conversation.tools)
+        self._warn_of_end_tokens(conversation, layout)
+        num_irregular = 0
+        for index, message in enumerate(conversation.messages):
+            if message["role"] != "assistant" or index in conversation.context_turns:
+                continue
+            if not _content(message).strip() and not _calls(message):
+                self._report.warn("an empty answer is not learnt", conversation.origin)
+                continue
+            start = _usual_start(chat, index, layout)
+            num_irregular += bool(_calls(message)) or start is None
+            if num_irregular > IRREGULAR_TURNS_MAX:
+                raise UnusableChatError(
+                    f"more than {IRREGULAR_TURNS_MAX:,} turns call tools or have unusual headers"
+                )
+            if start is None:
+                start = _align(chat, self._prompt(chat.marked[:index], conversation.tools))
+            spans = self._turn(chat, index, start, layout)
+            if _reasoning(message) not in chat.text[spans[0][0] : spans[-1][1]]:
+                what = "the chat template leaves out the reasoning of an answer"
+                self._report.warn(what, conversation.origin)
+            yield from spans
+
+    def end_ids(self) -> list[int]:
+        """Returns the tokens with which the template ends a last answer or tool call."""
+        endings = []
+        with suppress(UserError):
+            endings.append(self._layout(None).ending)
+            call: JsonValue = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
+            turn: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
+            chat = self.render(Conversation([{"role": "user", "content": "?"}, turn], ""))
+            text = chat.text[: self._calls_end(chat, chat.marked, self._layout(None))]
+            if endings[0]:
+                endings += filter(text.endswith, self._added_pattern.findall(text)[-1:])
+        return [self._added[name] for name in dict.fromkeys(endings) if name in self._added]
+
+    def _locate(self, conversation: Conversation) -> RenderedChat:
         messages, tools = conversation.messages, conversation.tools
         text = self._render(messages, tools)
         marked = [_with_markers(message, index) for index, message in enumerate(messages)]
@@ -105,38 +162,6 @@ class ChatTemplate:
         if tools and self._ignores_tools(chat):
             raise _left_out("the list of tools")
         return chat
-
-    def answer_spans(self, chat: RenderedChat) -> Iterator[tuple[int, int]]:
-        """Yields the start and end in `chat.text` of each turn that is learnt, lazily."""
-        conversation = chat.conversation
-        layout = self._layout(conversation.tools)
-        self._warn_of_end_tokens(conversation, layout)
-        num_irregular = 0
-        for index, message in enumerate(conversation.messages):
-            if message["role"] != "assistant" or index in conversation.context_turns:
-                continue
-            if not _content(message).strip() and not _calls(message):
-                self._report.warn("an empty answer is not learnt", conversation.origin)
-                continue
-            num_irregular += bool(_calls(message)) or not _follows_user(chat, index)
-            if num_irregular > IRREGULAR_TURNS_MAX:
-                raise UnusableChatError(
-                    f"more than {IRREGULAR_TURNS_MAX:,} turns call tools or follow no user message"
-                )
-            yield self._start(chat, index, layout), self._end(chat, index, layout)
-
-    def end_ids(self) -> list[int]:
-        """Returns the tokens with which the template ends a last answer or tool call."""
-        endings = []
-        with suppress(UnusableChatError):
-            endings.append(self._layout(None).ending)
-            call: JsonValue = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
-            turn: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
-            chat = self.render(Conversation([{"role": "user", "content": "?"}, turn], ""))
-            text = chat.text[: self._end(chat, 1, self._layout(None))]
-            if endings[0]:
-                endings += filter(text.endswith, self._added_pattern.findall(text)[-1:])
-        return [self._added[name] for name in dict.fromkeys(endings) if name in self._added]
 
     def _render(self, messages: list[Message], tools: Tools, *, prompt: bool = False) -> str:
         try:
@@ -171,35 +196,35 @@ class ChatTemplate:
 
     def _warn_of_end_tokens(self, conversation: Conversation, layout: _Layout) -> None:
         if layout.ending not in self._added:
-            what = "the chat template writes no end token, so the model does not learn to stop"
+            what = "the chat template writes no end token, so the model may not stop"
+            self._report.warn(what, conversation.origin)
+        elif layout.ending in self._unrecognized:
+            what = f"the tokenizer splits {layout.ending} after text, so the model may not stop"
             self._report.warn(what, conversation.origin)
         elif any(layout.ending in _content(message) for message in conversation.messages):
             what = f"a message contains {layout.ending}, which is read as the end-of-turn token"
             self._report.warn(what, conversation.origin)
 
-    def _start(self, chat: RenderedChat, index: int, layout: _Layout) -> int:
-        messages = chat.conversation.messages
-        if _follows_user(chat, index):
-            anchor, rest = chat.positions[_marker(index - 1)], _split(messages[index - 1])[1]
-            rests = (rest, rest.rstrip())
-            start = max(_follow(chat.text, anchor, kept + layout.opening) for kept in rests)
-        else:
-            start = _align(chat, self._prompt(chat.marked[:index], chat.conversation.tools))
-        # An answer may begin like a part of the generation prompt that this turn lacks.
-        answer, end = _content(messages[index]).strip(), chat.positions.get(_marker(index), 0)
-        is_verbatim = answer and chat.text.endswith(answer, 0, end)
-        return min(start, end - len(answer)) if is_verbatim else start
-
-    def _end(self, chat: RenderedChat, index: int, layout: _Layout) -> int:
+    def _turn(self, chat: RenderedChat, index: int, start: int, layout: _Layout) -> list[Span]:
         message = chat.conversation.messages[index]
-        end = max(chat.positions.get(marker, 0) for marker in _markers(message, index))
+        answer, end = _content(message).strip(), chat.positions.get(_marker(index), 0)
+        if answer and chat.text.endswith(answer, 0, end):
+            # An answer may begin like a part of the generation prompt that this turn lacks.
+            start = min(start, end - len(answer))
         if not _calls(message):
-            closing = layout.closing.match(chat.text, end)
-            return closing.end() if closing else end
-        so_far = self._render(chat.marked[: index + 1], chat.conversation.tools)
-        rest = chat.text[end : _align(chat, so_far)].rstrip()
-        arguments, ending, _ = rest.rpartition(layout.ending) if layout.ending else ("", "", "")
-        return end + len(arguments + ending if ending else rest)
+            return [(start, _closed(chat, end, layout))]
+        if chat.positions.get(_marker(index + 1), end) >= end:
+            return [(start, self._calls_end(chat, chat.marked[: index + 1], layout))]
+        # Gemma 4 writes the tools' responses between a turn's calls and its text.
+        calls_only = [*chat.marked[:index], {**chat.marked[index], "content": ""}]
+        text = (end - len(answer), _closed(chat, end, layout))
+        return [(start, self._calls_end(chat, calls_only, layout)), text]
+
+    def _calls_end(self, chat: RenderedChat, so_far: list[Message], layout: _Layout) -> int:
+        partial = self._render(so_far, chat.conversation.tools).rstrip()
+        if layout.ending and layout.ending in _MARKER.split(partial)[-1]:
+            return _closed(chat, _align(chat, partial.rpartition(layout.ending)[0]), layout)
+        return _align(chat, partial)
 
     def _prompt(self, messages: list[Message], tools: Tools) -> str:
         """Renders all that precedes the next answer, even if there is no generation prompt."""
@@ -208,7 +233,7 @@ class ChatTemplate:
         before = answered.partition(marker)[0]
         try:
             prompt = self._render(messages, tools, prompt=True)
-            if prompt.rstrip() == before.rstrip() or prompt != self._render(messages, tools):
+            if before in (prompt, f"{prompt} ") or prompt != self._render(messages, tools):
                 return prompt
         except UnusableChatError:
             pass  # Nothing can be generated at this point, as before a greeting.
@@ -216,28 +241,44 @@ class ChatTemplate:
 
     def _layout(self, tools: Tools) -> _Layout:
         if bool(tools) not in self._layouts:
-            self._layouts[bool(tools)] = self._probe(tools)
+            try:
+                self._layouts[bool(tools)] = self._probe([], tools)
+            except UnusableChatError:
+                system: Message = {"role": "system", "content": "Answer."}
+                self._layouts[bool(tools)] = self._probe([system], tools)
         return self._layouts[bool(tools)]
 
-    def _probe(self, tools: Tools) -> _Layout:
+    def _probe(self, system: list[Message], tools: Tools) -> _Layout:
         roles = enumerate(["user", "assistant"] * 2)
-        messages: list[Message] = [{"role": role, "content": _marker(i)} for i, role in roles]
-        exchange = self._render(messages[:2], tools)
-        head, last = exchange.partition(_marker(0))[0], _after(_marker(1), exchange)
-        between = last
+        turns: list[Message] = [{"role": role, "content": _marker(i)} for i, role in roles]
+        once = twice = self._render(system + turns[:2], tools)
+        if _marker(0) not in once:
+            raise _left_out("user messages")
         with suppress(UnusableChatError):  # Some templates take a single exchange only.
-            between = _after(_marker(1), self._render(messages, tools))
+            twice = self._render(system + turns, tools)
+        opening = _after(_marker(0), self._prompt(system + turns[:1], tools))
+        earlier = _after(_marker(0), twice)
+        shared = opening[: _follow(opening, 0, earlier)]
+        return _Layout(opening, shared if shared.strip() else earlier, *self._closing(once, twice))
+
+    def _closing(self, once: str, twice: str) -> tuple[re.Pattern[str], str]:
+        """Finds how answers end, from renderings of one exchange and of two."""
+        last, between = _after(_marker(1), once), _after(_marker(1), twice)
         tokens, tokens_between = map(self._added_pattern.findall, (last, between))
         eos = self._tokenizer.eos_token
-        ending = eos if eos in tokens and eos in tokens_between else [*tokens, last.strip()][0]
-        closings = [_through(ending, last)]
+        if eos in tokens and eos in tokens_between:
+            ending = eos
+        elif tokens:
+            ending = tokens[-1] if between.startswith(last) else tokens[0]
+        else:
+            ending = last.strip()
+        closings = [_through(ending, last), ending]
         # Earlier turns may have an end token of their own, ahead of the next role header.
-        openers = [t for t in self._added_pattern.findall(head) if t != self._tokenizer.bos_token]
+        openers = [t for t in self._added_pattern.findall(once) if t != self._tokenizer.bos_token]
         if ending and len(tokens_between) > 1 and tokens_between[0] not in openers[:1]:
             closings.append(_through(tokens_between[0], between))
-        choices = "|".join(re.escape(text.strip()) for text in closings if text.strip())
-        opening = _after(_marker(0), self._prompt(messages[:1], tools))
-        return _Layout(opening, re.compile(rf"\s*(?:{choices or '(?!)'})"), ending)
+        choices = "|".join(re.escape(text.strip()) for text in closings)
+        return re.compile(rf"\s*(?:{choices})" if ending else ""), ending
 
 
 def _marker(index: int, part: int = 0) -> str:
@@ -286,8 +327,43 @@ def _calls(message: Message) -> list[JsonValue]:
     return calls if isinstance(calls, list) else [calls]
 
 
-def _follows_user(chat: RenderedChat, index: int) -> bool:
-    return _marker(index - 1) in chat.positions and chat.marked[index - 1]["role"] == "user"
+def _reasoning(message: Message) -> str:
+    thought = _content(message).rpartition("</think>")[0].rpartition("<think>")[2]
+    return str(message.get("reasoning_content") or message.get("thinking") or thought).strip()
+
+
+def _in_openai_form(message: Message) -> Message:
+    """Some templates, such as DeepSeek's, need arguments as JSON text and null for no content."""
+    calls = list(map(_with_text_arguments, _calls(message)))
+    return (
+        {**message, "content": _content(message) or None, "tool_calls": calls} if calls else message
+    )
+
+
+def _with_text_arguments(call: JsonValue) -> JsonValue:
+    if isinstance(call, dict) and "function" in call:
+        return {**call, "function": _with_text_arguments(call["function"])}
+    if isinstance(call, dict) and isinstance(call.get("arguments"), dict):
+        return {**call, "arguments": json.dumps(call["arguments"], ensure_ascii=False)}
+    return call
+
+
+def _usual_start(chat: RenderedChat, index: int, layout: _Layout) -> int | None:
+    """Returns where a turn begins, if it follows a user's message and the usual role header."""
+    previous, anchor = chat.conversation.messages[index - 1], chat.positions.get(_marker(index - 1))
+    if anchor is None or previous["role"] != "user":
+        return None
+    rest = _split(previous)[1]
+    for kept in (rest, rest.rstrip()):
+        if chat.text.startswith(kept + layout.header, anchor):
+            start = anchor + len(kept)
+            return max(start + len(layout.header), _follow(chat.text, start, layout.opening))
+    return None
+
+
+def _closed(chat: RenderedChat, end: int, layout: _Layout) -> int:
+    closing = layout.closing.match(chat.text, end)
+    return closing.end() if closing else end
 
 
 def _align(chat: RenderedChat, partial: str) -> int:
@@ -302,7 +378,8 @@ def _align(chat: RenderedChat, partial: str) -> int:
 
 def _follow(text: str, start: int, expected: str) -> int:
     """Advances from `start` for as long as `text` agrees with `expected`."""
-    return start + len(commonprefix([text[start : start + len(expected)], expected]))
+    pairs = enumerate(zip(text[start : start + len(expected)], expected, strict=False), start)
+    return next((i for i, (a, b) in pairs if a != b), min(start + len(expected), len(text)))
 
 
 def _after(marker: str, text: str) -> str:

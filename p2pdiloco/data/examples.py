@@ -133,7 +133,9 @@ class _ChatEncoder:
             )
         if is_long:
             self._report.warn(f"truncated to {limit}", origin)
-        if self._unknown.count(example.tokens[example.is_target][:-1], origin):
+        # The template's own tokens would dilute the share of unknown ones.
+        self._unknown.count(example.tokens[example.is_target][:-1], origin)
+        if self._unknown.id in ids:
             self._report.warn(_UNKNOWN, origin)
         return example
 

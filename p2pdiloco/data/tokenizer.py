@@ -57,13 +57,13 @@ class UnknownTokens:
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
         # GPT-2 and others name their end token as the unknown one, and never need it.
         is_shared = tokenizer.unk_token_id in (tokenizer.eos_token_id, tokenizer.bos_token_id)
-        self._id = None if is_shared else tokenizer.unk_token_id
+        self.id = None if is_shared else tokenizer.unk_token_id
         self._num_tokens = self._num_unknown = 0
         self._first_origin = ""
 
     def count(self, tokens: npt.NDArray[np.int64], origin: str) -> int:
         """Returns how many of `tokens` are unknown."""
-        num_unknown = 0 if self._id is None else int(np.count_nonzero(tokens == self._id))
+        num_unknown = 0 if self.id is None else int(np.count_nonzero(tokens == self.id))
         if not self._num_unknown:
             self._first_origin = origin
         self._num_unknown += num_unknown
