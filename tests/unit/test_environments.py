@@ -137,7 +137,7 @@ def test_the_calculator_knows_three_operations(argument: str, result: str) -> No
 
 @pytest.mark.skipif(has_reasoning_gym, reason="the package is here")
 def test_a_missing_package_is_named() -> None:
-    with pytest.raises(UserError, match=r"p2pdiloco\[reasoning\]"):
+    with pytest.raises(UserError, match="pip install reasoning-gym=="):
         ReasoningGym("chain_sum")
 
 
