@@ -21,6 +21,7 @@ from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_bootstrap.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
 from p2pdiloco_daemon.storage.holdings import Holdings
+from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.storage.replica import pack_state
 
 HISTORY = make_history(9)
@@ -324,6 +325,7 @@ def test_addresses_of_others_outlive_the_node(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("content", ["", "[]", '{"anna": 3}', "\x00"])
 def test_damaged_addresses_are_none(tmp_path: Path, content: str) -> None:
+    claim_directory(tmp_path)
     (tmp_path / "peers.json").write_text(content)
 
     async def remember(holdings: Holdings) -> None:

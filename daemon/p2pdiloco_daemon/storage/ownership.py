@@ -26,7 +26,8 @@ RESERVED_NAMES = ("lock", "fragments", "genesis", "run-files", *_FILES, *TEMPORA
 
 def claim_directory(directory: Path) -> None:
     """Creates and marks the directory. UserError if something else has a reserved name in it."""
-    directory.mkdir(parents=True, exist_ok=True)
+    with suppress(FileExistsError):  # for a file, the next error says more
+        directory.mkdir(parents=True)
     if not is_ours(directory):
         require_absent(directory, RESERVED_NAMES)
         (directory / MARKER).touch()
