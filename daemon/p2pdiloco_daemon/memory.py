@@ -64,7 +64,7 @@ def daemon_bytes(spec: RunSpec) -> int:
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     states = [size * STATE_BYTES_PER_PARAMETER for size in sizes]
     if scratch.IS_SUPPORTED and not spec.sync.gossips:
-        states = [num_bytes for num_bytes in states if num_bytes < scratch.LARGE_BYTES]
+        states = [num_bytes for num_bytes in states if not scratch.is_large(num_bytes)]
     in_flight = sum(sizes[: spec.sync.overlap_steps])
     return (
         sum(states)

@@ -429,7 +429,7 @@ class NodeShell:
         p, version, digest = record.fragment, record.version, record.payload_digest
         if record.payload_bytes > self._holdings.replica.payload_bytes_max(p):
             raise PeerError(f"a merge payload of {record.payload_bytes} bytes is too large")
-        payload: Buffer | None = await self._holdings.read_merge(p, version, digest)
+        payload: Buffer | None = await self._holdings.merge_payload(p, version, digest)
         if payload is None:
             payload = await self._fetch(
                 action.donors,

@@ -8,7 +8,9 @@ decoder: a frame must announce exactly the size that its piece has, so nothing f
 an allocation. Decoding is the same to the last bit on every machine; encoding need not be.
 """
 
+import io
 import struct
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
 import numpy as np
@@ -36,14 +38,21 @@ _ZSTD_LEVEL = 1
 
 def encode(values: Vector, wire: WireFormat) -> bytes:
     """A flat float32 vector as wire bytes; PayloadError if a value is not finite."""
-    assert values.dtype == np.float32 and values.ndim == 1
+    return encode_parts([values], values.size, wire)
+
+
+def encode_parts(parts: Iterable[Vector], num_values: int, wire: WireFormat) -> bytes:
+    """`encode` of the concatenation of `parts`, which is never in memory as a whole."""
     quantizer = QUANTIZERS[wire]
     compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_content_size=True)
-    chunks = [_HEADER.pack(_MAGIC, _FORMAT_CODES[wire], values.size)]
-    for start in range(0, values.size, PIECE_VALUES):
-        frame = compressor.compress(quantizer.pack(values[start : start + PIECE_VALUES]).data)
-        chunks += [_LENGTH.pack(len(frame)), frame]
-    return b"".join(chunks)
+    payload = io.BytesIO()
+    payload.write(_HEADER.pack(_MAGIC, _FORMAT_CODES[wire], num_values))
+    for piece in _as_pieces(parts):
+        frame = compressor.compress(quantizer.pack(piece).data)
+        payload.writelines([_LENGTH.pack(len(frame)), frame])
+        num_values -= piece.size
+    assert num_values == 0
+    return payload.getvalue()
 
 
 def decode(payload: bytes | bytearray | memoryview, num_values: int, wire: WireFormat) -> Vector:
@@ -52,21 +61,45 @@ def decode(payload: bytes | bytearray | memoryview, num_values: int, wire: WireF
     PayloadError if it holds anything else: another format or number of values, a damaged or
     oversized frame, bytes left over, numbers that are not finite.
     """
-    view = memoryview(payload).cast("B")
-    _check_header(view, num_values, wire)
-    quantizer = QUANTIZERS[wire]
-    decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
-    values = np.empty(num_values, np.float32)
-    position = _HEADER.size
-    for start in range(0, num_values, PIECE_VALUES):
-        piece = values[start : start + PIECE_VALUES]
-        frame = _frame_at(view, position)
-        packed = _decompress(decompressor, frame, quantizer.packed_bytes(piece.size))
-        piece[:] = quantizer.unpack(np.frombuffer(packed, np.uint8), piece.size)
-        position += _LENGTH.size + len(frame)
-    if position != len(view):
-        raise PayloadError(f"{len(view) - position} bytes follow the last piece; expected none")
-    return values
+    return EncodedVector(payload, num_values, wire)[:]
+
+
+class EncodedVector:
+    """A payload that is decoded as it is sliced. It raises what `decode` does: for the layout at
+    once, for the content of a piece when that is read."""
+
+    def __init__(
+        self, payload: bytes | bytearray | memoryview, num_values: int, wire: WireFormat
+    ) -> None:
+        view = memoryview(payload).cast("B")
+        _check_header(view, num_values, wire)
+        self.shape = (num_values,)
+        self._frames = list(_frames(view, num_values))
+        self._quantizer = QUANTIZERS[wire]
+        self._decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
+        self._last: tuple[int, Vector] | None = None
+        """Many small tensors lie in one piece."""
+
+    def __getitem__(self, span: slice) -> Vector:
+        start, stop, step = span.indices(self.shape[0])
+        assert step == 1
+        values = np.empty(stop - start, np.float32)
+        for first in range(start - start % PIECE_VALUES, stop, PIECE_VALUES):
+            part = self._piece(first // PIECE_VALUES)[max(0, start - first) : stop - first]
+            values[max(0, first - start) :][: part.size] = part
+        return values
+
+    def pieces(self) -> Iterator[Vector]:
+        """All values, `PIECE_VALUES` at a time; the caller must not change them."""
+        return map(self._piece, range(len(self._frames)))
+
+    def _piece(self, index: int) -> Vector:
+        if self._last is None or self._last[0] != index:
+            size = min(PIECE_VALUES, self.shape[0] - index * PIECE_VALUES)
+            num_bytes = self._quantizer.packed_bytes(size)
+            packed = _decompress(self._decompressor, self._frames[index], num_bytes)
+            self._last = index, self._quantizer.unpack(np.frombuffer(packed, np.uint8), size)
+        return self._last[1]
 
 
 def max_encoded_bytes(num_values: int, wire: WireFormat) -> int:
@@ -96,6 +129,31 @@ def _check_header(view: memoryview, num_values: int, wire: WireFormat) -> None:
             f"a payload with header {magic!r}, format {code}, {count} values; expected "
             f"{_MAGIC!r}, format {_FORMAT_CODES[wire]} ({wire}), {num_values} values"
         )
+
+
+def _as_pieces(parts: Iterable[Vector]) -> Iterator[Vector]:
+    """The same values, cut into pieces of `PIECE_VALUES` and a rest."""
+    waiting: list[Vector] = []
+    room = PIECE_VALUES
+    for part in parts:
+        assert part.dtype == np.float32 and part.ndim == 1
+        while part.size >= room:
+            yield np.concatenate([*waiting, part[:room]]) if waiting else part[:room]
+            part, waiting, room = part[room:], [], PIECE_VALUES
+        if part.size:
+            waiting.append(part)
+            room -= part.size
+    if waiting:
+        yield np.concatenate(waiting)
+
+
+def _frames(view: memoryview, num_values: int) -> Iterator[memoryview]:
+    position = _HEADER.size
+    for _ in range(0, num_values, PIECE_VALUES):
+        yield (frame := _frame_at(view, position))
+        position += _LENGTH.size + len(frame)
+    if position != len(view):
+        raise PayloadError(f"{len(view) - position} bytes follow the last piece; expected none")
 
 
 def _frame_at(view: memoryview, position: int) -> memoryview:

@@ -19,8 +19,8 @@ float32.
 """
 
 import math
-from collections.abc import Sequence
-from typing import Literal, TypeAlias
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Literal, Protocol, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -41,6 +41,15 @@ _PIECE = 1 << 16
 """Elements taken at once; 512 KiB of float64 stay in the cache."""
 
 
+class Sliceable(Protocol):
+    """A `Vector`, or something that makes its slices on demand."""
+
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+
+    def __getitem__(self, span: slice, /) -> Vector: ...
+
+
 def token_weight(tokens: int, steps: int) -> float:
     """c_tokens^2 / c_steps: 100 tokens in 10 steps weigh 1000; a learner without steps weighs
     nothing.
@@ -56,32 +65,46 @@ def merge(
     A single learner's outer gradient comes back unchanged. Learners of weight 0 take no part;
     someone must have weight. ValueError if the arguments do not fit together.
     """
+    merged, start = np.empty(fragment.size, np.float32), 0
+    for part in merged_parts(deltas, weights, fragment, rule):
+        merged[start : start + part.size] = part
+        start += part.size
+    return merged
+
+
+def merged_parts(
+    deltas: Sequence[Sliceable], weights: Sequence[float], fragment: Fragment, rule: MergeRule
+) -> Iterator[Vector]:
+    """`merge` in consecutive parts. It reads one tensor of one learner at a time, at most."""
     present = _present(deltas, weights, fragment)
-    if len(present) == 1:
-        return present[0][0].copy()
     vectors = [delta for delta, _ in present]
     shares = _shares([weight for _, weight in present])
-    merged = np.empty(fragment.size, np.float32)
     for slot in fragment.slots:
-        parts = [vector[slot.span] for vector in vectors]
-        if rule == "mean" or slot.is_embedding:
-            merged[slot.span] = _combine(parts, shares)
+        if rule == "mean" or slot.is_embedding or len(vectors) == 1:
+            for start in range(slot.offset, slot.span.stop, _PIECE):
+                yield _combine(vectors, shares, slice(start, min(start + _PIECE, slot.span.stop)))
         else:
-            merged[slot.span] = _radial_directional(parts, shares)
-    return merged
+            yield _radial_directional(vectors, shares, slot.span)
 
 
 def norm(vector: Vector) -> float:
     """Euclidean length, accumulated in float64; nan or inf if the vector holds one."""
+    return norm_of_parts([vector])
+
+
+def norm_of_parts(parts: Iterable[Vector]) -> float:
+    """`norm` of their concatenation."""
     pieces = (
-        vector[start : start + _PIECE].astype(np.float64) for start in range(0, vector.size, _PIECE)
+        part[start : start + _PIECE].astype(np.float64)
+        for part in parts
+        for start in range(0, part.size, _PIECE)
     )
     return math.sqrt(sum(float(np.square(piece).sum()) for piece in pieces))
 
 
 def _present(
-    deltas: Sequence[Vector], weights: Sequence[float], fragment: Fragment
-) -> list[tuple[Vector, float]]:
+    deltas: Sequence[Sliceable], weights: Sequence[float], fragment: Fragment
+) -> list[tuple[Sliceable, float]]:
     if len(deltas) != len(weights) or any(delta.shape != (fragment.size,) for delta in deltas):
         raise ValueError(
             f"fragment {fragment.index} needs one weight per vector of {fragment.size} values, "
@@ -100,22 +123,24 @@ def _shares(weights: Sequence[float]) -> list[float]:
     return [weight / total for weight in weights]
 
 
-def _combine(vectors: Sequence[Vector], factors: Sequence[float]) -> Vector:
-    """sum_m factor_m vector_m in float32, in the order given."""
-    total = vectors[0] * np.float32(factors[0])
+def _combine(vectors: Sequence[Sliceable], factors: Sequence[float], span: slice) -> Vector:
+    """sum_m factor_m vector_m[span] in float32, in the order given."""
+    total = vectors[0][span] * np.float32(factors[0])
     for vector, factor in zip(vectors[1:], factors[1:], strict=True):
-        total += vector * np.float32(factor)
+        total += vector[span] * np.float32(factor)
     return total
 
 
-def _radial_directional(vectors: Sequence[Vector], shares: Sequence[float]) -> Vector:
-    """RDA of one tensor; shares sum to 1."""
-    norms = [norm(vector) for vector in vectors]
+def _radial_directional(
+    vectors: Sequence[Sliceable], shares: Sequence[float], span: slice
+) -> Vector:
+    """RDA of the tensor at `span`; shares sum to 1."""
+    norms = [norm(vector[span]) for vector in vectors]
     radius = math.fsum(share * length for share, length in zip(shares, norms, strict=True))
-    direction = _combine(vectors, [_over(*pair) for pair in zip(shares, norms, strict=True)])
+    direction = _combine(vectors, [_over(*pair) for pair in zip(shares, norms, strict=True)], span)
     length = norm(direction)
     if length < NEGLIGIBLE_NORM:
-        return _combine(vectors, shares)
+        return _combine(vectors, shares, span)
     direction *= np.float32(radius / length)
     return direction
 

@@ -142,13 +142,16 @@ class ChildKeeper(ABC, Generic[C, M]):
                     child.was_killed_here = not await child.ends_within(EXIT_S)
                 child.kill()
             await child.process.wait()
-            reason = self._given_up or problem or child.last_words()
+            reason = self._given_up or problem or await self._cause_of_death(child)
         finally:
             child.kill()
             self._child = None
             child.writer.close()
             self._life_over(reason)
         return reason
+
+    async def _cause_of_death(self, child: Child[C]) -> str:
+        return child.last_words()
 
     async def _started(self) -> Child[C] | None:
         """None if `stop` came first."""

@@ -9,23 +9,46 @@ import mmap
 import os
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
 import numpy.typing as npt
 
 Vector = npt.NDArray[np.float32]
 
+_MOVED_VALUES = 1 << 20
+"""What `move_out` holds twice at a time."""
+
 
 class SharedTensors:
     """Both areas of the memory file behind `fd`, one float32 vector per fragment in each."""
 
     def __init__(self, fd: int, fragment_sizes: Sequence[int]) -> None:
-        memory = mmap.mmap(fd, memory_bytes(fragment_sizes))
-        values = np.frombuffer(memory, dtype="<f4")
+        self._memory = mmap.mmap(fd, memory_bytes(fragment_sizes))
+        values = np.frombuffer(self._memory, dtype="<f4")
         bounds = np.cumsum([*fragment_sizes, *fragment_sizes])[:-1].tolist()
         vectors = np.split(values, bounds)
         self.incoming: tuple[Vector, ...] = tuple(vectors[: len(fragment_sizes)])
         self.outgoing: tuple[Vector, ...] = tuple(vectors[len(fragment_sizes) :])
+
+    def discard(self, vector: Vector) -> None:
+        """Returns the pages that lie wholly in a part of this memory to the system, where that is
+        supported. The part's content is undefined afterwards."""
+        offset = vector.ctypes.data - self.incoming[0].ctypes.data
+        start = offset + -offset % mmap.PAGESIZE
+        length = (offset + vector.nbytes - start) // mmap.PAGESIZE * mmap.PAGESIZE
+        if length > 0 and hasattr(mmap, "MADV_REMOVE"):
+            with suppress(OSError):  # some sandboxes do not implement it
+                self._memory.madvise(mmap.MADV_REMOVE, start, length)
+
+    def move_out(self, vector: Vector) -> Vector:
+        """A private copy of a part of this memory, which is discarded."""
+        copy = np.empty_like(vector)
+        for start in range(0, vector.size, _MOVED_VALUES):
+            span = slice(start, start + _MOVED_VALUES)
+            copy[span] = vector[span]
+            self.discard(vector[span])
+        return copy
 
 
 def memory_bytes(fragment_sizes: Sequence[int]) -> int:

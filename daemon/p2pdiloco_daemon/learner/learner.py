@@ -9,6 +9,7 @@ daemon only. Whatever happens to the daemon, the process leaves (see `learner.pr
 
 import asyncio
 import logging
+import signal
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager
@@ -53,6 +54,8 @@ from p2pdiloco_daemon.learner.messages import (
     TakeSnapshot,
     pieces_of_share,
 )
+from p2pdiloco_daemon.storage.scratch import pieces
+from p2pdiloco_daemon.system_memory import count_oom_kills
 
 __all__ = [
     "Blended",
@@ -80,7 +83,8 @@ STOP_ASKED_S = 3.5
 """How long a stop waits for the step in hand and the inner checkpoint, before SIGTERM."""
 
 LOOP_COPY_BYTES_MAX = 4 << 20
-"""Larger vectors are copied in the worker thread: 4 MB take about a millisecond."""
+"""Larger vectors are copied in the worker thread: 4 MB take about a millisecond. Their shared
+memory is returned to the system after each transfer."""
 
 logger = logging.getLogger(__name__)
 
@@ -201,6 +205,11 @@ class Learner(ChildKeeper[Command, Message]):
         self._serials = [0] * len(self._sizes)
         self._last_request = 0
         self._paused = False
+        self._to_discard: set[int] = set()
+        """Fragments whose `incoming` vector the process has read."""
+        self._num_oom_kills = 0
+        self._system_oom_kills = 0
+        """The kernel's count when the present process was started."""
 
     def install(self, fragment: int, version: int, values: Vector) -> bool:
         """Has the learner overwrite a fragment at its next step boundary; answered by `Installed`.
@@ -289,6 +298,17 @@ class Learner(ChildKeeper[Command, Message]):
 
     # ---------------------------------------------------------------- its lives
 
+    async def _live(self) -> str:
+        self._system_oom_kills = await asyncio.to_thread(count_oom_kills)
+        return await super()._live()
+
+    async def _cause_of_death(self, child: Child[Command]) -> str:
+        was_killed = child.process.returncode == -signal.SIGKILL and not child.was_killed_here
+        if was_killed and await asyncio.to_thread(count_oom_kills) > self._system_oom_kills:
+            self._num_oom_kills += 1
+            return f"{self.name} ended: out of memory, killed by the system with SIGKILL"
+        return child.last_words()
+
     def _tell_death(self, reason: str, restart_in_s: float) -> None:
         self._on_event(Died(reason, restart_in_s))
 
@@ -305,6 +325,7 @@ class Learner(ChildKeeper[Command, Message]):
             threads=options.threads,
             eval_every_steps=options.eval_every_steps,
             preferences=options.preferences.model_dump_json(),
+            num_oom_kills=self._num_oom_kills,
         )
 
     async def _deliver(self, child: Child[Command], message: Message) -> None:
@@ -314,19 +335,23 @@ class Learner(ChildKeeper[Command, Message]):
                 return
             case RoundEnded(p, version, steps, tokens):
                 values = await self._take_out(child, p)
-                child.installing.discard(p)
-                self._installable.set()
+                self._was_read(child, p)
                 self._on_event(RoundLeft(p, version, steps, tokens, values))
                 return
             case Ready():
                 child.is_ready = True
                 child.send(SetPaused(self._paused))
             case Installed() | Blended():
-                child.installing.discard(message.fragment)
-                self._installable.set()
+                self._was_read(child, message.fragment)
             case _:
                 pass
         self._on_event(message)
+
+    def _was_read(self, child: Child[Command], fragment: int) -> None:
+        child.installing.discard(fragment)
+        if self._memory.incoming[fragment].nbytes > LOOP_COPY_BYTES_MAX:
+            self._to_discard.add(fragment)
+        self._installable.set()
 
     async def _fetch_snapshot(
         self, child: Child[Command], taken: SnapshotTaken
@@ -339,15 +364,23 @@ class Learner(ChildKeeper[Command, Message]):
         return Snapshot(taken.request_id, p, taken.base_version, taken.steps, taken.tokens, values)
 
     async def _take_out(self, child: Child[Command], fragment: int) -> Vector:
-        values = np.empty(self._sizes[fragment], np.float32)
-        await self._copy(values, self._memory.outgoing[fragment])
+        shared = self._memory.outgoing[fragment]
+        if shared.nbytes <= LOOP_COPY_BYTES_MAX:
+            values = shared.copy()
+        else:
+            loop = asyncio.get_running_loop()
+            values = await loop.run_in_executor(self._executor, self._memory.move_out, shared)
         child.send(ReleaseSnapshot(fragment))
         return values
 
     async def _accompany(self, child: Child[Command]) -> None:
         """Moves what waits into shared memory, unless the process has yet to read what is there."""
+        loop = asyncio.get_running_loop()
         while await self._installable.wait():
             self._installable.clear()
+            while self._to_discard:  # emptied first, so that no new values are discarded
+                read = self._memory.incoming[self._to_discard.pop()]
+                await loop.run_in_executor(self._executor, self._memory.discard, read)
             for p in sorted(self._to_install.keys() - child.installing):
                 arrival, values = self._to_install.pop(p)
                 child.installing.add(p)
@@ -359,7 +392,7 @@ class Learner(ChildKeeper[Command, Message]):
             np.copyto(target, source)
         else:
             loop = asyncio.get_running_loop()
-            await loop.run_in_executor(self._executor, np.copyto, target, source)
+            await loop.run_in_executor(self._executor, _copy_by_pieces, target, source)
 
     def _set_paused(self, paused: bool) -> None:
         self._paused = paused
@@ -371,3 +404,8 @@ class Learner(ChildKeeper[Command, Message]):
 
     def _answer(self, event: LearnerEvent) -> None:
         asyncio.get_running_loop().call_soon(self._on_event, event)
+
+
+def _copy_by_pieces(target: Vector, source: Vector) -> None:
+    for place, piece in zip(pieces(target), pieces(source), strict=True):
+        np.copyto(place, piece)

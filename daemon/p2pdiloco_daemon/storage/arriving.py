@@ -1,13 +1,18 @@
 """States that are being fetched: what has arrived outlives failed fetches and the process."""
 
 import logging
+import weakref
+from concurrent.futures import Executor
 from dataclasses import dataclass
+from functools import partial
+from typing import cast
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco_daemon.fetch import Gathering
+from p2pdiloco_daemon.fetch import CHUNK_BYTES, Gathering
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
+from p2pdiloco_daemon.storage.scratch import Scratch, is_large, release
 
 logger = logging.getLogger(__name__)
 
@@ -23,9 +28,13 @@ class Arriving:
 class Arrivals:
     """What is here of states that are being fetched. On disk it grows with them."""
 
-    def __init__(self, files: PartFiles, disk: DiskQueue) -> None:
+    def __init__(
+        self, files: PartFiles, disk: DiskQueue, scratch: Scratch, worker: Executor
+    ) -> None:
         self._files = files
         self._disk = disk
+        self._scratch = scratch
+        self._worker = worker
         self._arriving: dict[int, Arriving] = {}
 
     async def gathering(self, fragment: int, part: PartInfo) -> Gathering:
@@ -35,9 +44,10 @@ class Arrivals:
         known = self._arriving.get(fragment)
         if known and known.part == part:
             return known.body
-        body = Gathering(part.num_bytes)
+        body = await self._empty(part.num_bytes)
         if body.num_chunks > 1:  # else there is nothing to go on with
-            body.on_chunk = lambda chunk: self._keep_chunk(fragment, part, body, chunk)
+            # A reference cycle would keep the state until the garbage collector runs.
+            body.on_chunk = partial(self._keep_chunk, fragment, part, weakref.proxy(body))
             found = await self._disk.run(self._open, fragment, part, memoryview(body.data))
             body.add_kept(found)
         self._arriving[fragment] = Arriving(part, body)
@@ -60,6 +70,11 @@ class Arrivals:
         part = arriving.part if arriving else self._files.info(fragment)
         return SnapshotInfo(part.version, part.state_digest) if part else None
 
+    async def _empty(self, num_bytes: int) -> Gathering:
+        if not is_large(num_bytes):
+            return Gathering(num_bytes)
+        return _GatheringIn((await self._disk.run(self._scratch.allocate, num_bytes)).data)
+
     def _open(self, fragment: int, part: PartInfo, place: memoryview) -> list[tuple[int, int]]:
         try:
             if self._files.info(fragment) == part:
@@ -70,11 +85,28 @@ class Arrivals:
         return []
 
     def _keep_chunk(self, fragment: int, part: PartInfo, body: Gathering, chunk: int) -> None:
+        span = body.span(chunk)
+        data = memoryview(body.data)[span]
         if not self._disk.is_busy:  # a chunk may be fetched again
-            span = body.span(chunk)
-            data = memoryview(body.data)[span]
-            keep = self._files.save_chunk
+            keep = self._save_chunk
             self._disk.save(_name(fragment), keep, fragment, part.version, span.start, data)
+        else:
+            self._worker.submit(release, data)
+
+    def _save_chunk(self, fragment: int, version: int, offset: int, chunk: memoryview) -> None:
+        try:
+            self._files.save_chunk(fragment, version, offset, chunk)
+        finally:
+            release(chunk)
+
+
+class _GatheringIn(Gathering):
+    """A gathering in a buffer that the caller provides."""
+
+    def __init__(self, buffer: memoryview) -> None:
+        super().__init__(1)
+        self.data = cast(bytearray, buffer)  # it is only sliced, never resized
+        self.num_chunks = -(-len(buffer) // CHUNK_BYTES)
 
 
 def _name(fragment: int) -> str:

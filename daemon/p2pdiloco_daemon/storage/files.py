@@ -18,9 +18,12 @@ from errno import EDQUOT, ENOSPC
 from pathlib import Path
 from typing import BinaryIO
 
+import numpy as np
+
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.storage.replica import Buffer
+from p2pdiloco_daemon.storage.scratch import Scratch, pieces
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +137,7 @@ def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
         try:
             with temporary.open("wb") as file:
                 for part in (head, *body):
-                    file.write(part)
+                    file.writelines(piece.data for piece in pieces(np.frombuffer(part, np.uint8)))
                 file.flush()
                 os.fsync(file.fileno())
             temporary.replace(path)
@@ -183,6 +186,18 @@ def read_body(entry: Entry) -> bytes | None:
         with disk_access(entry.path), entry.path.open("rb") as file:
             file.seek(entry.body_offset)
             return file.read(entry.body_bytes)
+    except StoreError as error:
+        logger.warning("%s", error)
+        return None
+
+
+def read_large_body(entry: Entry, scratch: Scratch) -> memoryview | None:
+    """As `read_body`, into a scratch buffer."""
+    body = scratch.allocate(entry.body_bytes)
+    try:
+        with disk_access(entry.path), entry.path.open("rb") as file:
+            file.seek(entry.body_offset)
+            return body.data[: sum(file.readinto(piece.data) for piece in pieces(body))]
     except StoreError as error:
         logger.warning("%s", error)
         return None

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
+from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.protocol.events import SnapshotInfo
@@ -44,16 +45,19 @@ from p2pdiloco_daemon.storage.replica import (
     StateDamagedError,
     Vector,
     pack_state,
+    packed_state_bytes,
     payload_digest,
     require_sound,
 )
+from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.store import Store
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 PAYLOADS_IN_MEMORY = 2
-"""Newest merge payloads of each fragment that are served without the disk."""
+"""Newest merge payloads of each fragment that are served without the disk. Of all large fragments
+together only the newest payload is, as long as the disk works."""
 LEASE_S = 120.0
 """After its last reader asked for a part of it, an old snapshot is kept for so long: eight chunks
 of 1 MiB share a link of 1 Mbit/s for 67 s."""
@@ -89,7 +93,7 @@ class Merge:
 class OurRound:
     """A round that this node runs: what was pulled for it, then the merge."""
 
-    pulled: dict[PeerId, Vector] = field(default_factory=dict)
+    pulled: dict[PeerId, EncodedVector] = field(default_factory=dict)
     merge: Merge | None = None
 
 
@@ -108,13 +112,14 @@ class Holdings:
     ) -> None:
         num = len(replica.fragments)
         self.replica = replica
+        replica.scratch = store.scratch
         self.bytes_on_disk = 0
         self.store = store
         self._worker = worker
         self._num_computing = 0
         self.num_computed = 0
         self.disk = DiskQueue(disk)
-        self.arrivals = Arrivals(store.parts, self.disk)
+        self.arrivals = Arrivals(store.parts, self.disk, store.scratch, worker)
         self._log = LineageLog(store, num)
         self._contributions: dict[int, Prepared] = {}
         self._rounds: dict[RoundId, OurRound] = {}
@@ -168,8 +173,8 @@ class Holdings:
         self._rounds.setdefault(round_id, OurRound())
 
     async def take_in(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> None:
-        """Decodes and checks a pulled contribution; PayloadError if it is not what it should be."""
-        delta = await self.compute(self.replica.decode_contribution, round_id.fragment, payload)
+        """Checks a pulled contribution; PayloadError if it is not what it should be."""
+        delta = await self.compute(self.replica.check_contribution, round_id.fragment, payload)
         if round_ := self._rounds.get(round_id):  # else it ended meanwhile
             round_.pulled[peer] = delta
 
@@ -181,7 +186,7 @@ class Holdings:
         return round_.merge
 
     def _merge(
-        self, round_id: RoundId, parts: Sequence[tuple[Vector, float]], period_steps: int
+        self, round_id: RoundId, parts: Sequence[tuple[EncodedVector, float]], period_steps: int
     ) -> Merge:
         payload = self.replica.merge(round_id.fragment, parts)
         p, version = round_id.fragment, round_id.version
@@ -240,8 +245,14 @@ class Holdings:
         self.arrivals.reached(p, record.version)
 
     def _keep_payload(self, record: Record, payload: Buffer) -> None:
+        if not self.disk.error and self._is_large(record.fragment):
+            for p in filter(self._is_large, range(len(self._payloads))):
+                self._payloads[p].clear()
         kept = Payload(record.version, record.payload_digest, payload)
         self._payloads[record.fragment].append(kept)
+
+    def _is_large(self, fragment: int) -> bool:
+        return is_large(packed_state_bytes(self.replica.fragments[fragment].size))
 
     def hold_own(self, state: FragmentState) -> None:
         """Holds a state that this node made by itself, which no record vouches for: the log has no
@@ -269,15 +280,26 @@ class Holdings:
         held = self.replica.state(fragment)
         return (SnapshotInfo(held.version, held.digest),) if held else ()
 
-    async def read_merge(self, fragment: int, version: int, digest: str) -> Buffer | None:
+    async def read_merge(self, fragment: int, version: int, digest: str) -> Body | None:
+        """A merge payload to be sent. A large one is asked for in chunks and sent from its file."""
+        if self._is_large(fragment):
+            return await self._find_merge(fragment, version, digest, self.store.merge_part)
+        return await self.merge_payload(fragment, version, digest)
+
+    async def merge_payload(self, fragment: int, version: int, digest: str) -> Buffer | None:
         """A merge payload, from memory or disk."""
+        return await self._find_merge(fragment, version, digest, self.store.read_merge)
+
+    async def _find_merge(
+        self, fragment: int, version: int, digest: str, on_disk: Callable[[int, int, str], T]
+    ) -> Buffer | T:
         for kept in self._payloads[fragment]:
             if (kept.version, kept.digest) == (version, digest):
                 return kept.data
         held = self.replica.state(fragment)
         if held and version < held.version - FAR_BEHIND:
             self._note_reader(fragment, version - 1)
-        return await self.disk.run(self.store.read_merge, fragment, version, digest)
+        return await self.disk.run(on_disk, fragment, version, digest)
 
     async def state_body(self, fragment: int, version: int, digest: str) -> Body | None:
         """A packed state to be sent: from disk without a copy, else from memory, which only what is
@@ -381,7 +403,8 @@ class Holdings:
     async def measure_disk(self, directory: Path) -> None:
         """Brings `bytes_on_disk` up to date, unless the disk refuses to be looked at."""
         with suppress(OSError):
-            self.bytes_on_disk = await self.disk.run(_bytes_below, directory)
+            named = await self.disk.run(_bytes_below, directory)
+            self.bytes_on_disk = named + self.store.scratch.num_bytes
 
 
 def _log_name(fragment: int) -> str:

@@ -19,6 +19,7 @@ from pathlib import Path
 from p2pdiloco.errors import StoreError
 from p2pdiloco_daemon.storage.files import disk_access, read_small, versioned, versions_in
 from p2pdiloco_daemon.storage.replica import Buffer
+from p2pdiloco_daemon.storage.scratch import release
 
 logger = logging.getLogger(__name__)
 
@@ -94,6 +95,7 @@ class PartFiles:
                     file.seek(offset)
                     if file.readinto(chunk) == size and _chunk_digest(chunk) == digest:
                         found[offset] = size
+                        release(chunk)
         except StoreError as error:
             logger.warning("%s", error)
         return sorted(found.items())

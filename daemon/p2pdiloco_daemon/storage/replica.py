@@ -6,25 +6,30 @@ thread. A `FragmentState` never changes after it was made, so any thread may rea
 lock.
 
 Every replica applies the same payloads in the same order and gets the same bits, momentum included:
-`state_digest` is how nodes notice when that fails. Host memory: 8 bytes per parameter.
+`state_digest` is how nodes notice when that fails.
+
+A state has 8 bytes per parameter. Large ones lie in scratch files, and the arithmetic of a merge
+goes through them piece by piece, so that none is in memory as a whole.
 """
 
 import hashlib
 import math
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pdiloco.compress.codec import decode, encode, max_encoded_bytes
+from p2pdiloco.compress.codec import EncodedVector, encode_parts, max_encoded_bytes
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import P2PDilocoError, PayloadError
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import MergeRule, merge, norm
+from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, norm, norm_of_parts
 from p2pdiloco.optim.outer import OuterStep, outer_step
+from p2pdiloco_daemon.storage.scratch import Scratch, pieces
 
 Vector: TypeAlias = npt.NDArray[np.float32]
 """A flat float32 vector, a fragment's tensors in plan order."""
@@ -99,6 +104,8 @@ class Replica:
         may teach nothing, as those of rollouts that are rewarded alike; elsewhere an outer gradient
         that is zero is a fault."""
         self.fragments = tuple(fragments)
+        self.scratch = Scratch()
+        """Where new states are made."""
         self._outer_learning_rate = outer_learning_rate
         self._outer_momentum = outer_momentum
         self._wire = wire
@@ -135,40 +142,45 @@ class Replica:
         """
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
-        with np.errstate(over="ignore"):  # encode refuses what overflows
-            delta = base.anchor - local
-        if not (self._may_stand_still or delta.any()):
+        length = norm_of_parts(_differences(base.anchor, local))
+        if length == 0 and not self._may_stand_still:
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
-        return encode(self._clipped(delta, base), self._wire)
+        factor = self._clip_factor(length, base)
+        clipped = (delta * factor for delta in _differences(base.anchor, local))
+        return encode_parts(clipped, local.size, self._wire)
+
+    def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
+        """A peer's outer gradient, not longer than plausible, and not zero unless steps may teach
+        nothing. PayloadError otherwise.
+        """
+        delta = EncodedVector(payload, self.fragments[fragment].size, self._wire)
+        self._check_contributed_length(fragment, norm_of_parts(delta.pieces()))
+        return delta
 
     def decode_contribution(self, fragment: int, payload: Buffer) -> Vector:
-        """A peer's outer gradient, float32[size], not longer than plausible, and not zero unless
-        steps may teach nothing.
-
-        PayloadError otherwise.
-        """
-        delta = decode(payload, self.fragments[fragment].size, self._wire)
-        self.check_outer_gradient(fragment, delta)
-        return delta
+        """The same, as float32[size]."""
+        return self.check_contribution(fragment, payload)[:]
 
     def check_outer_gradient(self, fragment: int, delta: Vector) -> None:
         """PayloadError if it, or this part of it, is longer than plausible, or zero."""
-        length = norm(delta)
+        self._check_contributed_length(fragment, norm(delta))
+
+    def _check_contributed_length(self, fragment: int, length: float) -> None:
         if length == 0 and not self._may_stand_still:
             raise PayloadError(f"an outer gradient of fragment {fragment} that is zero")
         self._check_length(length, self._newest(fragment))
 
-    def merge(self, fragment: int, parts: Sequence[tuple[Vector, float]]) -> bytes:
+    def merge(self, fragment: int, parts: Sequence[tuple[Sliceable, float]]) -> bytes:
         """The merged outer gradient of (outer gradient, weight) parts, encoded once for
         everybody.
         """
-        merged = merge(
+        merged = merged_parts(
             [delta for delta, _ in parts],
             [weight for _, weight in parts],
             self.fragments[fragment],
             self._merge_rule,
         )
-        return encode(merged, self._wire)
+        return encode_parts(merged, self.fragments[fragment].size, self._wire)
 
     def apply(
         self, fragment: int, version: int, payload: Buffer, period_steps: int | None = None
@@ -181,11 +193,18 @@ class Replica:
         contributions, or leads to values that are not finite.
         """
         base = self._base(fragment, version - 1)
-        delta = decode(payload, self.fragments[fragment].size, self._wire)
-        self._check_length(norm(delta) / 2, base)  # quantizing twice may lengthen it
+        delta = EncodedVector(payload, base.anchor.size, self._wire)
+        length = norm_of_parts(delta.pieces())
+        self._check_length(length / 2, base)  # quantizing twice may lengthen it
         step = self._outer_step(period_steps)
-        anchor, momentum = outer_step(base.anchor, base.momentum, delta, step)
-        _check_finite(anchor, momentum)
+        buffer = self.scratch.allocate(2 * base.anchor.nbytes)
+        anchor, momentum = buffer.view(np.float32).reshape(2, -1)
+        inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
+        outputs = zip(pieces(anchor), pieces(momentum), strict=True)
+        for before, (new_anchor, new_momentum) in zip(inputs, outputs, strict=True):
+            stepped = outer_step(*before, step)
+            _check_finite(*stepped)
+            new_anchor[:], new_momentum[:] = stepped
         return make_state(fragment, version, anchor, momentum)
 
     def _outer_step(self, period_steps: int | None) -> OuterStep:
@@ -200,7 +219,9 @@ class Replica:
         gradient is offered.
         """
         base = self._newest(fragment)
-        return base.anchor - self._clipped(base.anchor - values, base)
+        delta = base.anchor - values
+        delta *= self._clip_factor(norm(delta), base)
+        return base.anchor - delta
 
     def check_partner(self, fragment: int, vector: Vector) -> None:
         """PayloadError unless another node's parameters are as near to ours as an outer gradient
@@ -226,14 +247,14 @@ class Replica:
         require_sound(state)
         return state
 
-    def _clipped(self, delta: Vector, base: FragmentState) -> Vector:
-        length, most = norm(delta), OFFERED_SHARE_MAX * self._longest(base)
-        return delta * np.float32(most / length) if most < length < np.inf else delta
+    def _clip_factor(self, length: float, base: FragmentState) -> np.float32:
+        most = OFFERED_SHARE_MAX * self._longest(base)
+        return np.float32(most / length if most < length < np.inf else 1)
 
     def _longest(self, base: FragmentState) -> float:
         """That an outer gradient may be."""
         floor = ANCHOR_RMS_MIN * math.sqrt(base.anchor.size)
-        return self._norm_ratio_max * max(norm(base.anchor), floor)
+        return self._norm_ratio_max * max(norm_of_parts(pieces(base.anchor)), floor)
 
     def _check_length(self, length: float, state: FragmentState) -> None:
         longest = self._longest(state)
@@ -269,8 +290,8 @@ def make_finite_state(
 def state_digest(fragment: int, version: int, anchor: Vector, momentum: Vector) -> str:
     """What a merge record and the run spec call the state's digest."""
     hasher = hashlib.blake2b(b"state" + struct.pack("<IQ", fragment, version), digest_size=32)
-    hasher.update(anchor.data)
-    hasher.update(momentum.data)
+    for piece in chain(pieces(anchor), pieces(momentum)):
+        hasher.update(piece.data)
     return hasher.hexdigest()
 
 
@@ -326,6 +347,13 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
     return state
 
 
+def _differences(anchor: Vector, local: Vector) -> Iterator[Vector]:
+    for start, end in zip(pieces(anchor), pieces(local), strict=True):
+        with np.errstate(over="ignore"):  # the codec refuses what overflows
+            delta = start - end
+        yield delta
+
+
 def _check_finite(anchor: Vector, momentum: Vector) -> None:
-    if not (np.isfinite(anchor).all() and np.isfinite(momentum).all()):
+    if not all(np.isfinite(piece).all() for piece in chain(pieces(anchor), pieces(momentum))):
         raise PayloadError("a state whose values are not finite; expected numbers")

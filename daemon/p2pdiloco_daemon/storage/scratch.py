@@ -27,7 +27,7 @@ from p2pdiloco.compress.codec import PIECE_VALUES
 T = TypeVar("T", bound=np.generic)
 
 LARGE_BYTES = 8 << 20
-"""Smaller buffers are not worth a file."""
+"""The state of a fragment with a million parameters; less is not worth a file."""
 
 IS_SUPPORTED = sys.platform == "linux"
 """Elsewhere MADV_DONTNEED does not drop private pages."""
@@ -57,7 +57,7 @@ class Scratch:
 
     def allocate(self, num_bytes: int) -> npt.NDArray[np.uint8]:
         """Writable zeros."""
-        if self._directory and num_bytes >= LARGE_BYTES:
+        if self._directory and is_large(num_bytes):
             try:
                 return np.frombuffer(self._map(self._directory, num_bytes), np.uint8)
             except OSError as error:
@@ -75,6 +75,11 @@ class Scratch:
             self._files[file] = weakref.ref(mapping)
             self._has_warned = False
             return mapping
+
+
+def is_large(num_bytes: int) -> bool:
+    """Whether a buffer of this size is worth keeping out of memory."""
+    return num_bytes >= LARGE_BYTES
 
 
 def release(values: npt.NDArray[Any] | memoryview) -> None:

@@ -36,6 +36,7 @@ from p2pdiloco_daemon.storage.files import (
     lock_directory,
     read_body,
     read_head,
+    read_large_body,
     seal,
     versioned,
     versions_in,
@@ -52,6 +53,7 @@ from p2pdiloco_daemon.storage.replica import (
     state_parts,
     unpack_state,
 )
+from p2pdiloco_daemon.storage.scratch import Scratch
 
 logger = logging.getLogger(__name__)
 
@@ -123,12 +125,14 @@ class Store:
         self._max_snapshots = max_snapshots
         self._fragments = [directory / "fragments" / f"{p:04d}" for p in range(num_fragments)]
         self.parts = PartFiles(self._fragments)
+        self.scratch = Scratch(None if read_only else directory / "fragments")
         self._lock: BinaryIO | None = None
         if read_only:
             return
         kept = max_snapshots + LEASED_MAX
         self._sound: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
         """Digests of the states that were read and found whole last."""
+        self._sound_merges: deque[str] = deque(maxlen=kept * num_fragments)
         self._lock = None if is_locked else lock_directory(directory)
         try:
             self._prepare_folders()
@@ -274,6 +278,17 @@ class Store:
             self._sound[fragment].append(digest)
         return FilePart(entry.path, entry.body_offset, entry.body_bytes)
 
+    def merge_part(self, fragment: int, version: int, digest: str) -> FilePart | None:
+        """As `state_part`, for a merge payload."""
+        entry = self._entry(fragment, version, "merge")
+        if entry is None or entry.digest != digest:
+            return None
+        if digest not in self._sound_merges:
+            if self._payload(entry) is None:
+                return None
+            self._sound_merges.append(digest)
+        return FilePart(entry.path, entry.body_offset, entry.body_bytes)
+
     def read_merge(self, fragment: int, version: int, digest: str) -> bytes | None:
         """A kept merge payload; None if that one is not here or is damaged."""
         entry = self._entry(fragment, version, "merge")
@@ -387,10 +402,10 @@ class Store:
         return payload
 
     def _state(self, fragment: int, entry: Entry) -> FragmentState | None:
-        body = read_body(entry)
+        body = read_large_body(entry, self.scratch)
         return self._unpack(fragment, entry, body) if body else None
 
-    def _unpack(self, fragment: int, entry: Entry, body: bytes) -> FragmentState | None:
+    def _unpack(self, fragment: int, entry: Entry, body: Buffer) -> FragmentState | None:
         num_values = max(0, len(body) - packed_state_bytes(0)) // 8
         try:
             return unpack_state(body, fragment, num_values, entry.digest)
