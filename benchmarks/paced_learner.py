@@ -20,6 +20,7 @@ from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.learn.predictions import BUCKETS, POSITIONS
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.messages import Ready
@@ -77,8 +78,8 @@ class PacedTrainer:
 
 
 class NoJudge:
-    def held_out_loss(self) -> float:
-        return 1.0
+    def score(self) -> Score:
+        return Score(1.0, 1.0)
 
     def predictions(self) -> bytes:
         return np.full((POSITIONS, BUCKETS), 1 / BUCKETS, "<f2").tobytes()

@@ -33,3 +33,8 @@ class PeerError(P2PDilocoError):
 
 class PayloadError(PeerError):
     """Tensor bytes that are malformed, too large, of another shape, or not finite."""
+
+
+def one_line(error: Exception) -> str:
+    """A library's error as part of one of our messages."""
+    return " ".join(str(error).split())[:300] or type(error).__name__

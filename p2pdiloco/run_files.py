@@ -10,7 +10,7 @@ With `data.source = "own"`, `data/` holds the member's own shards: not listed, a
 """
 
 from dataclasses import dataclass
-from hashlib import blake2b
+from hashlib import blake2b, file_digest
 from pathlib import Path
 
 from p2pdiloco.spec import RunFile, RunSpec
@@ -58,6 +58,12 @@ def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
     """The files of the manifest whose names begin with `prefix`, in the order of their names."""
     files = spec.manifest.files if spec.manifest else ()
     return sorted((f for f in files if f.name.startswith(prefix)), key=lambda f: f.name)
+
+
+def sha256_of(path: Path) -> str:
+    """The digest of a file, as a manifest states it."""
+    with path.open("rb") as file:
+        return file_digest(file, "sha256").hexdigest()
 
 
 def training_shards(spec: RunSpec) -> list[RunFile]:

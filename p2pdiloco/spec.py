@@ -492,6 +492,12 @@ class RunSpec(_Section):
         return self.genesis.manifest if self.genesis else None
 
     @property
+    def needs_manifest(self) -> bool:
+        """Whether the draft asks for more than what every node of protocol 1 has by itself."""
+        built_in = DataSpec(sequence_length=self.data.sequence_length)
+        return bool(self.task or self.model.checkpoint) or dict(self.data) != dict(built_in)
+
+    @property
     def task_name(self) -> TaskName:
         """What the run learns."""
         if self.rl:

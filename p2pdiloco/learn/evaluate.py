@@ -1,21 +1,33 @@
-"""What a model is worth: held-out loss in nats per byte, and text that it writes.
+"""What a model is worth: held-out loss, and text that it writes.
 
 Neither ever looks further than the trained sequence length: a model with rotary positions falls
 apart beyond it.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 import torch
 
+from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.inner_loop import next_token_loss
+from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.text import Text, Tokenizer
 
 _BATCH_TOKENS = 8192
 """Tokens per evaluation batch: the logits of a 50,000-token vocabulary then take 1.6 GB."""
+
+
+@torch.no_grad()
+def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
+    """Nats of all target tokens. One example at a time needs less memory than any step."""
+    was_training = model.training
+    model.eval()
+    total = sum(target_loss(model, [each]).item() * each.num_targets for each in examples)
+    model.train(was_training)
+    return total
 
 
 @torch.no_grad()

@@ -63,8 +63,16 @@ class Device:
     """None for an accelerator."""
 
 
-def plan_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    """The fastest way that fits, else the smallest. Only the owner chooses 4 bits."""
+def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
+    """The fastest way that fits, else the smallest; one size smaller for each time that memory has
+    run out nevertheless. Only the machine's owner chooses 4 bits."""
+    fit = _fastest_fit(spec, device, wanted)
+    for _ in range(num_failures):
+        fit = fit.smaller() or replace(fit, precision=smallest_fit(spec, wanted).precision)
+    return fit
+
+
+def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     fastest: Precision = "bf16" if device.bf16_is_faster else "float32"
     smallest = smallest_fit(spec, wanted)
     size = min(wanted.micro_batch_size or _useful_size(spec, device), spec.inner.batch_size)

@@ -1,16 +1,22 @@
-"""A learner of text: AdamW steps on its own stream.
+"""A learner of text or chats: AdamW steps on its own stream, in micro-batches that fit.
 
 Shapes: B sequences, S tokens, V vocabulary.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 import torch
+from transformers import PreTrainedModel
 
+from p2pdiloco.data.records import Example
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.fit import Fit
 from p2pdiloco.learn.local_model import LocalModel, StepResult
+from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import InnerSpec
 
@@ -19,16 +25,19 @@ BF16_MIN_PARAMETERS = 5_000_000
 
 
 class Stream(Protocol):
-    """Where batches come from; `text.TextStream` is one."""
+    """Where batches come from; `text.TextStream` and `data.stream.ShardStream` are two."""
 
     cursor: int
 
-    def next_batch(self, batch_size: int) -> npt.NDArray[np.int64]:
-        """int64 [B, S + 1]"""
+    def next_batch(self, batch_size: int) -> npt.NDArray[np.int64] | Sequence[Example]:
+        """Examples, or int64 [B, S + 1] in which every token is a target."""
 
 
 class InnerLoop(LocalModel):
-    """It never waits and knows no network."""
+    """It never waits and knows no network. Without a `fit` it starts with whole batches."""
+
+    model: PreTrainedModel
+    fit: Fit
 
     def __init__(
         self,
@@ -39,14 +48,15 @@ class InnerLoop(LocalModel):
         device: torch.device | str = "cpu",
         *,
         bf16: bool = False,
+        fit: Fit | None = None,
     ) -> None:
         super().__init__(model, spec, fragments, device)
         self._stream = stream
-        self._bf16 = bf16
+        self._adopt(fit or Fit("bf16" if bf16 else "float32", spec.batch_size))
 
     @property
     def cursor(self) -> int:
-        """Windows drawn from the stream so far."""
+        """The position in the stream."""
         return self._stream.cursor
 
     @cursor.setter
@@ -55,12 +65,68 @@ class InnerLoop(LocalModel):
 
     def step(self) -> StepResult:
         """One AdamW step; a step with a gradient that is not finite is skipped, not counted."""
-        batch = torch.from_numpy(self._stream.next_batch(self._spec.batch_size)).to(self._device)
+        examples = _as_examples(self._stream.next_batch(self._spec.batch_size))
         self._begin_step()
-        with torch.autocast(self._device.type, torch.bfloat16, enabled=self._bf16):
-            loss = next_token_loss(self.model, batch)
-        loss.backward()  # type: ignore[no-untyped-call]
-        return StepResult(loss.item(), self._end_step(batch[:, 1:].numel()))
+        while (loss := self._accumulate(examples)) is None:
+            self._shrink()
+        return StepResult(loss, self._end_step(_num_targets(examples)))
+
+    def _accumulate(self, examples: Sequence[Example]) -> float | None:
+        """The batch's loss and its gradient; None if memory ran out. Each micro-batch is weighted
+        by its target tokens, so the gradient does not depend on how the batch is split."""
+        by_length = sorted(examples, key=lambda example: -len(example.tokens))  # least padding
+        size, num_targets, total = self.fit.micro_batch_size, _num_targets(examples), 0.0
+        try:
+            for first in range(0, len(by_length), size):
+                part = by_length[first : first + size]
+                with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocasts):
+                    loss = target_loss(self.model, part) * (_num_targets(part) / num_targets)
+                loss.backward()  # type: ignore[no-untyped-call]
+                total += loss.item()
+        except (MemoryError, RuntimeError) as error:
+            if not is_out_of_memory(error):
+                raise
+            return None
+        return total
+
+    @property
+    def _autocasts(self) -> bool:
+        precision = self.fit.precision
+        return precision == "bf16" or (precision == "4bit" and self._device.type == "cuda")
+
+    def _shrink(self) -> None:
+        self._optimizer.zero_grad(set_to_none=True)
+        before = self.fit
+        self._adopt(before.smaller() or before)
+        if self.fit == before:
+            raise UserError(
+                f"out of memory on {self._device} with one sequence at a time; close other "
+                "programs, choose a lower --precision, or join from a larger machine"
+            )
+
+    def _adopt(self, fit: Fit) -> None:
+        if fit.gradient_checkpointing and self.model.supports_gradient_checkpointing:
+            self.model.activation_checkpointing_enable()
+            self.fit = fit
+        else:
+            self.fit = replace(fit, gradient_checkpointing=False)
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Only CUDA has an error type for it; the CPU's and Apple's allocators say it in words."""
+    words = ("can't allocate memory", "out of memory", "std::bad_alloc")
+    is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
+    return is_typed or any(word in str(error) for word in words)
+
+
+def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[Example]:
+    if isinstance(batch, np.ndarray):
+        return [Example(row, np.ones(len(row), np.bool_)) for row in batch]
+    return batch
+
+
+def _num_targets(examples: Sequence[Example]) -> int:
+    return sum(example.num_targets for example in examples)
 
 
 def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor:

@@ -22,6 +22,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.learn.fit import Fit
+from p2pdiloco.learn.models import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import InnerSpec
 
@@ -47,6 +49,8 @@ class LocalModel:
 
     cursor: int = 0
     """Where a subclass that reads a stream is in it; saved with the rest."""
+    fit: Fit | None = None
+    """How a subclass that adapts to its machine computes now."""
 
     def __init__(
         self,
@@ -63,7 +67,7 @@ class LocalModel:
         self._spec = spec
         self._device = torch.device(device)
         self._fused = self._device.type in ("cpu", "cuda")
-        self._parameters = dict(model.named_parameters())
+        self._parameters = trained_parameters(model)
         _check_plan(self.fragments, self._parameters)
         self._optimizer = _make_optimizer(self._parameters, spec, self._fused)
 
@@ -81,6 +85,7 @@ class LocalModel:
         if not math.isfinite(norm.item()):
             return 0
         self._optimizer.step()
+        self._optimizer.zero_grad(set_to_none=True)  # leaves their memory to snapshots
         self._count(num_tokens)
         return num_tokens
 
@@ -118,7 +123,7 @@ class LocalModel:
         """
         state = self._optimizer.state
         tensors = {
-            f"{key}/{name}": value.detach().to("cpu", copy=True).contiguous()
+            f"{key}/{name}": value.detach().cpu().contiguous()
             for name, parameter in self._parameters.items()
             for key, value in state.get(parameter, {}).items()
         }

@@ -1,20 +1,18 @@
 """Causal language models: presets, any transformers configuration, any checkpoint.
 
-All weights are float32 and all are trained. Only safetensors weights are read, and no code from a
-checkpoint is run.
+What is trained is float32: all weights, or those of an adapter (`adapters.py`).
 """
 
 import json
 from collections.abc import Mapping
-from pathlib import Path
 
 import torch
 from huggingface_hub.errors import StrictDataclassError
 from pydantic import JsonValue
-from safetensors import SafetensorError
 from transformers import AutoConfig, AutoModelForCausalLM, LlamaConfig, PretrainedConfig
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.learn.checkpoint import load_checkpoint, load_config
 from p2pdiloco.spec import ModelSpec
 
 BYTE_VOCABULARY = 256
@@ -47,25 +45,27 @@ def build_model(spec: ModelSpec, seed: int, sequence_length: int) -> torch.nn.Mo
     genesis weights are made once and handed out as data. `sequence_length` is the trained length;
     a preset knows no positions beyond it, because RoPE does not reach beyond what was trained.
     """
-    if spec.checkpoint is not None:
-        return _load_checkpoint(spec.checkpoint, sequence_length)
     config = build_config(spec, sequence_length)
+    model: torch.nn.Module
+    if spec.checkpoint is not None:
+        model = load_checkpoint(spec.checkpoint)
+        return model
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        model: torch.nn.Module = AutoModelForCausalLM.from_config(
-            config, dtype=torch.float32, attn_implementation="sdpa"
+        model = AutoModelForCausalLM.from_config(
+            config, dtype=torch.float32, trust_remote_code=False
         )
     return model.train()
 
 
 def build_config(spec: ModelSpec, sequence_length: int) -> PretrainedConfig:
-    """The transformers configuration of a preset or of the spec's own `config` table."""
-    if spec.config is not None:
-        config = _config_from_table(spec.config)
+    """The transformers configuration of a preset, a `config` table or a checkpoint."""
+    if spec.preset is None:
+        config = (
+            _config_from_table(spec.config) if spec.config else load_config(str(spec.checkpoint))
+        )
         _check_positions(config, sequence_length)
         return config
-    if spec.preset is None:
-        raise UserError("model.checkpoint has no configuration of its own to build from")
     return LlamaConfig(
         vocab_size=BYTE_VOCABULARY,
         max_position_embeddings=sequence_length,
@@ -82,14 +82,25 @@ def config_table(model: torch.nn.Module) -> dict[str, JsonValue]:
     return {name: value for name, value in table.items() if name not in _NOT_ARCHITECTURE}
 
 
+def has_adapter(model: torch.nn.Module) -> bool:
+    return hasattr(model, "peft_config")
+
+
+def trained_parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    """The tensors that make up the fragments: under an adapter its own, else all."""
+    return {
+        name: p for name, p in model.named_parameters() if p.requires_grad or not has_adapter(model)
+    }
+
+
 def parameter_shapes(model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
     """Name and shape of every trained tensor; tied tensors appear once, under their first name."""
-    return {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
+    return {name: tuple(parameter.shape) for name, parameter in trained_parameters(model).items()}
 
 
 def num_parameters(model: torch.nn.Module) -> int:
     """Trained scalars; tied tensors count once."""
-    return sum(parameter.numel() for parameter in model.parameters())
+    return sum(parameter.numel() for parameter in trained_parameters(model).values())
 
 
 def embedding_names(model: torch.nn.Module) -> frozenset[str]:
@@ -101,7 +112,7 @@ def embedding_names(model: torch.nn.Module) -> frozenset[str]:
     weights = [table.weight for table in tables] + _head_weights(model)
     return frozenset(
         name
-        for name, parameter in model.named_parameters()
+        for name, parameter in trained_parameters(model).items()
         if any(parameter is weight for weight in weights)
     )
 
@@ -113,7 +124,7 @@ def _head_weights(model: torch.nn.Module) -> list[torch.nn.Parameter]:
 
 
 def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
-    options = dict(table)
+    options = PretrainedConfig._decode_special_floats(dict(table))
     model_type = options.pop("model_type", None)
     if not isinstance(model_type, str):
         raise UserError(
@@ -125,7 +136,7 @@ def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
     except (KeyError, ValueError, TypeError, StrictDataclassError) as error:
         raise UserError(
             f"model.config does not describe a {model_type!r} model of transformers:"
-            f" {_shortened(error)}"
+            f" {one_line(error)}"
         ) from error
     if type(config) not in AutoModelForCausalLM._model_mapping:
         raise UserError(
@@ -135,38 +146,10 @@ def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
     return config
 
 
-def _load_checkpoint(source: str, sequence_length: int) -> torch.nn.Module:
-    """A directory with config.json and *.safetensors, or a name on the Hugging Face hub."""
-    if source.startswith((".", "/", "~")) and not Path(source).expanduser().is_dir():
-        raise UserError(
-            f"model.checkpoint {source!r} is not a directory; expected one with config.json"
-            " and model.safetensors, or a name on the Hugging Face hub"
-        )
-    directory = Path(source).expanduser()
-    try:
-        model: torch.nn.Module = AutoModelForCausalLM.from_pretrained(
-            directory if directory.is_dir() else source,
-            dtype=torch.float32,
-            attn_implementation="sdpa",
-            use_safetensors=True,
-            trust_remote_code=False,
-        )
-    except (OSError, ValueError, KeyError, SafetensorError, StrictDataclassError) as error:
-        raise UserError(
-            f"model.checkpoint {source!r} cannot be loaded: {_shortened(error)}"
-        ) from error
-    _check_positions(model.config, sequence_length)
-    return model.train()
-
-
 def _check_positions(config: PretrainedConfig, sequence_length: int) -> None:
-    positions = getattr(config, "max_position_embeddings", None)
-    if positions is not None and positions < sequence_length:
+    positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+    if positions is not None and 0 < positions < sequence_length:
         raise UserError(
             f"data.sequence_length is {sequence_length}, but the model knows {positions} positions;"
             " shorten the sequences or raise max_position_embeddings"
         )
-
-
-def _shortened(error: Exception) -> str:
-    return " ".join(str(error).split())[:300] or type(error).__name__

@@ -1,4 +1,6 @@
-"""Text as tokens: where it comes from, what is held out, each node's own order through the rest.
+"""The text of a run without a manifest, which each node reads by itself; others use `data/`.
+
+Such runs keep the meaning that 0.1.0 gave them, so files are taken byte for byte.
 
 The bytes are split in blocks of 4 KiB and every 50th block is held out. Training sequences never
 touch a held-out block. Every node draws from the whole training text, in an order of its own that
@@ -68,6 +70,12 @@ class HubTokenizer:
     @property
     def vocabulary_size(self) -> int:
         return len(self._tokenizer)
+
+    @property
+    def start_tokens(self) -> tuple[int, ...]:
+        """The beginning-of-sequence token, where the tokenizer puts one before a text."""
+        first = self._tokenizer.encode("a")[:1]
+        return tuple(first) if first == [self._tokenizer.bos_token_id] else ()
 
     def encode(self, text: bytes) -> list[int]:
         """A character cut by a block's border is dropped."""
@@ -227,7 +235,7 @@ def _read_king_james() -> bytes:
 def _read_files(paths: Sequence[str]) -> bytes:
     """The files in the given order; a directory stands for its files in sorted order."""
     files: list[Path] = []
-    for path in map(Path, paths):
+    for path in (Path(name).expanduser() for name in paths):
         inside = sorted(p for p in path.rglob("*") if p.is_file()) if path.is_dir() else [path]
         files += inside
     try:

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear, rms_norm, silu
 from transformers import LlamaForCausalLM, PretrainedConfig, PreTrainedModel
 
+from p2pdiloco.learn.models import has_adapter
 from p2pdiloco.rollout.packed import Packed, Segment
 from p2pdiloco.rollout.rows import Rows
 
@@ -35,6 +36,7 @@ def lean_pass(model: PreTrainedModel) -> Pass | None:
     config = model.config
     plain = (
         type(model) is LlamaForCausalLM
+        and not has_adapter(model)
         and config.hidden_act == "silu"
         and not config.attention_bias
         and not config.mlp_bias

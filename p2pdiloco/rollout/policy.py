@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.learn.models import has_adapter
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.request import Request
 
@@ -29,6 +30,8 @@ def require_answerable(model: PreTrainedModel, request: Request) -> None:
 def overwrite(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
     """Gives the model these weights, in place. ValueError if they are of another model."""
     parameters = dict(model.named_parameters())
+    if has_adapter(model):  # the base stays
+        parameters = {name: value for name, value in parameters.items() if name in weights}
     if weights.keys() != parameters.keys():
         raise ValueError(
             "the new weights are of another model: they lack"

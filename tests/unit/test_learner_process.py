@@ -17,6 +17,7 @@ from p2pdiloco.errors import StoreError
 from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.rl.episodes import pack as pack_episode
 from p2pdiloco.rl.shares import Shares
+from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, memory_bytes, open_memory_file
 from p2pdiloco_daemon.learner import messages
@@ -100,8 +101,8 @@ class FakeTrainer:
 
 
 class FakeJudge:
-    def held_out_loss(self) -> float:
-        return 1.25
+    def score(self) -> Score:
+        return Score(nats_per_token=5.0, nats_per_byte=1.25)
 
     def predictions(self) -> bytes:
         return b"predicted"
@@ -317,7 +318,7 @@ def test_an_evaluation_comes_between_steps(scene: Scene) -> None:
     heard = scene.run({0: BOTH, 1: [Evaluate()], 2: [Stop()]})
     [evaluated] = without_steps(heard)[2:]
     assert isinstance(evaluated, Evaluated)
-    assert (evaluated.loss, evaluated.step) == (1.25, 1)
+    assert (evaluated.loss, evaluated.loss_per_token, evaluated.step) == (1.25, 5.0, 1)
     assert evaluated.predictions == b"predicted"
 
 
@@ -474,7 +475,7 @@ def test_a_share_in_a_run_that_learns_from_text_breaks_the_channel(scene: Scene)
 
 
 def test_nothing_is_evaluated_where_nothing_is_held_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FakeJudge, "held_out_loss", lambda self: None)
+    monkeypatch.setattr(FakeJudge, "score", lambda self: None)
     scene = Scene(eval_every_steps=1)
     heard = scene.run({0: BOTH, 3: [Evaluate()], 5: [Stop()]})
     scene.close()

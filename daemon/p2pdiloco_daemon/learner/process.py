@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -23,23 +23,22 @@ from typing import Protocol, assert_never
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
-from p2pdiloco.learn.disagreement import output_distributions, probe_batch
-from p2pdiloco.learn.evaluate import held_out_loss
-from p2pdiloco.learn.inner_loop import InnerLoop, bf16_is_faster
-from p2pdiloco.learn.local_model import StepResult
-from p2pdiloco.learn.models import build_model, num_parameters
-from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
-from p2pdiloco.learn.text import Text, TextStream, open_text
+from p2pdiloco.learn.fit import Fit
+from p2pdiloco.learn.local_model import LocalModel, StepResult
+from p2pdiloco.learn.models import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco.rl.episodes import unpack
-from p2pdiloco.rl.loop import RlLoop, shares_of
 from p2pdiloco.rl.shares import Shares
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.fitting import choose_fit
 from p2pdiloco_daemon.learner.messages import (
     Blend,
     Blended,
@@ -48,6 +47,7 @@ from p2pdiloco_daemon.learner.messages import (
     EndRound,
     Evaluate,
     Evaluated,
+    Fitted,
     Idle,
     Install,
     Installed,
@@ -58,6 +58,7 @@ from p2pdiloco_daemon.learner.messages import (
     RoundEnded,
     Saving,
     SetPaused,
+    ShardOpened,
     SnapshotRefused,
     SnapshotTaken,
     Start,
@@ -67,12 +68,19 @@ from p2pdiloco_daemon.learner.messages import (
     episodes_in,
 )
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch, queued_clock
+from p2pdiloco_daemon.libraries import quiet_libraries
 
 CHECKPOINT_NAME = "inner.safetensors"
 """In the node's directory: Adam's moments, cursor and step count, not the weights."""
 
 CHECKPOINT_PERIOD_S = 60.0
 """What a crash may cost of Adam's moments; a write is tens of milliseconds for a model of 10 M."""
+
+CHECKPOINT_SHARE_MAX = 0.02
+"""Part of the time that writing them may take; a large model's are written less often."""
+
+EVALUATION_AGE_S = 120.0
+"""Where steps are slow, an evaluation is due after this long, however few there were."""
 
 EVALUATION_SHARE_MAX = 0.05
 """Part of the time that scheduled evaluations may take, however often they are asked for."""
@@ -104,7 +112,7 @@ class Trainer(Protocol):
 class Judge(Protocol):
     """Looks at the model between steps."""
 
-    def held_out_loss(self) -> float | None:
+    def score(self) -> Score | None:
         """None if nothing is held out."""
 
     def predictions(self) -> bytes: ...
@@ -124,6 +132,8 @@ class LearnerProcess:
         clock: Clock = time.perf_counter,
         queued: Clock = lambda: 0.0,
         shares: Shares | None = None,
+        after_step: Callable[[], None] = lambda: None,
+        evaluates_first: bool = False,
     ) -> None:
         self._control = control
         self._memory = memory
@@ -146,7 +156,9 @@ class LearnerProcess:
         """Fragments whose snapshot it stands still for."""
         self._wanted: dict[int, TakeSnapshot] = {}
         self._unreleased: set[int] = set()
-        self._evaluation_wanted = False
+        self._after_step = after_step
+        self._evaluation_wanted = evaluates_first
+        self._evaluated_at = clock()
         self._evaluated_step = trainer.num_steps
         self._next_evaluation = clock()
         self._next_checkpoint = clock() + CHECKPOINT_PERIOD_S
@@ -312,11 +324,13 @@ class LearnerProcess:
         self._control.post(SnapshotRefused(wanted.request_id, wanted.fragment, reason))
 
     def _save(self) -> None:
+        started = self._clock()
         try:
             self._trainer.save(self._checkpoint)
         except StoreError as error:
             self._control.post(CheckpointFailed(str(error)))
-        self._next_checkpoint = self._clock() + CHECKPOINT_PERIOD_S
+        period_s = max(CHECKPOINT_PERIOD_S, (self._clock() - started) / CHECKPOINT_SHARE_MAX)
+        self._next_checkpoint = started + period_s
 
     def _look_at_the_model(self) -> None:
         """Evaluates where asked or due; not counted as stall."""
@@ -325,22 +339,21 @@ class LearnerProcess:
             self._evaluate()
 
     def _evaluation_due(self) -> bool:
-        return (
-            self._may_step()
-            and self._trainer.num_steps - self._evaluated_step >= self._eval_every_steps
-            and self._clock() >= self._next_evaluation
-        )
+        now, steps = self._clock(), self._trainer.num_steps - self._evaluated_step
+        is_stale = steps >= self._eval_every_steps or now >= self._evaluated_at + EVALUATION_AGE_S
+        return self._may_step() and is_stale and now >= self._next_evaluation
 
     def _evaluate(self) -> None:
         started = self._clock()
-        loss, predictions = self._judge.held_out_loss(), self._judge.predictions()
+        score, predictions = self._judge.score(), self._judge.predictions()
         ended = self._clock()
         self._evaluation_wanted = False
-        self._evaluated_step = self._trainer.num_steps
+        self._evaluated_step, self._evaluated_at = self._trainer.num_steps, ended
         self._next_evaluation = ended + (ended - started) * (1 / EVALUATION_SHARE_MAX - 1)
-        if loss is not None:
+        if score is not None:
+            step, seconds = self._trainer.num_steps, ended - started
             self._control.post(
-                Evaluated(loss, self._trainer.num_steps, ended - started, predictions)
+                Evaluated(score.nats_per_byte, step, seconds, predictions, score.nats_per_token)
             )
 
     def _step(self) -> None:
@@ -361,28 +374,42 @@ class LearnerProcess:
                 stall_queued_s=stall_queued_s,
             )
         )
+        self._after_step()
 
 
-class _ModelJudge:
-    """The local model's held-out loss. `text` is None in an rl run."""
+class _TaskJudge:
+    """Looks at the local model as the run's task does."""
 
-    def __init__(self, model: torch.nn.Module, text: Text | None, spec: RunSpec) -> None:
+    def __init__(self, task: Task, model: torch.nn.Module) -> None:
+        self._task = task
         self._model = model
-        self._text = text
-        self._sequence_length = spec.data.sequence_length
-        self._is_compared = spec.sync.gossips
 
-    def held_out_loss(self) -> float | None:
-        if self._text is None:
-            return None
-        return held_out_loss(self._model, self._text, self._sequence_length)
+    def score(self) -> Score | None:
+        return self._task.score(self._model)
 
     def predictions(self) -> bytes:
-        if self._text is None or not self._is_compared:
-            return b""
-        sequences = -(-POSITIONS // self._sequence_length) + 3
-        probe = probe_batch(self._text, self._sequence_length, sequences)
-        return pack_predictions(output_distributions(self._model, probe))
+        return self._task.predictions(self._model) if self._task.spec.sync.gossips else b""
+
+
+class _Changes:
+    """Tells the daemon how the trainer fits the machine and which shard it reads."""
+
+    def __init__(self, control: Control, task: Task, trainer: LocalModel, why_fit: str) -> None:
+        self._control = control
+        self._task = task
+        self._trainer = trainer
+        self._why_fit = why_fit
+        self._fit: Fit | None = None
+        self._shard: int | None = None
+
+    def tell(self) -> None:
+        fit, shard = self._trainer.fit, self._task.shard
+        if fit and fit != self._fit:
+            reason = "a step ran out of memory" if self._fit else self._why_fit
+            self._control.post(Fitted(**asdict(fit), reason=reason))
+        if shard is not None and shard != self._shard:
+            self._control.post(ShardOpened(shard))
+        self._fit, self._shard = fit, shard
 
 
 def main(control_fd: int, memory_fd: int) -> None:
@@ -413,13 +440,14 @@ def receive_start(control: Control) -> Start:
 
 
 def _build(start: Start, control: Control, memory_fd: int) -> LearnerProcess:
+    quiet_libraries()
     torch.set_num_threads(start.threads)
     spec = RunSpec.model_validate_json(start.spec)
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(spec)])
-    model = build_model(spec.architecture, spec.seed, spec.data.sequence_length)
-    text = None if spec.rl else open_text(spec.data)
-    shares = shares_of(spec) if spec.rl else None
-    trainer = _build_trainer(start, spec, model, text, shares)
+    task = open_task(spec, RunFiles.in_directory(Path(start.directory)))
+    fit, why_fit = choose_fit(spec, start)
+    model = task.model(fit.precision, start.device)
+    trainer = task.trainer(model, start.node_key, start.device, fit)
     checkpoint = Path(start.directory) / CHECKPOINT_NAME
     if checkpoint.exists():
         try:
@@ -427,32 +455,19 @@ def _build(start: Start, control: Control, memory_fd: int) -> LearnerProcess:
         except StoreError as error:
             control.post(CheckpointFailed(str(error)))
     control.post(Ready(num_parameters(model), start.device, trainer.num_steps))
+    changes = _Changes(control, task, trainer, why_fit)
+    changes.tell()
     return LearnerProcess(
         control,
         memory,
         trainer,
-        _ModelJudge(model, text, spec),
+        _TaskJudge(task, model),
         checkpoint,
         start.eval_every_steps,
         queued=queued_clock(),
-        shares=shares,
-    )
-
-
-def _build_trainer(
-    start: Start, spec: RunSpec, model: torch.nn.Module, text: Text | None, shares: Shares | None
-) -> InnerLoop | RlLoop:
-    fragments = fragments_of(spec)
-    if shares:
-        return RlLoop(model, shares, spec, fragments, start.device)
-    assert text, "a run learns from text or from episodes"
-    return InnerLoop(
-        model,
-        TextStream(text, spec.data.sequence_length, spec.seed, start.node_key),
-        spec.inner,
-        fragments,
-        start.device,
-        bf16=bf16_is_faster(num_parameters(model), start.device, time.perf_counter),
+        shares=task.shares,
+        after_step=changes.tell,
+        evaluates_first=True,
     )
 
 

@@ -18,14 +18,15 @@ import time
 from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import assert_never, get_args
 
 import torch
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.learn.models import build_model
-from p2pdiloco.learn.text import Tokenizer, open_tokenizer
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.learn.models import has_adapter
+from p2pdiloco.learn.text import HubTokenizer, Tokenizer, open_tokenizer
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rl.rules import rulebook_of
 from p2pdiloco.rollout.backend import Backend
@@ -33,7 +34,9 @@ from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
@@ -172,15 +175,17 @@ class RolloutProcess:
         length_max: int,
         turns: Turns | None = None,
         clock: Clock = time.perf_counter,
+        start_tokens: tuple[int, ...] = (),
     ) -> None:
         """`length_max` is what the model is trained on: beyond it, it babbles. `turns` are of an rl
-        run only."""
+        run only. `start_tokens` go before a prompt that is given as text."""
         self._length_max = length_max
         self._control = control
         self._memory = memory
         self._fragments = fragments
         self._engine = engine
         self._tokenizer = tokenizer
+        self._start_tokens = start_tokens
         self._turns = turns
         self._clock = clock
         self._answers: dict[str, Answer] = {}
@@ -260,6 +265,8 @@ class RolloutProcess:
     def _request(self, wanted: Submit) -> Request:
         if wanted.prompt:
             prompt = tuple(int(t) for t in self._tokenizer.encode(wanted.prompt.encode()))
+            if prompt[:1] != self._start_tokens:
+                prompt = self._start_tokens + prompt
         else:
             prompt = tuple(_numbers("i", wanted.prompt_tokens))
         if len(prompt) + wanted.num_tokens_max > self._length_max:
@@ -410,9 +417,11 @@ def _receive_start(control: Control) -> Start:
 
 def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
     torch.set_num_threads(start.threads)
-    spec = RunSpec.model_validate_json(start.spec)
+    files = RunFiles.in_directory(Path(start.directory))
+    task = open_task(RunSpec.model_validate_json(start.spec), files)
+    spec = task.spec
     fragments = fragments_of(spec)
-    model = build_model(spec.architecture, spec.seed, spec.data.sequence_length).to(start.device)
+    model = task.model(device=start.device)
     limits = Limits(
         cache_bytes=start.cache_bytes,
         num_rows_max=start.rows_max,
@@ -424,8 +433,13 @@ def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
     if spec.rl is not None:
         turns = Turns(engine, partial(rulebook_of, spec, start.run_id), control.post)
     tokenizer, length_max = open_tokenizer(spec.data), spec.data.sequence_length
+    start_tokens: tuple[int, ...] = ()
+    if spec.manifest and not spec.rl and isinstance(tokenizer, HubTokenizer):
+        start_tokens = tokenizer.start_tokens  # as in its training data
     control.post(Ready(start.device))
-    return RolloutProcess(control, memory, fragments, engine, tokenizer, length_max, turns)
+    return RolloutProcess(
+        control, memory, fragments, engine, tokenizer, length_max, turns, start_tokens=start_tokens
+    )
 
 
 def _backend(name: str, model: PreTrainedModel, limits: Limits, length_max: int) -> Backend:
@@ -433,6 +447,8 @@ def _backend(name: str, model: PreTrainedModel, limits: Limits, length_max: int)
     clock = time.process_time if on_cpu else time.perf_counter
     if name == TORCH:
         return Engine(model, limits, clock, drafter=SuffixDrafter(), version=NO_VERSION)
+    if has_adapter(model):
+        raise UserError("vLLM cannot follow an adapter here; use --rollout-backend torch")
     from p2pdiloco.rollout.vllm_engine import VllmEngine  # not there unless asked for
 
     return VllmEngine(model, limits, clock, length_max=length_max, version=NO_VERSION)

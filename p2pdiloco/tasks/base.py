@@ -1,0 +1,97 @@
+"""What a task is: a model, a trainer that makes steps of its batches, a score, and an export.
+
+The learner process, `check` and `export` know tasks by this interface alone.
+"""
+
+import shutil
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.learn.fit import Fit, Precision
+from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.learn.run_model import rebuild_model, set_weights
+from p2pdiloco.optim.outer import Vector
+from p2pdiloco.rl.shares import Shares
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import RunSpec
+
+SENTENCEPIECE_FILE = "tokenizer.model"
+"""transformers does not save it again, but llama.cpp's converter needs it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """The loss on held-out data."""
+
+    nats_per_token: float
+    """The unit of the training loss."""
+    nats_per_byte: float
+    """Comparable between tokenizers."""
+
+
+class Task(ABC):
+    """One run's task on one peer. The defaults are those of a causal language model."""
+
+    shares: Shares | None = None
+    """Where the swarm supplies the batches: the queue that the trainer takes them from."""
+
+    def __init__(self, spec: RunSpec, files: RunFiles) -> None:
+        self.spec = files.localized(spec)
+        self.files = files
+
+    def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
+        """The run's model, whose trained tensors have yet to be set."""
+        return rebuild_model(self.spec, self.files, precision, device).model
+
+    @abstractmethod
+    def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> LocalModel:
+        """What makes this node's inner steps."""
+
+    def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
+        """Of a fixed sample of the held-out data, or of all; None if nothing is held out."""
+        return None
+
+    def predictions(self, model: PreTrainedModel) -> bytes:
+        """On a probe that all nodes share, for gossip partners; empty if there is none."""
+        return b""
+
+    @property
+    def shard(self) -> int | None:
+        """The training shard that the trainer is reading, if it reads shards."""
+        return None
+
+    @cached_property
+    def tokenizer(self) -> PreTrainedTokenizerBase:
+        return load_tokenizer(self.spec.data.tokenizer)
+
+    def end_tokens(self) -> list[int]:
+        """The tokens with which the task teaches the model to stop."""
+        return []
+
+    def export(
+        self,
+        anchors: Sequence[Vector],
+        folder: Path,
+        precision: Precision = "float32",
+        *,
+        adapter_only: bool = False,
+    ) -> None:
+        """Writes the model with these fragments and its tokenizer in Hugging Face format."""
+        built = rebuild_model(self.spec, self.files, "bf16" if adapter_only else precision)
+        set_weights(built.model, self.spec, anchors)
+        if adapter_only:
+            built.save_adapter(folder, base=str(self.spec.model.checkpoint))
+        else:
+            built.save_merged(folder, precision, self.end_tokens())
+        if self.spec.model.checkpoint is None or self.spec.data.tokenizer == "bytes":
+            # Only a pretrained model has seen positions beyond the run's sequence length.
+            self.tokenizer.model_max_length = self.spec.data.sequence_length
+        self.tokenizer.save_pretrained(folder)
+        if (pieces := self.files.tokenizer / SENTENCEPIECE_FILE).exists():
+            shutil.copyfile(pieces, folder / SENTENCEPIECE_FILE)

@@ -1,0 +1,98 @@
+"""The task `text`: predict every token of documents."""
+
+from collections.abc import Iterator
+from functools import cached_property
+
+import torch
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.records import Example
+from p2pdiloco.data.shards import Shard
+from p2pdiloco.data.stream import ShardStream
+from p2pdiloco.learn.disagreement import output_distributions, probe_batch
+from p2pdiloco.learn.evaluate import held_out_loss, total_loss
+from p2pdiloco.learn.fit import Fit
+from p2pdiloco.learn.inner_loop import InnerLoop, Stream
+from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
+from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.run_files import HELD_OUT_SHARD, shards_in, training_shards
+from p2pdiloco.tasks.base import Score, Task
+
+SCORE_TOKENS = 3072
+"""Held-out tokens that a learner scores between two steps: about the work of two steps."""
+
+
+class TextTask(Task):
+    """Learns from shards: those that the run carries, or the member's own."""
+
+    _stream: ShardStream | None = None
+
+    def batches(self, node_key: str) -> Stream:
+        """This node's endless stream of batches."""
+        num_shards = len(training_shards(self.spec) or shards_in(self.files.data))
+        self._stream = ShardStream(self.files.data, num_shards, self.spec.seed, node_key)
+        return self._stream
+
+    def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> InnerLoop:
+        fragments = fragments_of(self.spec)
+        return InnerLoop(model, self.batches(node_key), self.spec.inner, fragments, device, fit=fit)
+
+    @property
+    def shard(self) -> int | None:
+        return self._stream.shard if self._stream else None
+
+    def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
+        examples = list(self.held_out if thorough else self._held_out_sample())
+        targets = [example.tokens[1:][example.is_target[1:]].tolist() for example in examples]
+        num_bytes = sum(len(self.tokenizer.decode(tokens).encode()) for tokens in targets)
+        nats = total_loss(model, examples)
+        return Score(nats / sum(map(len, targets)), nats / max(1, num_bytes))
+
+    def predictions(self, model: PreTrainedModel) -> bytes:
+        if self.spec.data.source == "own":
+            return b""  # they would give the member's text away
+        return pack_predictions(output_distributions(model, self._probe()))
+
+    def end_tokens(self) -> list[int]:
+        end = self.tokenizer.eos_token_id
+        return [] if end is None else [end]
+
+    @cached_property
+    def held_out(self) -> Shard:
+        return Shard(self.files.data / HELD_OUT_SHARD)
+
+    def _held_out_sample(self) -> Iterator[Example]:
+        num_tokens = 0
+        for example in self.held_out:
+            yield example
+            num_tokens += len(example.tokens)
+            if num_tokens >= SCORE_TOKENS:
+                return
+
+    def _probe(self) -> torch.Tensor:
+        return torch.tensor(self.held_out[0].tokens[:-1][: 4 * POSITIONS])[None]
+
+
+class LocalTextTask(TextTask):
+    """A run of protocol 1 carries no data: every node reads the whole text into its memory."""
+
+    def batches(self, node_key: str) -> Stream:
+        return TextStream(self.text, self.spec.data.sequence_length, self.spec.seed, node_key)
+
+    def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
+        length = self.spec.data.sequence_length
+        windows_per_block = max(1, BLOCK_BYTES // length) if thorough else 4
+        per_byte = held_out_loss(model, self.text, length, windows_per_block)
+        return Score(per_byte * self.text.held_out_bytes_per_token, per_byte)
+
+    def end_tokens(self) -> list[int]:
+        return []
+
+    @cached_property
+    def text(self) -> Text:
+        return open_text(self.spec.data)
+
+    def _probe(self) -> torch.Tensor:
+        length = self.spec.data.sequence_length
+        return probe_batch(self.text, length, -(-POSITIONS // length) + 3)
