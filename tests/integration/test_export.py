@@ -11,7 +11,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from safetensors import SafetensorError
+from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.models import build_model
@@ -25,10 +26,11 @@ from p2pdiloco_bootstrap.invite import make_invite
 from p2pdiloco_daemon.export import (
     export_checkpoint,
     newest_states,
-    sample_checkpoint,
-    write_checkpoint,
 )
-from p2pdiloco_daemon.genesis import genesis_path, make_genesis
+from p2pdiloco_daemon.genesis import Order
+from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.sampling import Sampler
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.place import open_place
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica, payload_digest, unpack_state
 from p2pdiloco_daemon.storage.store import Store
@@ -56,7 +58,9 @@ class Node:
 def node(tmp_path_factory: pytest.TempPathFactory) -> Node:
     draft, directory = RunSpec(name="test", seed=7), tmp_path_factory.mktemp("node")
     owner = Identity.generate()
-    spec = draft.with_genesis(make_genesis(draft, tmp_path_factory.getbasetemp()))
+    spec = draft.with_genesis(
+        try_draft(Order(draft=draft, directory=tmp_path_factory.getbasetemp())).genesis
+    )
     spec_bytes = canonical_bytes(spec)
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
@@ -178,9 +182,9 @@ def test_a_merge_that_leads_elsewhere_is_told(node: Node, tmp_path: Path) -> Non
 
 
 def test_samples_follow_from_the_seed_and_go_beyond_the_trained_length(exported: Path) -> None:
-    first = sample_checkpoint(exported, PROMPT, num_tokens=200, seed=1)
-    assert first == sample_checkpoint(exported, PROMPT, num_tokens=200, seed=1)
-    assert first != sample_checkpoint(exported, PROMPT, num_tokens=200, seed=2)
+    first = Sampler(exported, num_tokens=200, seed=1).continue_text(PROMPT)
+    assert first == Sampler(exported, num_tokens=200, seed=1).continue_text(PROMPT)
+    assert first != Sampler(exported, num_tokens=200, seed=2).continue_text(PROMPT)
     assert len(first) > 0
 
 
@@ -201,7 +205,7 @@ def test_weights_that_are_cut_short_are_told(exported: Path, tmp_path: Path) -> 
     damaged = shutil.copytree(exported, tmp_path / "damaged")
     os.truncate(damaged / "model.safetensors", 1000)
     with pytest.raises(UserError, match=r"damaged cannot be loaded: .*; export it again"):
-        sample_checkpoint(damaged, PROMPT, num_tokens=1, seed=0)
+        Sampler(damaged, num_tokens=1, seed=0).continue_text(PROMPT)
 
 
 def test_a_place_that_is_taken_is_left_alone(node: Node, tmp_path: Path) -> None:
@@ -218,7 +222,7 @@ def test_an_empty_directory_is_filled_and_its_neighbours_are_kept(
     target.mkdir()
     own.mkdir()
     (own / "thesis").write_bytes(b"x")
-    write_checkpoint(node.spec, fragments_of(node.spec), node.anchors, target)
+    export_checkpoint(node.directory, target)
     assert sorted(tmp_path.iterdir()) == [target, own]
     assert (own / "thesis").read_bytes() == b"x"
 
@@ -229,4 +233,24 @@ def test_what_is_missing_is_told(node: Node, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="fragment 0 of the model yet"):
         newest_states(node.spec, fragments_of(node.spec), tmp_path)
     with pytest.raises(UserError, match="is no exported model"):
-        sample_checkpoint(tmp_path, "", 1, 0)
+        Sampler(tmp_path, 1, 0).continue_text("")
+
+
+def test_a_full_disk_is_told_and_nothing_is_left(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Weights are written by safetensors, whose errors are no OSError."""
+
+    def fail(_model: object, directory: Path) -> None:
+        (directory / "config.json").write_text("{}")
+        raise SafetensorError("I/O error: No space left on device")
+
+    monkeypatch.setattr(PreTrainedModel, "save_pretrained", fail)
+    with pytest.raises(UserError, match="cannot be written: I/O error: No space left"):
+        export_checkpoint(node.directory, tmp_path / "model")
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_run_without_an_adapter_exports_none(node: Node, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="has no adapter"):
+        export_checkpoint(node.directory, tmp_path / "model", adapter_only=True)

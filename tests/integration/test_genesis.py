@@ -12,7 +12,9 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
-from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE, genesis_path, make_genesis, prepare_run
+from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE, Order, prepare_run
+from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.replica import unpack_state
 
 pytestmark = pytest.mark.loopback
@@ -28,6 +30,7 @@ def test_a_draft_becomes_a_run_once(tmp_path: Path) -> None:
 
     genesis = signed.spec.genesis
     assert genesis is not None
+    assert (signed.spec.protocol_version, genesis.manifest) == (1, None)  # 0.1.0 can join
     for fragment, digest in zip(fragments_of(signed.spec), genesis.state_digests, strict=True):
         packed = bytearray(genesis_path(tmp_path, fragment.index).read_bytes())
         state = unpack_state(packed, fragment.index, fragment.size, digest)
@@ -44,9 +47,8 @@ def test_only_the_owner_needs_the_checkpoint_that_a_run_starts_from(tmp_path: Pa
     checkpoint = tmp_path / "checkpoint"
     build_model(ModelSpec(preset="tiny"), 3, 128).save_pretrained(checkpoint)  # type: ignore[operator]
     draft = RunSpec(name="a", model=ModelSpec(checkpoint=str(checkpoint)))
-    signed = prepare_run(draft, Identity.generate(), tmp_path / "run")
+    spec = draft.with_genesis(try_draft(Order(draft=draft, directory=tmp_path / "run")).genesis)
     shutil.rmtree(checkpoint)
-    spec = signed.spec
     built = build_model(spec.architecture, spec.seed, spec.data.sequence_length)
     layout = {tensor.name: tensor.shape for tensor in spec.genesis.tensors} if spec.genesis else {}
     assert parameter_shapes(built) == layout
@@ -63,12 +65,12 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
         prepare_run(draft, Identity.generate(), tmp_path)
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
     roomier = draft.model_copy(update={"data": DataSpec(sequence_length=15)})
-    assert prepare_run(roomier, Identity.generate(), tmp_path).spec.rl == RlSpec()
+    assert try_draft(Order(draft=roomier, directory=tmp_path)).report.task == "rl"
 
 
 def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
     draft = RunSpec(name="a", model=ModelSpec(config={"model_type": "no-such-model"}))
-    with pytest.raises(UserError, match="no-such-model"):
+    with pytest.raises(UserError, match=r"\Amodel\.config does not describe a .no-such-model"):
         prepare_run(draft, Identity.generate(), tmp_path)
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
 
@@ -76,12 +78,12 @@ def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
 def test_a_model_beyond_the_memory_is_told(tmp_path: Path) -> None:
     config: dict[str, JsonValue] = {
         "model_type": "llama",
-        "hidden_size": 1 << 40,
+        "hidden_size": 1 << 24,
         "num_attention_heads": 4,
     }
     draft = RunSpec(name="a", model=ModelSpec(config=config))
     with pytest.raises(UserError, match="not enough memory"):
-        make_genesis(draft, tmp_path)
+        try_draft(Order(draft=draft, directory=tmp_path))
     assert not list(tmp_path.iterdir())
 
 
@@ -98,7 +100,7 @@ def test_a_tokenizer_with_more_tokens_than_the_model_is_told(tmp_path: Path) -> 
     with pytest.raises(
         UserError, match=r"'bytes' has 256 tokens, .* for 100; .* vocab_size of 256"
     ):
-        make_genesis(draft, tmp_path)
+        try_draft(Order(draft=draft, directory=tmp_path))
     assert not list(tmp_path.iterdir())
 
 

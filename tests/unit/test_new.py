@@ -55,7 +55,7 @@ def test_the_draft_reads_back() -> None:
         name="a",
         seed=7,
         model=ModelSpec(checkpoint='a "quoted"\\name'),
-        data=DataSpec(source="files", paths=("a.txt", "ü.txt")),
+        data=DataSpec(source="files", paths=("a.txt", "ü📚.txt")),
         inner=InnerSpec(schedule="cosine", betas=(0.8, 0.99)),
         outer=OuterSpec(learning_rate=1.0, momentum=0.0),
         sync=SyncSpec(wire="int4"),
@@ -88,3 +88,29 @@ def test_every_key_of_the_spec_is_in_the_draft() -> None:
     keys = {line.split(" =")[0] for line in lines}
     for section in (ModelSpec, DataSpec, InnerSpec, OuterSpec, SyncSpec, RlSpec):
         assert set(section.model_fields) <= keys
+
+
+@pytest.mark.parametrize("prefix", ["", "https://huggingface.co/"])
+def test_it_writes_settings_that_suit_a_pretrained_model(tmp_path: Path, prefix: str) -> None:
+    options = ["--model", f"{prefix}some/model-0.5B", "--data", "some/dataset"]
+    assert main(["new", str(tmp_path / "run.toml"), *options]) == 0
+    draft = read_spec_file(tmp_path / "run.toml")
+    assert (draft.model.checkpoint, draft.data.dataset) == ("some/model-0.5B", "some/dataset")
+    assert draft.inner.learning_rate <= InnerSpec().learning_rate / 10
+    assert "tokenizer" not in draft.data.model_fields_set
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        (["--adapter", "lora"], "needs --model"),
+        (["--data", "data/typo.jsonl"], "no such file"),
+        (["--model", "./typo"], "expected a folder"),
+    ],
+)
+def test_a_wrong_option_leaves_no_file(
+    tmp_path: Path, options: list[str], cause: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["new", str(tmp_path / "run.toml"), *options]) == 2
+    assert cause in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())

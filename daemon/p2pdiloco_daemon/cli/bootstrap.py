@@ -5,7 +5,7 @@ import asyncio
 import dataclasses
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,9 +17,11 @@ from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_daemon.cli.directories import bootstrap_directory
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import port_number, require_free
-from p2pdiloco_daemon.genesis import genesis_path, prepare_run
+from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE, prepare_run, served_files
+from p2pdiloco_daemon.preflight.report import Report, sharing_of
 from p2pdiloco_daemon.signals import add_supervisor_option, stop_signals
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
 
 if TYPE_CHECKING:
     from p2pdiloco_bootstrap.app import BootstrapOptions, FirstPeer
@@ -35,7 +37,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "bootstrap",
         help="start a run: its first peer, and the invite to it",
-        description="Makes the first weights of the run that FILE describes, signs the run with "
+        description="Checks the run that FILE describes as `p2pdiloco check` does, signs it with "
         "the owner's key beside FILE, and stays the peer through which others find the run until "
         "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite. Once nodes "
         "have joined they find each other without it.",
@@ -56,8 +58,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--dir",
         type=Path,
-        help="directory of the peer: its key and the first weights (default: one per run name "
-        "under the person's data directory)",
+        help="directory of the peer: its key, first weights and data (default: one per run "
+        "name under the person's data directory)",
     )
     add_supervisor_option(parser)
     parser.set_defaults(run=run)
@@ -69,14 +71,27 @@ def run(arguments: argparse.Namespace) -> int:
     require_free(arguments.listen, arguments.port, "--port")
     directory: Path = arguments.dir or bootstrap_directory(draft.name)
     with lock_directory(directory):
-        print("making the first weights, or finding them ...", file=sys.stderr, flush=True)
-        signed = prepare_run(draft, owner, directory)
-        asyncio.run(serve(arguments, owner, signed, directory))
+        if (directory / SIGNED_SPEC_FILE).exists():
+            doing = f"going on with the run in {directory}; its model and data are not read again"
+        else:
+            doing = "checking the run and making its first weights ..."
+        print(doing, file=sys.stderr, flush=True)
+        signed = prepare_run(draft, owner, directory, arguments.file.absolute().parent, _show)
+        files = served_files(signed.spec, directory)
+        asyncio.run(serve(arguments, owner, signed, directory, files))
     return 0
 
 
+def _show(report: Report) -> None:
+    print(*report.lines(), "", sep="\n", file=sys.stderr, flush=True)
+
+
 async def serve(
-    arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
+    arguments: argparse.Namespace,
+    owner: Identity,
+    signed: SignedSpec,
+    directory: Path,
+    files: Mapping[str, Path],
 ) -> None:
     """Runs the first peer until one of `stop_signals`; NetworkError when p2pd does not stay."""
     # imported late: hivemind takes seconds, and a mistake in the spec should be told at once
@@ -88,6 +103,7 @@ async def serve(
         port=arguments.port,
         signed_spec=signed.pack(),
         genesis={p: genesis_path(directory, p) for p in range(signed.spec.sync.num_fragments)},
+        files=files,
     )
     with stop_signals(arguments.supervisor_fd) as stop:
         keeping = asyncio.create_task(_keep_up(options, owner, signed), name="first peer")
@@ -145,14 +161,16 @@ def _port_of(address: str) -> int:
 
 def _welcome(signed: SignedSpec, invite: str, addresses: Sequence[str]) -> list[str]:
     """What the owner needs to know; the invite alone on a line, to be copied."""
+    own = " --data FOLDER" if signed.spec.data.source == "own" else ""
     return [
         f"run {signed.spec.name}, id {signed.run_id}",
         f"reached at {', '.join(addresses)}",
+        f"data: {sharing_of(signed.spec)}",
         f"invite, good for {INVITE_DAYS} days; whoever has it can join:",
         "",
         invite,
         "",
-        "next: p2pdiloco join INVITE, here in another terminal and on other machines",
+        f"next: p2pdiloco join INVITE{own}, here in another terminal and on other machines",
         "Ctrl-C stops this peer; nodes that have joined go on without it",
     ]
 

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import DataSpec, InnerSpec, OuterSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, OuterSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.children.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.cli.directories import data_directory
+from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
 from p2pdiloco_daemon.demo.directory import claim_demo_directory
@@ -20,6 +21,7 @@ from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
 from p2pdiloco_daemon.demo.verdict import all_is_well
+from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_problems
 from p2pdiloco_daemon.status.view import JsonObject
 
 NODES_MAX = 16
@@ -43,6 +45,9 @@ GUESSING = RunSpec(
 )
 """What a demo that learns from rollouts begins with."""
 
+CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+_WORD_PROBLEMS = DataSpec(source="files", paths=("word-problems.jsonl",))
 _SPEC_FILE = "run.toml"
 
 
@@ -62,7 +67,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="watch several nodes on this machine train one model together",
         description="Starts a bootstrap peer and several nodes on this machine, each a process of "
         "its own with its own identity, learner and status page. They find each other and train a "
-        "small language model on the King James Bible, or on a guessing game. Kill one while it "
+        "small language model on the King James Bible, or what --task names. Kill one while it "
         "runs: the others go on. Ctrl-C ends the demo cleanly and prints what came out; press it "
         "again to hurry.",
     )
@@ -91,9 +96,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--task",
-        choices=("text", "rl"),
-        help="what a new demo learns: text, or to guess a number, from what its nodes roll out "
-        "(default: text)",
+        choices=("text", "chat", "rl"),
+        help="what a new demo learns: text; chat, which fine-tunes a pretrained model with LoRA; "
+        "or rl, to guess a number from what its nodes roll out (default: text)",
+    )
+    parser.add_argument("--model", help=f"for --task chat (default: {CHAT_MODEL}, 269 MB)")
+    parser.add_argument(
+        "--data", metavar="PATH", help="for --task chat (default: generated word problems)"
     )
     parser.add_argument(
         "--json", action="store_true", help="print the outcome as one JSON object on the last line"
@@ -104,7 +113,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     for port in range(arguments.port, arguments.port + arguments.nodes):
         require_free("127.0.0.1", port, "--port")
-    places = _make_places(arguments.dir, _draft(arguments.strategy, arguments.task))
+    places = _make_places(arguments.dir, _draft(arguments))
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # as `join` has it
     display = Display()
     try:
@@ -173,11 +182,21 @@ def _anchors(outcome: JsonObject) -> str:
 
 
 def _prompt(outcome: JsonObject) -> str:
+    if outcome["sample"].startswith(SAMPLE_QUESTION):
+        return SAMPLE_QUESTION
     return "And God said" if outcome["reward_after"] is None else outcome["sample"].split("\n")[0]
 
 
-def _draft(strategy: str | None, task: str | None) -> RunSpec | None:
+def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     """Of a new demo; None if nothing was said of it."""
+    strategy, task = arguments.strategy, arguments.task
+    if task == "chat":
+        data = data_of([arguments.data], None) if arguments.data else _WORD_PROBLEMS
+        draft = pretrained_draft("demo", arguments.model or CHAT_MODEL, data, AdapterSpec(), None)
+        sync = SyncSpec.model_validate(dict(draft.sync) | _SYNC[strategy or "quorum"])
+        return draft.model_copy(update={"task": "chat", "sync": sync})
+    if arguments.model or arguments.data:
+        raise UserError("--model and --data are for --task chat")
     if task == "rl":
         if strategy not in (None, "quorum"):
             raise UserError(f"--task rl is learnt with --strategy quorum, got {strategy}")
@@ -211,6 +230,8 @@ def _make_places(directory: Path | None, draft: RunSpec | None) -> _Places:
             )
         if not continues:
             write_draft(places.work / _SPEC_FILE, draft or RunSpec(name="demo"))
+        if draft and draft.data.paths == _WORD_PROBLEMS.paths:
+            write_word_problems(places.work / draft.data.paths[0])
         claim_demo_directory(places.work, NODES_MAX)
     except OSError as error:
         raise UserError(

@@ -1,10 +1,12 @@
 """`p2pdiloco export DIR`: the run's model as an ordinary Hugging Face checkpoint."""
 
 import argparse
+import shlex
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import last_node
+from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.storage.files import require_free_directory
 
 
@@ -24,6 +26,17 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="NODE_DIR",
         help="directory of the node (default: of the run joined last)",
     )
+    parser.add_argument(
+        "--adapter",
+        action="store_true",
+        help="write the LoRA adapter alone, for peft (default: merged into the base)",
+    )
+    parser.add_argument(
+        "--dtype",
+        choices=("float32", "bf16"),
+        default="float32",
+        help="of a whole model; bf16 takes half the room and rounds (default: %(default)s)",
+    )
     parser.set_defaults(run=run)
 
 
@@ -33,13 +46,13 @@ def run(arguments: argparse.Namespace) -> int:
         raise UserError(f"there is no node in {node}; name its directory with --from")
     require_free_directory(arguments.directory)
     # imported late: torch takes seconds, and a wrong argument should be told at once
-    from transformers.utils import logging
-
     from p2pdiloco_daemon.export import export_checkpoint
 
-    logging.disable_progress_bar()
-
-    export_checkpoint(node, arguments.directory)
-    print(f"{arguments.directory}: written from {node}")
-    print(f"try it: p2pdiloco sample {arguments.directory} --prompt 'In the beginning'")
+    quiet_libraries()
+    num_merges = export_checkpoint(
+        node, arguments.directory, arguments.dtype, adapter_only=arguments.adapter
+    )
+    merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
+    print(f"{arguments.directory}: written from {node}, {merges}")
+    print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
     return 0

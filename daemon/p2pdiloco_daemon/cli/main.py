@@ -78,7 +78,17 @@ def _output_lost(error: OSError) -> int:
 
 def build_parser() -> argparse.ArgumentParser:
     # imported late: it takes a second, in which a Ctrl-C should be as quiet as later
-    from p2pdiloco_daemon.cli import bootstrap, demo, export, join, new, sample, simulate, status
+    from p2pdiloco_daemon.cli import (
+        bootstrap,
+        check,
+        demo,
+        export,
+        join,
+        new,
+        sample,
+        simulate,
+        status,
+    )
 
     parser = argparse.ArgumentParser(
         prog="p2pdiloco",
@@ -88,7 +98,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"p2pdiloco {version('p2pdiloco')}")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    for command in (demo, new, bootstrap, join, status, export, sample, simulate):
+    for command in (demo, new, check, bootstrap, join, status, export, sample, simulate):
         command.add_parser(commands)
     return parser
 

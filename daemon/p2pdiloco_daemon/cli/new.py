@@ -12,6 +12,7 @@ from pydantic.fields import FieldInfo
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import AdapterSpec, RlSpec, RunSpec
 from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
 
 _NOT_BY_HAND = ("genesis", "protocol_version")
 _LEFT_OUT: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
@@ -19,7 +20,7 @@ _LEFT_OUT: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
 _SECTION_COMMENTS = {
     "model": "Exactly one of preset, config, checkpoint.",
     "adapter": "LoRA: the checkpoint is frozen, and only the adapter is trained and sent.",
-    "data": "Which text. Every node draws its own order from it; every 50th block is held out.",
+    "data": "Every node draws its own order from the data; about 2 % is held out.",
     "inner": "AdamW, as every learner runs it between merges.",
     "outer": "Nesterov SGD, as every node applies it to each merged fragment.",
     "sync": "When and how the learners are merged.",
@@ -37,15 +38,55 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "Whoever holds the key owns the run: keep it, and give it to nobody.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="for example run.toml")
+    parser.add_argument(
+        "--model",
+        help="pretrained model to fine-tune: a name on the Hugging Face hub or a folder "
+        "(default: a new tiny model)",
+    )
+    parser.add_argument(
+        "--data",
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="PATH",
+        help="files, folders or glob patterns, or one dataset on the hub; it is sent to the "
+        "members (default: the King James Bible)",
+    )
+    parser.add_argument(
+        "--own-data",
+        action="store_true",
+        help="each member brings data that never leaves its machine; --data is then only a sample",
+    )
+    parser.add_argument(
+        "--adapter",
+        type=str.lower,
+        choices=("lora", "none"),
+        default="none",
+        help="lora: train and send only a small adapter (default: the whole model)",
+    )
+    parser.add_argument(
+        "--task", choices=("text", "chat"), help="what to learn (default: as the data suggests)"
+    )
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
     path: Path = arguments.file
-    write_draft(path, RunSpec(name=_name_from(path)))
+    data = data_of(arguments.data, path.parent, is_own=arguments.own_data)
+    adapter = AdapterSpec() if arguments.adapter == "lora" else None
+    if arguments.model:
+        draft = pretrained_draft(_name_from(path), arguments.model, data, adapter, path.parent)
+    elif adapter:
+        raise UserError("--adapter needs --model, the pretrained model to adapt")
+    else:
+        draft = RunSpec(name=_name_from(path), data=data)
+    write_draft(path, draft.model_copy(update={"task": arguments.task}))
+    if data.dataset:
+        print(f"{data.dataset} is no file here, so it is taken for a dataset on the hub")
     print(f"{path}: the run's description; read and edit it")
     print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
     print(f"next: p2pdiloco bootstrap {path}")
+    print(f"or first see what it would train on, and what that takes: p2pdiloco check {path}")
     return 0
 
 
@@ -116,13 +157,15 @@ def _key_lines(name: str, value: object, field: FieldInfo) -> list[str]:
     lines = [f"# {line}" for line in comment]
     if value is None or value == ():
         return [*lines, f"# {name} ="]
+    if (name, value) == ("tokenizer", "bytes"):  # left out, so that a checkpoint brings its own
+        return [*lines, f"# {name} = {_toml(value)}"]
     return [*lines, f"{name} = {_toml(value)}"]
 
 
 def _toml(value: object) -> str:
     """JSON's strings, numbers, booleans and lists are TOML's; its objects are not."""
     if not isinstance(value, dict):
-        return json.dumps(value)
+        return json.dumps(value, ensure_ascii=False)
     items = (f"{json.dumps(key)} = {_toml(item)}" for key, item in value.items())
     return f"{{ {', '.join(items)} }}"
 

@@ -1,37 +1,70 @@
 """`p2pdiloco sample DIR`: text from an exported checkpoint."""
 
 import argparse
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.libraries import quiet_libraries
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "sample",
-        help="let an exported model write text",
-        description="Prints the PROMPT and how the model in DIR goes on.",
+        help="chat with an exported model, or let it write text",
+        description="A chat model in DIR answers the PROMPT, or without one each line that you "
+        "type. Of any other model this prints the PROMPT and how the model goes on.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="as `export` wrote it")
-    parser.add_argument("--prompt", default="", help="text to go on from (default: none)")
+    parser.add_argument("--prompt", default="", help="a message, or text to go on from")
     parser.add_argument(
-        "--tokens", type=_token_count, default=300, help="how many to write (default: %(default)s)"
+        "--tokens", type=_token_count, default=300, help="the most to write (default: %(default)s)"
     )
     parser.add_argument("--seed", type=int, default=0, help="another one gives another text")
+    parser.add_argument(
+        "--temperature",
+        type=_temperature,
+        default=0.8,
+        help="0 takes the likeliest tokens (default: %(default)s)",
+    )
+    parser.add_argument("--system", help="system message of a chat")
+    parser.add_argument("--raw", action="store_true", help="continue the text, even if it can chat")
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    # imported late: torch takes seconds
-    from transformers.utils import logging
+    quiet_libraries()
+    from p2pdiloco_daemon.sampling import Sampler  # imported late: torch takes seconds
 
-    from p2pdiloco_daemon.export import sample_checkpoint
-
-    logging.disable_progress_bar()
-
-    text = sample_checkpoint(
-        arguments.directory, arguments.prompt, arguments.tokens, arguments.seed
-    )
-    print(arguments.prompt + text)
+    sampler = Sampler(arguments.directory, arguments.tokens, arguments.seed, arguments.temperature)
+    if arguments.raw or not sampler.chats:
+        if arguments.system:
+            raise UserError("--system is for a chat, and this only continues text; leave it out")
+        print(arguments.prompt + sampler.continue_text(arguments.prompt))
+        return 0
+    messages = [{"role": "system", "content": arguments.system}] if arguments.system else []
+    for question in [arguments.prompt] if arguments.prompt else _typed_lines():
+        messages.append({"role": "user", "content": question})
+        messages.append({"role": "assistant", "content": sampler.answer(messages)})
+        print(messages[-1]["content"], flush=True)
     return 0
+
+
+def _typed_lines() -> Iterator[str]:
+    print("type a message; Ctrl-D ends the chat", file=sys.stderr)
+    with suppress(EOFError):
+        while True:
+            if line := input("> " if sys.stdin.isatty() else "").strip():
+                yield line
+
+
+def _temperature(text: str) -> float:
+    with suppress(ValueError):
+        if float(text) == 0 or 0.001 <= float(text) <= 10:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"expected 0, or 0.001 to 10, got {text!r}")
 
 
 def _token_count(text: str) -> int:

@@ -122,7 +122,7 @@ def _row(node: NodeProcess, status: JsonObject | None) -> list[RenderableType]:
 def _scores(status: JsonObject) -> tuple[str, str]:
     learner, learning = status["learner"], status["learning"]
     if learning is None:
-        return _number(learner["loss"], 3), _number(learner["held_out_loss"], 3)
+        return _number(learner["loss"], 3), _number(learner["held_out_loss_per_token"], 3)
     return _number(learning["reward"], 3), _number(learning["drift"], 4)
 
 

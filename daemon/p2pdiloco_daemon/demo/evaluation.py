@@ -7,9 +7,8 @@ A child process, because it loads torch and the model, and the supervisor only w
 import asyncio
 import os
 import sys
-import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -21,19 +20,26 @@ from pydantic import BaseModel, ConfigDict
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol.lineage import unpack_record
-from p2pdiloco.spec import ModelSpec, RunSpec
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.bound import bound_command
 from p2pdiloco_daemon.demo.directory import replacing_checkpoint
-from p2pdiloco_daemon.genesis import genesis_path, read_signed_spec
-from p2pdiloco_daemon.storage.replica import FragmentState, Vector, unpack_state
+from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION
+from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.storage.replica import FragmentState, Vector
 from p2pdiloco_daemon.storage.store import Store
 
 if TYPE_CHECKING:
+    from torch.nn import Module
+
     from p2pdiloco.rl.checks import Rulebook
     from p2pdiloco.rl.episodes import Episode
+    from p2pdiloco.tasks.base import Task
 
 _PROMPT = "In the beginning "
 _SAMPLE_TOKENS = 300
+_ANSWER_TOKENS = 100
 
 
 class Request(BaseModel):
@@ -94,7 +100,8 @@ async def evaluate(request: Request) -> Findings:
 
 def examine(request: Request) -> Findings:
     """What the child does. Imports torch."""
-    from p2pdiloco_daemon.export import newest_states, write_checkpoint
+    from p2pdiloco.tasks import open_task
+    from p2pdiloco_daemon.export import newest_states
 
     signed = read_signed_spec(request.bootstrap)
     assert signed, "the bootstrap peer has run"
@@ -103,13 +110,12 @@ def examine(request: Request) -> Findings:
         name: newest_states(spec, fragments, directory) for name, directory in request.nodes.items()
     }
     newest = next(iter(states.values()))
+    task = open_task(spec, RunFiles.in_directory(request.bootstrap))
+    weights = genesis_anchors(request.bootstrap, spec), [state.anchor for state in newest]
     with replacing_checkpoint(request.checkpoint) as folder:
-        write_checkpoint(spec, fragments, [state.anchor for state in newest], folder)
-    with tempfile.TemporaryDirectory() as scratch:
-        before = Path(scratch) / "genesis"
-        write_checkpoint(spec, fragments, _genesis_anchors(request.bootstrap, spec), before)
-        checkpoints = before, request.checkpoint
-        scores = _rewards(spec, checkpoints) if spec.rl else _losses(spec, checkpoints)
+        task.export(weights[1], folder)
+    models = (_model_with(task, anchors) for anchors in weights)
+    scores = _rewards(task.spec, models) if spec.rl else _losses(task, models, request.checkpoint)
     return Findings(
         **scores,
         checkpoint=str(request.checkpoint),
@@ -146,30 +152,42 @@ class _Scores(TypedDict, total=False):
     sample: str
 
 
-def _losses(spec: RunSpec, checkpoints: tuple[Path, Path]) -> _Scores:
-    """Nats per byte of the whole held-out text with each of the models."""
-    from p2pdiloco.learn.evaluate import held_out_loss
-    from p2pdiloco.learn.models import build_model
-    from p2pdiloco.learn.text import BLOCK_BYTES, open_text
-    from p2pdiloco_daemon.export import sample_checkpoint
+def _model_with(task: "Task", anchors: Sequence[Vector]) -> "Module":
+    from p2pdiloco.learn.run_model import set_weights
 
-    text, length = open_text(spec.data), spec.data.sequence_length
-    # as many windows as lie side by side in a block: every token counts once
-    windows_per_block = max(1, BLOCK_BYTES // length)
-    loaded = (build_model(ModelSpec(checkpoint=str(path)), 0, length) for path in checkpoints)
-    before, after = (held_out_loss(model, text, length, windows_per_block) for model in loaded)
-    continued = sample_checkpoint(checkpoints[1], _PROMPT, _SAMPLE_TOKENS, spec.seed)
-    return {"loss_before": before, "loss_after": after, "sample": _PROMPT + continued}
+    model: Module = task.model()
+    set_weights(model, task.spec, anchors)
+    return model
 
 
-def _rewards(spec: RunSpec, checkpoints: tuple[Path, Path]) -> _Scores:
+def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scores:
+    """Nats per byte of all that is held out, with each of the models."""
+    from p2pdiloco_daemon.sampling import Sampler
+
+    before, after = (task.score(model, thorough=True) for model in models)
+    assert before and after, "text and chats have held-out data"
+    if task.spec.task_name == "chat":
+        sampler = Sampler(checkpoint, _ANSWER_TOKENS, task.spec.seed, temperature=0)
+        prompt = SAMPLE_QUESTION
+        sample = f"{prompt}\n{sampler.answer([{'role': 'user', 'content': prompt}])}"
+    else:
+        prompt = _PROMPT
+        sample = prompt + Sampler(checkpoint, _SAMPLE_TOKENS, task.spec.seed).continue_text(prompt)
+    return {
+        "loss_before": before.nats_per_byte,
+        "loss_after": after.nats_per_byte,
+        "sample": sample,
+    }
+
+
+def _rewards(spec: RunSpec, models: "Iterable[Module]") -> _Scores:
     """Mean of as many tasks as a step has trajectories, with each of the models."""
     from p2pdiloco.rl.rules import rulebook_of
 
     rules = rulebook_of(spec, "evaluation", 0)
     tasks = replace(rules.tasks, num_groups=rules.tasks.num_trajectories, group_size=1)
     rules = replace(rules, tasks=tasks)
-    before, after = (_played(spec, path, rules) for path in checkpoints)
+    before, after = (_played(model, rules) for model in models)
     return {
         "reward_before": fmean(episode.reward for episode in before),
         "reward_after": fmean(episode.reward for episode in after),
@@ -177,27 +195,12 @@ def _rewards(spec: RunSpec, checkpoints: tuple[Path, Path]) -> _Scores:
     }
 
 
-def _played(spec: RunSpec, checkpoint: Path, rules: "Rulebook") -> "list[Episode]":
-    from p2pdiloco.learn.models import build_model
+def _played(model: "Module", rules: "Rulebook") -> "list[Episode]":
     from p2pdiloco.rl.alone import play_step
     from p2pdiloco.rollout.engine import Engine, Limits
 
-    model = build_model(ModelSpec(checkpoint=str(checkpoint)), 0, spec.data.sequence_length)
     limits = Limits(num_waiting_max=rules.tasks.num_trajectories)
     return play_step(Engine(model.eval(), limits, time.monotonic), rules)
-
-
-def _genesis_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
-    assert spec.genesis, "a verified spec is complete"
-    return [
-        unpack_state(
-            bytearray(genesis_path(directory, fragment.index).read_bytes()),
-            fragment.index,
-            fragment.size,
-            digest,
-        ).anchor
-        for fragment, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True)
-    ]
 
 
 def _main() -> int:

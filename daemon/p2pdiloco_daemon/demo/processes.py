@@ -101,10 +101,12 @@ async def bootstrap_peer(
         await stop([process])
 
 
-async def start_node(directory: Path, port: int, invite: str, home: Home = HERE) -> NodeProcess:
+async def start_node(
+    directory: Path, port: int, invite: str, home: Home = HERE, options: Sequence[str] = ()
+) -> NodeProcess:
     """One `p2pdiloco join`."""
     where = ["--dir", str(directory), "--port", str(port), "--listen", f"{home.listen}:0"]
-    process = await _start(["join", invite, *where], directory.with_suffix(".log"), home)
+    process = await _start(["join", invite, *where, *options], directory.with_suffix(".log"), home)
     return NodeProcess(directory, port, process)
 
 

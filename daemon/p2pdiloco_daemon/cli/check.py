@@ -1,0 +1,77 @@
+"""`p2pdiloco check FILE`: whether a run can be trained, on what, and at what cost."""
+
+import argparse
+import json
+import sys
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec_file import read_spec_file
+from p2pdiloco_daemon.genesis import Order, check_draft
+from p2pdiloco_daemon.libraries import quiet_libraries
+
+IGNORED_LABEL = -100
+"""The label of a token without loss, as in transformers."""
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "check",
+        help="try a run's description before it is signed",
+        description="Reads the data, rebuilds the model as a node would, compares its logits with "
+        "the original's and takes a step. Reports what would be trained on and what a node needs. "
+        "Exit status 1, with the cause, if the run cannot be trained. `bootstrap` does the same.",
+    )
+    parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
+    parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
+    parser.add_argument(
+        "--examples",
+        type=_example_count,
+        metavar="N",
+        help="only print the first N examples, as JSON lines with text, input_ids and labels",
+    )
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    try:
+        draft, base = read_spec_file(arguments.file), arguments.file.absolute().parent
+        if arguments.examples:
+            _print_examples(draft, base, arguments.examples)
+            return 0
+        with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
+            order = Order(draft=draft, base=base, directory=Path(scratch), is_kept=False)
+            report = check_draft(order).report
+    except UserError as error:
+        print(f"p2pdiloco: {error}", file=sys.stderr)
+        return 1
+    if arguments.json:
+        print(report.model_dump_json())
+    else:
+        print(*report.lines(), f"next: p2pdiloco bootstrap {arguments.file}", sep="\n")
+    return 0
+
+
+def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
+    quiet_libraries()
+    from p2pdiloco_daemon.preflight.inputs import Inputs  # imported late: it takes seconds
+
+    inputs = Inputs(draft, base)
+    _, examples = inputs.examples()
+    for example in islice(examples, count):
+        ids, labels = example.tokens.tolist(), example.tokens.copy()
+        labels[~example.is_target] = IGNORED_LABEL
+        text = inputs.tokenizer.decode(ids, clean_up_tokenization_spaces=False)
+        row = {"text": text, "input_ids": ids, "labels": labels.tolist()}
+        print(json.dumps(row, ensure_ascii=not sys.stdout.isatty()))
+    for line in [*inputs.report.lines(), *(f"warning: {each}" for each in inputs.warnings)]:
+        print(line, file=sys.stderr)
+
+
+def _example_count(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= sys.maxsize:
+        raise argparse.ArgumentTypeError(f"expected a number of examples from 1, got {text!r}")
+    return int(text)

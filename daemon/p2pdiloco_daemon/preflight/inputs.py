@@ -1,0 +1,101 @@
+"""A draft's inputs on the owner's machine: where they are, its tokenizer, and its examples."""
+
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import Literal
+
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.examples import read_examples
+from p2pdiloco.data.paths import locate
+from p2pdiloco.data.records import DataReport, Example, Progress
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.checkpoint import load_config
+from p2pdiloco.spec import ModelSpec, RunSpec
+
+
+class Inputs:
+    """`base` is the folder of the spec file, to which its paths are relative."""
+
+    def __init__(self, draft: RunSpec, base: Path) -> None:
+        self.draft = draft
+        self.base = base
+        self.report = DataReport()
+        self.warnings: list[str] = []
+
+    @cached_property
+    def model(self) -> ModelSpec:
+        """The draft's, with a checkpoint's folder as an absolute path."""
+        checkpoint = self.draft.model.checkpoint
+        if checkpoint is None:
+            return self.draft.model
+        return ModelSpec(checkpoint=self._folder_or_hub_name(checkpoint))
+
+    @cached_property
+    def tokenizer(self) -> PreTrainedTokenizerBase:
+        """The one that the spec names, else a checkpoint's own, else bytes."""
+        named, checkpoint = self.draft.data.tokenizer, self.model.checkpoint
+        template = self._template()
+        if named != "bytes":
+            tokenizer = load_tokenizer(self._folder_or_hub_name(named), template)
+            if checkpoint:
+                _require_same_ids(tokenizer, checkpoint)
+            return tokenizer
+        if checkpoint:
+            return self._tokenizer_of(checkpoint, template)
+        return load_tokenizer("bytes", template)
+
+    def examples(
+        self, progress: Progress | None = None
+    ) -> tuple[Literal["text", "chat"], Iterator[Example]]:
+        """The task, and its examples in file order."""
+        draft = self.draft
+        if draft.rl:
+            raise UserError("an rl run has no examples: it learns from its own rollouts")
+        if draft.data.source == "own" and not draft.data.paths:
+            raise UserError("members bring their own data; name a sample of it in data.paths")
+        return read_examples(
+            draft.data, draft.task, self.tokenizer, self.base, self.report, progress
+        )
+
+    def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
+        """`p2pdiloco new` of 0.1.0 wrote tokenizer = "bytes" into every spec, so that line counts
+        only for a checkpoint that has no tokenizer."""
+        asks_for_bytes = "tokenizer" in self.draft.data.model_fields_set
+        vocabulary = load_config(checkpoint).get_text_config().vocab_size
+        try:
+            own = load_tokenizer(checkpoint, template)
+        except UserError:
+            if not asks_for_bytes and vocabulary != 256:
+                raise
+            self.warnings.append("the checkpoint has no tokenizer; it is fed one token per byte")
+            return load_tokenizer("bytes", template)
+        if asks_for_bytes:
+            self.warnings.append('the checkpoint\'s own tokenizer is used in place of "bytes"')
+        return own
+
+    def _template(self) -> Path | None:
+        name = self.draft.data.chat_template
+        path = locate(name, self.base) if name else None
+        if name and path is None:
+            raise UserError(f"data.chat_template: {name!r:.100} is no file in {self.base}")
+        return path
+
+    def _folder_or_hub_name(self, name: str) -> str:
+        path = locate(name, self.base)
+        return str(path.absolute()) if path else name
+
+
+def _require_same_ids(tokenizer: PreTrainedTokenizerBase, checkpoint: str) -> None:
+    """Another tokenizer may add or rename a few special tokens, as an instruct model's does."""
+    try:
+        own = load_tokenizer(checkpoint).get_vocab().items()
+    except UserError:
+        return  # which is why the spec names one
+    if len(own & tokenizer.get_vocab().items()) < 0.9 * len(own):
+        raise UserError(
+            "data.tokenizer gives tokens other ids than the checkpoint was trained with; remove "
+            "the key to use the checkpoint's own tokenizer"
+        )

@@ -1,0 +1,179 @@
+"""What a check has found, as JSON and in words."""
+
+import json
+import math
+
+from pydantic import BaseModel
+from rich.filesize import decimal
+
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.spec import GenesisSpec, RunSpec, TaskName
+
+UPLINKS_MBIT = (5, 20, 100)
+
+MEMBERS = 4
+"""Merge times are stated for so many: one upload to the synchronizer, and three from it."""
+
+
+class ModelFacts(BaseModel):
+    source: str
+    architecture: str
+    num_trained_parameters: int
+    num_frozen_parameters: int
+    vocabulary_size: int
+    logit_difference: float
+    """Between the original and the model as a node rebuilds it."""
+
+
+class DataFacts(BaseModel):
+    files: DataReport
+    num_examples: int
+    num_held_out: int
+    num_tokens: int
+    num_targets: int
+    num_shards: int
+    sample: str
+    """The first example, as the model sees it."""
+    sample_targets: str
+
+
+class StepFacts(BaseModel):
+    """Of a real step on one example, on one CPU thread."""
+
+    loss: float
+    step_s: float
+    """Scaled to a whole batch."""
+
+
+class NodeNeeds(BaseModel):
+    memory_bytes: int
+    memory_bytes_min: int
+    disk_bytes: int
+    download_bytes: int
+    """Before the first step."""
+
+
+class MergeCost(BaseModel):
+    """Of merging every fragment once."""
+
+    uplink_mbit: int
+    payload_bytes: int
+    merge_s: float
+    inner_steps_min: int
+    """The H that keeps up with the measured step."""
+
+
+class Report(BaseModel):
+    """What `check --json` prints."""
+
+    name: str
+    task: TaskName
+    sharing: str
+    model: ModelFacts
+    data: DataFacts | None
+    step: StepFacts
+    node: NodeNeeds
+    inner_steps: int
+    merges: list[MergeCost]
+    warnings: list[str]
+
+    def lines(self) -> list[str]:
+        """The report for a person."""
+        step = self.step
+        sections = {
+            "run": [f"{self.name}, task {self.task}"],
+            "model": _model_lines(self.model),
+            "data": [self.sharing, *(_data_lines(self.data) if self.data else ())],
+            "step": [f"loss {step.loss:.3f}; about {step.step_s:.2g} s on one CPU thread here"],
+            "a node": _node_lines(self.node),
+            "merges": self._merge_lines(),
+            "warning": self.warnings,
+        }
+        return [
+            f"{'' if index else title:9}{line}"
+            for title, lines in sections.items()
+            for index, line in enumerate(lines)
+        ]
+
+    def _merge_lines(self) -> list[str]:
+        size = decimal(self.merges[0].payload_bytes)
+        return [
+            f"each sends up to {size} every {self.inner_steps} steps; with {MEMBERS} members:",
+            *(
+                f"{cost.uplink_mbit:3} Mbit/s: {cost.merge_s:,.1f} s; at this step time it keeps "
+                f"up if sync.inner_steps >= {cost.inner_steps_min}"
+                for cost in self.merges
+            ),
+        ]
+
+
+class Checked(BaseModel):
+    """A draft that can be signed."""
+
+    genesis: GenesisSpec
+    report: Report
+
+
+def merge_costs(payload_bytes: int, step_s: float) -> list[MergeCost]:
+    seconds = {mbit: MEMBERS * 8 * payload_bytes / (mbit * 1e6) for mbit in UPLINKS_MBIT}
+    return [
+        MergeCost(
+            uplink_mbit=mbit,
+            payload_bytes=payload_bytes,
+            merge_s=merge_s,
+            inner_steps_min=math.ceil(merge_s / step_s),
+        )
+        for mbit, merge_s in seconds.items()
+    ]
+
+
+def sharing_of(spec: RunSpec) -> str:
+    """Who gets to see the data, in a sentence."""
+    if spec.rl:
+        return "there is none to share: the run learns from its own rollouts"
+    if spec.data.source == "own":
+        return "each member brings its own (join --data FOLDER), which never leaves its machine"
+    if spec.data.source == "kjv":
+        return "the King James Bible, which is public"
+    if spec.manifest is None:
+        return "not sent: each member must have it where the spec says"
+    return "the run carries it: every member, and anybody who can reach a peer, can read it"
+
+
+def _model_lines(model: ModelFacts) -> list[str]:
+    return [
+        f"{model.source} ({model.architecture}), vocabulary of {model.vocabulary_size:,}",
+        (
+            f"{model.num_trained_parameters:,} parameters trained, "
+            f"{model.num_frozen_parameters:,} frozen; no tensor is missing"
+        ),
+        f"rebuilt as a node would: logits differ by {model.logit_difference:.2g}",
+    ]
+
+
+def _data_lines(data: DataFacts) -> list[str]:
+    lines = [
+        *data.files.lines(),
+        (
+            f"{data.num_examples:,} examples to train on, {data.num_held_out:,} held out; "
+            f"{data.num_tokens:,} tokens, loss on {data.num_targets:,}"
+        ),
+        f"first example: {_quoted(data.sample)}",
+    ]
+    if data.sample_targets != data.sample:
+        lines.append(f"loss on: {_quoted(data.sample_targets)}")
+    return lines
+
+
+def _node_lines(node: NodeNeeds) -> list[str]:
+    return [
+        f"memory: about {decimal(node.memory_bytes)}, at least {decimal(node.memory_bytes_min)}",
+        f"disk: about {decimal(node.disk_bytes)}",
+        f"download before the first step: {decimal(node.download_bytes)}",
+    ]
+
+
+def _quoted(text: str) -> str:
+    """Escaped, so that the data cannot control the terminal."""
+    shown = text if len(text) <= 600 else f"{text[:400]} ... {text[-200:]}"
+    return json.dumps(shown, ensure_ascii=False)

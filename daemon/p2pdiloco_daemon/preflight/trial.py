@@ -1,0 +1,182 @@
+"""Tries a draft as a node would run it: rebuilds the model, compares logits, and takes a step.
+
+`genesis.check_draft` runs this module as a process, which gives its memory back when it ends.
+"""
+
+import gc
+import shutil
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
+from pathlib import Path
+
+import numpy as np
+import torch
+from safetensors import SafetensorError
+from transformers import PreTrainedModel
+
+from p2pdiloco.compress.codec import max_encoded_bytes
+from p2pdiloco.errors import P2PDilocoError, UserError, one_line
+from p2pdiloco.learn.fit import Device, Preferences, plan_fit, smallest_fit
+from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
+from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.learn.models import num_parameters
+from p2pdiloco.learn.probes import require_same_logits
+from p2pdiloco.learn.run_model import set_weights
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.recipes import learning_rate_warning
+from p2pdiloco.rl.rules import rulebook_of, step_of
+from p2pdiloco.run_files import RunFiles, listed, training_shards
+from p2pdiloco.signed_spec import canonical_bytes, spec_from_bytes
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.genesis import OUT_OF_MEMORY, REFUSED, Order
+from p2pdiloco_daemon.libraries import quiet_libraries
+from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes
+from p2pdiloco_daemon.preflight import report
+from p2pdiloco_daemon.preflight.build import Built, build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.storage.replica import packed_state_bytes
+
+
+def try_draft(order: Order) -> report.Checked:
+    """Builds the run in the order's directory and tries it; UserError if it cannot be trained."""
+    inputs, files = Inputs(order.draft, order.base), RunFiles.in_directory(order.directory)
+    shutil.rmtree(files.root, ignore_errors=True)  # of an attempt that was never signed
+    with _refusing(order.directory):
+        built = build_run(inputs, order.directory, is_kept=order.is_kept)
+        gc.collect()  # the original model goes before its copy comes
+        spec = spec_from_bytes(canonical_bytes(built.spec))
+        model = open_task(spec, files).model(built.precision)
+        set_weights(model, spec, genesis_anchors(order.directory, spec))
+        difference = require_same_logits(model, built.logits)
+        if spec.rl:
+            _require_playable(files.localized(spec))
+        step = _take_step(built, files, model)
+    if spec.data.source == "own":
+        shutil.rmtree(files.data, ignore_errors=True)
+    payload_bytes = sum(max_encoded_bytes(p.size, spec.sync.wire) for p in fragments_of(spec))
+    found = report.Report(
+        name=spec.name,
+        task=spec.task_name,
+        sharing=report.sharing_of(spec),
+        model=_model_facts(inputs, model, difference),
+        data=built.data,
+        step=step,
+        node=_needs(spec),
+        inner_steps=spec.sync.inner_steps,
+        merges=report.merge_costs(payload_bytes, step.step_s),
+        warnings=[*inputs.warnings, *filter(None, [learning_rate_warning(spec)])],
+    )
+    assert spec.genesis
+    return report.Checked(genesis=spec.genesis, report=found)
+
+
+@contextmanager
+def _refusing(directory: Path) -> Iterator[None]:
+    """A model's code says in many ways that its configuration does not compute."""
+    try:
+        yield
+    except (OSError, SafetensorError) as error:
+        raise UserError(
+            f"the run cannot be written to {directory}: {one_line(error)}; make room there"
+        ) from error
+    except (
+        ArithmeticError,
+        AssertionError,
+        AttributeError,
+        ImportError,
+        LookupError,
+        MemoryError,
+        RuntimeError,
+        TypeError,
+        ValueError,
+    ) as error:
+        if is_out_of_memory(error):
+            raise UserError(OUT_OF_MEMORY) from error
+        raise UserError(
+            f"the model fails in a trial, as it would on every node ({type(error).__name__}: "
+            f"{one_line(error)}); check its configuration, such as the numbers of heads"
+        ) from error
+
+
+class _CountingStream:
+    """Stands in for data that the owner does not have: rollouts, or the members' own."""
+
+    cursor = 0
+
+    def __init__(self, length: int) -> None:
+        self._tokens = np.arange(min(length, 256), dtype=np.int64) % 32
+
+    def next_batch(self, batch_size: int) -> np.ndarray:
+        return np.tile(self._tokens, (batch_size, 1))
+
+
+def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.StepFacts:
+    inner = built.spec.inner
+    spec = built.spec.model_copy(update={"inner": inner.model_copy(update={"batch_size": 1})})
+    fit = plan_fit(spec, Device(free_memory_bytes("cpu")), Preferences(precision=built.precision))
+    trainer: LocalModel
+    if spec.rl or (spec.manifest and not built.data):
+        stream = _CountingStream(spec.data.sequence_length)
+        trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), fit=fit)
+    else:
+        trainer = open_task(spec, files).trainer(model, "check", "cpu", fit)
+    started = time.process_time()
+    result = trainer.step()
+    if not result.tokens:
+        raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
+    step_s = (time.process_time() - started) * inner.batch_size
+    return report.StepFacts(loss=result.loss, step_s=step_s)
+
+
+def _require_playable(spec: RunSpec) -> None:
+    if min(step_of(rulebook_of(spec, "genesis", 0)).prompt_tokens) >= spec.data.sequence_length:
+        raise UserError(
+            f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "
+            "room for an answer after the prompt of any task; give it more"
+        )
+
+
+def _model_facts(inputs: Inputs, model: PreTrainedModel, difference: float) -> report.ModelFacts:
+    return report.ModelFacts(
+        source=inputs.model.checkpoint or "new weights",
+        architecture=type(model).__name__,
+        num_trained_parameters=num_parameters(model),
+        num_frozen_parameters=model.num_parameters() - num_parameters(model),
+        vocabulary_size=len(inputs.tokenizer),
+        logit_difference=difference,
+    )
+
+
+def _needs(spec: RunSpec) -> report.NodeNeeds:
+    roomy = plan_fit(spec, Device(sys.maxsize, cpu_threads=1), Preferences())
+    file_bytes = sum(file.num_bytes for file in listed(spec))
+    later_bytes = sum(shard.num_bytes for shard in training_shards(spec)[1:])
+    state_bytes = sum(packed_state_bytes(fragment.size) for fragment in fragments_of(spec))
+    return report.NodeNeeds(
+        memory_bytes=node_bytes(spec, roomy),
+        memory_bytes_min=node_bytes(spec, smallest_fit(spec, Preferences())),
+        disk_bytes=disk_bytes(spec) + file_bytes,
+        download_bytes=state_bytes + file_bytes - later_bytes,
+    )
+
+
+def _main() -> int:
+    """An `Order` on stdin; on stdout `Checked`, or the cause of a refusal."""
+    quiet_libraries()
+    torch.set_num_threads(1)
+    try:
+        with redirect_stdout(sys.stderr):
+            checked = try_draft(Order.model_validate_json(sys.stdin.buffer.read()))
+    except P2PDilocoError as error:
+        sys.stdout.buffer.write(str(error).encode(errors="backslashreplace"))
+        return REFUSED
+    sys.stdout.buffer.write(checked.model_dump_json().encode())
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(_main())

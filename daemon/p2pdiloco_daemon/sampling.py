@@ -1,0 +1,90 @@
+"""Text from an exported checkpoint: a continuation, or the answer in a chat."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from jinja2 import TemplateError
+from safetensors import SafetensorError
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.learn.evaluate import sample_text
+from p2pdiloco.learn.probes import probe_logits
+from p2pdiloco.learn.text import HubTokenizer
+
+
+class Sampler:
+    """Writes up to `num_tokens` at a time; temperature 0 takes the likeliest ones."""
+
+    def __init__(
+        self, directory: Path, num_tokens: int, seed: int, temperature: float = 0.8
+    ) -> None:
+        if not any((directory / name).is_file() for name in ("config.json", "adapter_config.json")):
+            raise UserError(
+                f"{directory} is no exported model: it has no config.json; export it first"
+            )
+        try:
+            self._model = AutoModelForCausalLM.from_pretrained(
+                directory, use_safetensors=True, trust_remote_code=False
+            )
+            self._tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
+        except (OSError, ValueError, KeyError, SafetensorError) as error:
+            raise UserError(f"{directory} cannot be loaded: {error}; export it again") from error
+        probe_logits(self._model)
+        self._model.eval()
+        self._directory = directory
+        self._num_tokens, self._seed, self._temperature = num_tokens, seed, temperature
+        positions = getattr(self._model.config, "max_position_embeddings", None)
+        self._length: int = min(self._tokenizer.model_max_length, positions or 1 << 20)
+
+    @property
+    def chats(self) -> bool:
+        return bool(self._tokenizer.chat_template)
+
+    def continue_text(self, prompt: str) -> str:
+        """Beyond the positions that the model knows, it sees a sliding window."""
+        ids = self._tokenizer.encode(prompt) or self._tokenizer.encode("\n")
+        if ids and len(ids) + self._num_tokens <= self._length:
+            # Decoded behind the prompt, since some tokenizers drop a leading space.
+            return self._decode(ids + self._generate(ids))[len(self._decode(ids)) :]
+        return sample_text(
+            self._model,
+            HubTokenizer(str(self._directory)),
+            prompt,
+            self._num_tokens,
+            self._length,
+            temperature=self._temperature,
+            seed=self._seed,
+        )
+
+    def answer(self, messages: Sequence[dict[str, str]]) -> str:
+        """The assistant's next turn."""
+        try:
+            ids = self._tokenizer.apply_chat_template(
+                list(messages), add_generation_prompt=True, return_dict=False
+            )
+        except TemplateError as error:
+            raise UserError(f"the chat template refuses this: {one_line(error)}") from error
+        if len(ids) >= self._length:
+            raise UserError(
+                f"the chat has {len(ids)} tokens and the model knows {self._length} positions; "
+                "start a shorter one"
+            )
+        return self._decode(self._generate(ids))
+
+    def _generate(self, ids: list[int]) -> list[int]:
+        inputs = torch.tensor([ids])
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(self._seed)
+            tokens: torch.Tensor = self._model.generate(
+                inputs,
+                attention_mask=torch.ones_like(inputs),
+                max_new_tokens=min(self._num_tokens, self._length - len(ids)),
+                do_sample=self._temperature > 0,
+                temperature=self._temperature or None,
+            )
+        return tokens[0, len(ids) :].tolist()
+
+    def _decode(self, ids: list[int]) -> str:
+        return str(self._tokenizer.decode(ids, skip_special_tokens=True))

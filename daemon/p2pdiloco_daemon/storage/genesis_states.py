@@ -1,0 +1,29 @@
+"""Version 0 of each fragment in the first peer's directory, packed as donors serve it."""
+
+from pathlib import Path
+
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.storage.replica import Vector, genesis, state_parts, unpack_state
+
+
+def genesis_path(directory: Path, fragment: int) -> Path:
+    return directory / "genesis" / f"{fragment}.state"
+
+
+def write_genesis(directory: Path, fragment: int, anchor: Vector) -> str:
+    """Returns the state's digest."""
+    state, path = genesis(fragment, anchor), genesis_path(directory, fragment)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_whole(path, b"", state_parts(state))
+    return state.digest
+
+
+def genesis_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
+    """The first weights of the run, checked against its digests."""
+    assert spec.genesis, "a draft has no weights yet"
+    return [
+        unpack_state(genesis_path(directory, p.index).read_bytes(), p.index, p.size, digest).anchor
+        for p, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True)
+    ]

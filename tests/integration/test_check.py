@@ -1,0 +1,256 @@
+"""Nothing is signed that cannot be trained, and what is signed is the checkpoint, whole."""
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from peft import AutoPeftModelForCausalLM
+from safetensors.torch import load_file, save_file
+from tiny_checkpoint import END_OF_TURN, SIZES, tiny_model, write_chats, write_checkpoint
+from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.fit import Fit, Precision
+from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.learn.models import trained_parameters
+from p2pdiloco.learn.probes import probe_logits
+from p2pdiloco.learn.run_model import set_weights
+from p2pdiloco.recipes import fine_tuning
+from p2pdiloco.rollout.lean import lean_pass
+from p2pdiloco.rollout.policy import overwrite
+from p2pdiloco.run_files import RunFiles, listed
+from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, RunSpec
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.genesis import Order
+from p2pdiloco_daemon.preflight.report import Checked
+from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+
+CHATS = DataSpec(source="files", paths=("chats.jsonl",))
+FULL = fine_tuning("a", "base", CHATS, None, 128)
+LORA = fine_tuning("a", "base", CHATS, AdapterSpec(), 128)
+BASE, FIRST = Path("base"), Path("first")
+Tensors = dict[str, torch.Tensor]
+
+
+@pytest.fixture(autouse=True)
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A working directory with a checkpoint and chats."""
+    monkeypatch.chdir(tmp_path)
+    write_checkpoint(BASE)
+    write_chats(Path("chats.jsonl"))
+
+
+def check(draft: RunSpec) -> Checked:
+    return try_draft(Order(draft=draft, directory=FIRST))
+
+
+def start(draft: RunSpec) -> Task:
+    return open_task(draft.with_genesis(check(draft).genesis), RunFiles.in_directory(FIRST))
+
+
+def learner_of(task: Task, precision: Precision = "float32") -> LocalModel:
+    model = task.model(precision)
+    set_weights(model, task.spec, genesis_anchors(FIRST, task.spec))
+    return task.trainer(model, "node", "cpu", Fit(precision, 2))
+
+
+def trained(learner: LocalModel, steps: int = 6) -> list[np.ndarray]:
+    for _ in range(steps):
+        learner.step()
+    anchors = [np.empty(fragment.size, np.float32) for fragment in learner.fragments]
+    for p, anchor in enumerate(anchors):
+        learner.read_fragment(p, anchor)
+    return anchors
+
+
+def with_buffers() -> PreTrainedModel:
+    model = tiny_model(
+        "glm4_moe", n_routed_experts=4, num_experts_per_tok=1, moe_intermediate_size=32
+    )
+    model.model.layers[1].mlp.gate.e_score_correction_bias.normal_()
+    return model
+
+
+def with_a_head_of_its_own() -> PreTrainedModel:
+    model = tiny_model(tie_word_embeddings=False)
+    model.config.tie_word_embeddings = True
+    return model
+
+
+MODELS: dict[str, Callable[[], PreTrainedModel]] = {
+    "tied": lambda: tiny_model(tie_word_embeddings=True),
+    "tied in its config only": with_a_head_of_its_own,
+    "persistent buffers": with_buffers,
+    "no sdpa": lambda: tiny_model("bloom"),
+    "soft cap": lambda: tiny_model("gemma2", head_dim=16),
+    "infinity in its config": lambda: tiny_model(
+        "bamba", mamba_n_heads=4, mamba_d_state=8, mamba_chunk_size=16, attn_layer_indices=[1]
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_an_untrained_export_computes_what_the_checkpoint_does(kind: str) -> None:
+    original = MODELS[kind]()
+    write_checkpoint(BASE, original)
+    task = start(FULL)
+    shutil.rmtree(BASE)
+    task.export(genesis_anchors(FIRST, task.spec), Path("out"))
+    exported = AutoModelForCausalLM.from_pretrained("out")
+    torch.testing.assert_close(probe_logits(exported), probe_logits(original))
+
+
+@pytest.mark.parametrize(
+    ("model_type", "freeze_a"), [("llama", False), ("llama", True), ("gpt2", False)]
+)
+def test_both_exports_of_an_adapter_compute_what_was_trained(
+    model_type: str, freeze_a: bool
+) -> None:
+    write_checkpoint(BASE, original := tiny_model(model_type))
+    task = start(LORA.model_copy(update={"adapter": AdapterSpec(freeze_a=freeze_a)}))
+    halves = {tensor.name.split(".")[-3] for tensor in task.spec.genesis.tensors}
+    assert halves == ({"lora_B"} if freeze_a else {"lora_A", "lora_B"})
+    learner = learner_of(task)
+    anchors = trained(learner)
+    elsewhere = open_task(task.spec.model_copy(update={"seed": 1}), task.files)  # draws another A
+    elsewhere.export(anchors, Path("merged"))
+    elsewhere.export(anchors, Path("adapter"), adapter_only=True)
+    shutil.rmtree(FIRST)
+    expected = probe_logits(learner.model)
+    assert not torch.allclose(expected, probe_logits(original), atol=1e-3)
+    for model in (
+        AutoModelForCausalLM.from_pretrained("merged"),
+        AutoPeftModelForCausalLM.from_pretrained("adapter"),
+    ):
+        torch.testing.assert_close(probe_logits(model), expected)
+
+
+@pytest.mark.parametrize("precision", ["bf16", "4bit"])
+def test_an_adapter_learns_in_float32_on_a_smaller_base(precision: Precision) -> None:
+    task = start(LORA)
+    learner = learner_of(task, precision)
+    assert learner.model.get_memory_footprint() < 0.7 * task.model().get_memory_footprint()
+    assert {p.dtype for p in trained_parameters(learner.model).values()} == {torch.float32}
+    before = task.score(learner.model)
+    trained(learner)
+    assert task.score(learner.model).nats_per_token < before.nats_per_token - 0.05
+
+
+def test_a_rollout_worker_follows_the_adapter() -> None:
+    task = start(LORA)
+    learner, policy = learner_of(task), task.model().requires_grad_(False)
+    trained(learner)
+    overwrite(policy, trained_parameters(learner.model))
+    assert lean_pass(policy) is None  # it would compute the base alone
+    torch.testing.assert_close(probe_logits(policy), probe_logits(learner.model))
+
+
+def test_an_export_keeps_tokenizer_and_generation_settings_and_ends_its_turn() -> None:
+    (BASE / "generation_config.json").write_text('{"eos_token_id": [0, 7], "temperature": 0.6}')
+    task = start(LORA)
+    task.export(genesis_anchors(FIRST, task.spec), Path("out"))
+    settings = GenerationConfig.from_pretrained("out")
+    assert (settings.eos_token_id, settings.temperature) == ([0, 7, END_OF_TURN], 0.6)
+    ours, theirs = AutoTokenizer.from_pretrained("out"), AutoTokenizer.from_pretrained(BASE)
+    assert (ours.get_vocab(), ours.chat_template) == (theirs.get_vocab(), theirs.chat_template)
+    assert ours.model_max_length == 256
+
+
+def test_sample_answers_as_the_model_was_taught(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = (json.dumps({"question": f"How many {n}?", "answer": "14 plums"}) for n in range(20))
+    Path("chats.jsonl").write_text("\n".join(rows))
+    task = start(FULL.model_copy(update={"inner": InnerSpec(warmup_steps=0)}))
+    task.export(trained(learner_of(task), 30), Path("out"))
+    assert main(["sample", "out", "--prompt", "How many 33?", "--temperature", "0"]) == 0
+    assert capsys.readouterr().out == "14 plums\n"
+
+
+NORM = "model.norm.weight"
+DAMAGE: dict[str, Callable[[Tensors], Tensors]] = {
+    r"missing 21 tensors.*_orig_mod": lambda t: {f"_orig_mod.{k}": v for k, v in t.items()},
+    r"missing 1 tensor \(lm_head": lambda t: {k: v for k, v in t.items() if "lm_head" not in k},
+    r"norm\.weight\) in another shape": lambda t: t | {NORM: t[NORM][:8]},
+    "not finite": lambda t: t | {NORM: t[NORM] * torch.nan},
+}
+
+
+@pytest.mark.parametrize("cause", DAMAGE)
+def test_damaged_weights_are_refused_by_name(cause: str) -> None:
+    path = BASE / "model.safetensors"
+    tensors = {name: value.clone() for name, value in load_file(path).items()}
+    save_file(DAMAGE[cause](tensors), path, {"format": "pt"})
+    with pytest.raises(UserError, match=cause):
+        check(FULL)
+
+
+@pytest.mark.parametrize(
+    ("config", "cause"),
+    [
+        ({"model_type": "llama", "num_layers": 4}, "num_layers: unknown.*num_hidden_layers"),
+        ({"model_type": "qwen3", "num_key_value_heads": 32}, "fails in a trial|does not describe"),
+        ({"model_type": "bert"}, "is not causal"),
+    ],
+)
+def test_a_config_that_cannot_be_trained_is_refused(config: dict, cause: str) -> None:
+    sizes = {key: size for key, size in SIZES.items() if key != "num_key_value_heads"}
+    with pytest.raises(UserError, match=cause):
+        check(RunSpec(name="a", model=ModelSpec(config=sizes | config)))
+
+
+def test_a_misspelt_target_is_refused() -> None:
+    with pytest.raises(UserError, match=r"'vproj' cannot be adapted.*v_proj"):
+        check(LORA.model_copy(update={"adapter": AdapterSpec(targets=("q_proj", "vproj"))}))
+
+
+def test_a_checkpoint_without_a_tokenizer_is_not_fed_bytes() -> None:
+    tiny_model("gpt2").save_pretrained("bare")
+    with pytest.raises(UserError, match="tokenizer"):
+        check(RunSpec(name="a", model=ModelSpec(checkpoint="bare")))
+
+
+def test_the_defaults_of_an_old_draft_are_pointed_out() -> None:
+    data = CHATS.model_copy(update={"tokenizer": "bytes"})
+    report = check(RunSpec(name="a", model=FULL.model, data=data)).report
+    assert report.model.vocabulary_size > 256
+    tokenizer, rate = report.warnings
+    assert "own tokenizer" in tokenizer and "learning_rate" in rate
+
+
+@pytest.mark.parametrize("paths", [(), CHATS.paths])
+def test_a_sample_of_own_data_is_neither_listed_nor_kept(paths: tuple[str, ...]) -> None:
+    task = start(LORA.model_copy(update={"data": DataSpec(source="own", paths=paths)}))
+    assert task.spec.task_name == "chat"
+    assert not listed(task.spec, "data/") and not task.files.data.exists()
+
+
+def test_the_commands_work_from_any_directory(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = str(Path("runs/run.toml").absolute())
+    assert main(["new", spec, "--model", "base", "--data", "*.jsonl", "--adapter", "LoRA"]) == 0
+    tokenizer, chats = AutoTokenizer.from_pretrained(BASE), Path("chats.jsonl").absolute()
+    monkeypatch.chdir("/")
+    capsys.readouterr()
+
+    assert main(["check", spec, "--examples", "2"]) == 0
+    printed, rows = capsys.readouterr().out.splitlines(), chats.read_text().splitlines()[:2]
+    for example, row in zip(map(json.loads, printed), map(json.loads, rows), strict=True):
+        assert tokenizer.encode(example["text"]) == example["input_ids"]
+        pairs = zip(example["input_ids"], example["labels"], strict=True)
+        assert tokenizer.decode([i for i, label in pairs if i == label]) == row["answer"] + "<end>"
+
+    assert main(["check", spec, "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert (report["task"], report["model"]["logit_difference"]) == ("chat", 0)
+    assert [cost["uplink_mbit"] for cost in report["merges"]] == [5, 20, 100]
+
+    chats.write_text('{"foo": 1}\n')
+    assert main(["check", spec, "--examples", "1"]) == 1
+    assert "chats.jsonl" in capsys.readouterr().err
