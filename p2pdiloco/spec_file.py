@@ -30,6 +30,7 @@ _PATH_KEYS = (
 )
 _BACKSLASHES = "in double quotes a backslash begins an escape; write paths with / in its place"
 _HINTS = {
+    "^```": "remove the lines with ``` around the spec",
     r"\\": _BACKSLASHES,
     "[\u2018-\u201f\xab\xbb]": 'replace the typographic quotes with straight ones (")',
     "[\xa0\u2000-\u200b\u202f\u3000\ufeff]": "replace the no-break or invisible space",

@@ -61,7 +61,8 @@ class TextDecoder:
             encoding = self._configured
         sample = head[:8192].decode(encoding or "latin-1", errors="replace")
         if "\0" in sample or len(_CONTROL.findall(sample)) > 1 + len(sample) // 50:
-            raise NotDataError(self._place, "a binary file; if it is text, save it as UTF-8")
+            cause = "a binary file; if it is text, save it as UTF-8 without NUL and control bytes"
+            raise NotDataError(self._place, cause)
         if encoding:
             self._use(encoding)
 

@@ -105,18 +105,28 @@ class JsonRows:
                 start, is_wrapper = start + cursor.offset - before, True
         if not is_wrapper or self._has_shape(fields):
             yield fields
+        else:
+            self._note_beside(list(fields))
 
     def _unwrap(self, value: JsonValue) -> Iterable[JsonValue]:
         if isinstance(value, list) and value and self._has_shape(value[0]):
             return [value] if is_message(value[0]) else value
         if not isinstance(value, dict) or self._has_shape(value):
             return [value]
-        lists = [
-            self._in_split(key, items)
+        lists = {
+            key: self._in_split(key, items)
             for key, items in value.items()
             if isinstance(items, list) and self._holds_rows(key, items)
-        ]
-        return chain(*lists) if lists else [value]
+        }
+        if not lists:
+            return [value]
+        self._note_beside([key for key in value if key not in lists])
+        return chain(*lists.values())
+
+    def _note_beside(self, keys: list[str]) -> None:
+        if keys:
+            names = shown(", ".join(keys)[:200])
+            self._report.skip(f"keys beside the list of rows ({names})", self._place)
 
     def _holds_rows(self, key: str, items: list[JsonValue]) -> bool:
         if not items or column_name(key) in self._shapes.columns or is_message(items[0]):

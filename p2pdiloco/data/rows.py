@@ -75,16 +75,20 @@ class RowConverter:
 
     def records(self, rows: Iterable[Row]) -> Iterator[Record]:
         num_good, num_bad, first = 0, 0, ""
+        pending: list[tuple[str, str]] = []  # A file that is skipped whole is reported only once.
         for origin, row in rows:
             try:
                 record = self._record(row, origin)
             except RowError as error:
-                self._report.skip(str(error), origin)
+                pending.append((str(error), origin))
                 num_bad += 1
                 first = first or f"{origin.removeprefix(self._place + ', ')}: {error}"
                 if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
                     break
                 continue
+            finally:
+                while pending and self._described:
+                    self._report.skip(*pending.pop(0))
             if isinstance(record, Document) and not record.text.strip():
                 self._report.skip("the text is empty", origin)
             else:

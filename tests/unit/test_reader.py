@@ -401,6 +401,11 @@ def test_a_bad_row_is_skipped_with_line_and_cause(row: object, cause: str) -> No
     assert cause in report and report.endswith("data, line 1")
 
 
+def test_keys_beside_wrapped_rows_are_reported() -> None:
+    records, report = read(write(lines({"context": "C", "pairs": [{"messages": CHAT}]})))
+    assert records[0].messages == CHAT and "keys beside the list of rows (context)" in report
+
+
 def test_ragged_rows_are_skipped() -> None:
     texts, report = read(write(table(ROWS) + "3,a,b\n4\n", "a.csv"))
     assert texts == TEXTS and "a.csv, line 6" in report and "a.csv, line 7" in report
