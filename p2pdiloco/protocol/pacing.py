@@ -117,6 +117,9 @@ def launch_floor_s(times: SyncTimes, step_s: float, num_owned: int) -> float:
 GRACE_UNKNOWN_S = 1.0
 """Grace before xi_sync was ever measured, at most; the hard cap of [C]."""
 
+GRACE_UNKNOWN_STEPS = 2
+"""Where steps are slow the cap is so many of them: a learner reports only between two steps."""
+
 
 def grace_s(times: SyncTimes, step_s: float, quorum_s: float, sync_s: float | None) -> float:
     """Eq. 3: gamma * (tau xi_step - xi_quorum - xi_sync), at least 0. `quorum_s` is this round's or
@@ -129,5 +132,5 @@ def grace_s(times: SyncTimes, step_s: float, quorum_s: float, sync_s: float | No
     slack = times.overlap_steps * step_s - quorum_s - (sync_s or 0.0)
     grace = times.grace_factor * max(0.0, slack)
     if sync_s is None:
-        grace = min(grace, GRACE_UNKNOWN_S)
+        grace = min(grace, max(GRACE_UNKNOWN_S, GRACE_UNKNOWN_STEPS * step_s))
     return max(grace, times.grace_least_s)

@@ -120,7 +120,14 @@ def test_grace_is_never_less_than_the_run_allows_in_any_case() -> None:
 
 
 def test_grace_is_capped_until_a_sync_was_measured() -> None:
-    assert grace_s(TIMES, step_s=60.0, quorum_s=1.0, sync_s=None) == GRACE_UNKNOWN_S
+    times = replace(TIMES, overlap_steps=100)
+    assert grace_s(times, step_s=0.1, quorum_s=0.1, sync_s=None) == GRACE_UNKNOWN_S
+
+
+@pytest.mark.parametrize("step_s", [1.0, 10.0, 60.0])
+def test_a_first_round_waits_for_the_steps_that_are_under_way(step_s: float) -> None:
+    times = replace(TIMES, overlap_steps=6)
+    assert step_s < grace_s(times, step_s, quorum_s=step_s, sync_s=None) <= 2 * step_s
 
 
 def test_an_average_begins_with_its_first_sample() -> None:

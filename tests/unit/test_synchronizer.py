@@ -213,8 +213,8 @@ def test_the_kth_report_opens_the_grace_window() -> None:
     script.now = 1.5
     report(script, A, B)
     grace_s = 0.8 * (4 * 1.0 - 0.5)
-    assert round_of(script).grace_until == pytest.approx(1.5 + min(grace_s, 1.0))
-    assert round_of(script).reason == "2/3 ready, 1.00 s of grace for 1 more"
+    assert round_of(script).grace_until == pytest.approx(1.5 + min(grace_s, 2.0))
+    assert round_of(script).reason == "2/3 ready, 2.00 s of grace for 1 more"
 
 
 def test_grace_counts_what_a_sync_takes() -> None:
@@ -242,7 +242,7 @@ def test_the_round_closes_when_all_have_answered() -> None:
 def test_a_silent_peer_is_left_out_when_grace_is_over() -> None:
     script, id_ = due(B, C)
     report(script, A)
-    assert script.wait(1.5) == [PullContribution(id_, A)]
+    assert script.wait(2.5) == [PullContribution(id_, A)]
 
 
 def test_a_member_that_declines_is_not_waited_for() -> None:
@@ -420,7 +420,7 @@ def test_a_merge_is_committed_told_and_given_to_the_learner() -> None:
 def test_those_that_came_too_late_are_named_in_the_record() -> None:
     script, id_ = due(B, C)
     report(script, A)
-    script.wait(1.5)
+    script.wait(2.5)
     report(script, C)
     script.do(pulled(id_, A))
     record = commit(script.do(merged(id_)))
