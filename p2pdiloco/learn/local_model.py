@@ -71,6 +71,10 @@ class LocalModel:
         _check_plan(self.fragments, self._parameters)
         self._optimizer = _make_optimizer(self._parameters, spec, self._fused)
 
+    def step(self) -> StepResult:
+        """One inner step, which each subclass makes of its own batches."""
+        raise NotImplementedError
+
     def _begin_step(self) -> None:
         """Before the gradient is made."""
         for group in self._optimizer.param_groups:

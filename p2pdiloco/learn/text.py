@@ -214,7 +214,7 @@ def _read_source(spec: DataSpec) -> bytes:
     match spec.source:
         case "kjv":
             return _read_king_james()
-        case "files":
+        case "files" | "own":
             return _read_files(spec.paths)
         case "datasets":
             return _read_dataset(spec)
