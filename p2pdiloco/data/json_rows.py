@@ -19,6 +19,9 @@ from p2pdiloco.errors import UserError
 WHOLE_CHARACTERS_MAX = 1 << 20
 """An outermost object that is larger is read key by key, because it may wrap all rows."""
 
+KEYS_MAX = 1000
+"""Of an object that is read key by key, which is slow. No row has that many columns."""
+
 _BEGINNING = re.compile(
     r"""[\s\[]*+\{\s*+("[^"\n]*+"|'\w+')\s*:|\s*+\[\s*+"(\\.|[^"\\\n])*+"\s*+,\s*+\""""
 )
@@ -68,7 +71,8 @@ class JsonRows:
             origin = f"{self._place}, line {cursor.line(error)}"
             cause = json_problem(error, "the file")
             if number or cause == TOO_LARGE:
-                raise UserError(f"{origin}: after row {number}, {cause}") from error
+                after = f"after row {number}, " if number else ""
+                raise UserError(f"{origin}: {after}{cause}") from error
             yield origin, RowError(cause)
 
     def _values(self, cursor: "_Cursor") -> Iterator[JsonValue]:
@@ -82,27 +86,26 @@ class JsonRows:
             cursor.take(",")
 
     def _array(self, cursor: "_Cursor") -> Iterator[JsonValue]:
-        start, items = cursor.offset, cursor.items()
-        for item in islice(items, 1):
-            is_conversation = is_message(item) and not self._has_shape(item)
-            yield cursor.collect(chain([item], items), start) if is_conversation else item
-        yield from items
+        if any(is_message(item) and not self._has_shape(item) for item in cursor.first_item()):
+            yield cursor.value()
+        else:
+            yield from cursor.items()
 
     def _large_object(self, cursor: "_Cursor") -> Iterator[JsonValue]:
-        start, is_wrapper = cursor.offset, False
+        num_characters, is_wrapper = 0, False
         fields: dict[str, JsonValue] = {}
-        for key in cursor.members():
-            if cursor.peek() != "[":
-                fields[key] = cursor.value()
-                cursor.check_size(start)
-                continue
-            before, items = cursor.offset, cursor.items()
-            head = list(islice(items, 1))
-            if self._has_shape(fields) or not self._holds_rows(key, head):
-                fields[key] = cursor.collect(chain(head, items), start)
+        for number, key in enumerate(cursor.members(), 1):
+            start = cursor.offset
+            if self._holds_rows(key, cursor.first_item()) and not self._has_shape(fields):
+                is_wrapper = True
+                yield from self._in_split(key, cursor.items())
             else:
-                yield from self._in_split(key, chain(head, items))
-                start, is_wrapper = start + cursor.offset - before, True
+                fields[key] = cursor.value()
+                num_characters += len(key) + cursor.offset - start
+            if num_characters > ROW_CHARACTERS_MAX:
+                raise RowError(TOO_LARGE)
+            if number > KEYS_MAX:
+                raise RowError(f"an object has more than {KEYS_MAX:,} keys; put rows in an array")
         if not is_wrapper or self._has_shape(fields):
             yield fields
         else:
@@ -196,17 +199,20 @@ class _Cursor:
             self._expect(":")
             yield key
 
-    def collect(self, items: Iterable[JsonValue], start: int) -> list[JsonValue]:
-        collected = []
-        for item in items:
-            self.check_size(start)
-            collected.append(item)
-        self.check_size(start)
-        return collected
+    def first_item(self) -> list[JsonValue]:
+        """Returns the first item, if an array that has one comes next, and stays before it."""
+        if not self.take("["):
+            return []
+        parsed = None if self.peek() == "]" else self._parse(ROW_CHARACTERS_MAX)
+        self._hold("[" + self._text[self._index :])
+        self._dropped_characters -= 1
+        return [parsed[0]] if parsed else []
 
-    def check_size(self, start: int) -> None:
-        if self.offset - start > ROW_CHARACTERS_MAX:
-            raise RowError(TOO_LARGE)
+    def _hold(self, text: str) -> None:
+        """Drops what has been read, and continues at the beginning of `text`."""
+        self._dropped_characters += self._index
+        self._dropped_lines += self._text.count("\n", 0, self._index)
+        self._text, self._index = text, 0
 
     def _between(self, opening: str, closing: str) -> Iterator[None]:
         self._expect(opening)
@@ -248,9 +254,7 @@ class _Cursor:
             parts.append(chunk)
             missing -= len(chunk)
         if parts:
-            self._dropped_characters += self._index
-            self._dropped_lines += self._text.count("\n", 0, self._index)
-            self._text, self._index = "".join([self._text[self._index :], *parts]), 0
+            self._hold("".join([self._text[self._index :], *parts]))
         return bool(parts)
 
 

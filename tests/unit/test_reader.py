@@ -210,6 +210,7 @@ def test_packed_files_are_read_unless_truncated_or_a_bomb(
         ("a", "{'text': 'a'}\n", "not valid JSON"),
         ("a", lines(ROWS[0], {"a": 1}, {"a": 2}), r"2 of the 3 rows.*line 2: the columns \(a\)"),
         ("a", lines({"text": None}), "nothing to train on"),
+        ("a.json", "{" + '"a": [],' * 400_000, "more than 1,000 keys"),
         ("a.json", "[" * 100_000, "nested more than 64"),
         ("a.csv", 'id,text\n1,"open\n2,b\n3,"c"\n', "line 2: a quote is not closed"),
         ("a.csv", "kind,body\ntext,a\ntext,b\n", r"\(kind, body\).*data.text_column"),
