@@ -6,9 +6,6 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import psutil
-
-from p2pdiloco.errors import UserError
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.mixing import Part, end_tensors, part_of
 from p2pdiloco.protocol.lineage import Chain, Signer
@@ -30,32 +27,18 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap import identity as identities
 from p2pdiloco_bootstrap.addresses import split_peer
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_daemon.mixing import RETURNING_MAX, Mixing, MixSettings
+from p2pdiloco_daemon.mixing import Mixing, MixSettings
 from p2pdiloco_daemon.node import SAVED_NODE, saved
 from p2pdiloco_daemon.storage.holdings import Holdings
 from p2pdiloco_daemon.storage.place import Place
 from p2pdiloco_daemon.storage.replica import Replica
 
-REPLICA_BYTES_PER_PARAMETER = 8
-"""Anchor and momentum in float32, in the daemon."""
-LEARNER_BYTES_PER_PARAMETER = 24
-"""Weights, gradients, Adam's moments in float32, and both areas of the shared memory."""
-ROLLOUTS_BYTES_PER_PARAMETER = 12
-"""Of an rl run, in which every node generates: weights and both areas of the shared memory."""
-REFERENCE_BYTES_PER_PARAMETER = 4
-"""Where a KL term holds the policy to an older one: its weights, in the learner."""
 RL_GRACE_S = 2.0
 """What a round of an rl run waits for learners that are on their way: they all wait for its merge,
 and the next step's rollouts take longer than this."""
 
 INCARNATION_MAX = 1 << 53
 """No clock and no number of lives comes near; what a file says beyond it is damage."""
-SWAP_BYTES_PER_PARAMETER = 8
-"""Of a run that gossips, per partner of a round: its vector, and ours as it has it."""
-COPIES_BYTES_PER_PARAMETER = 13
-"""Below the quorum: our values, as the partner has them, its own, and encoded."""
-REMEMBERED_BYTES_PER_PARAMETER = 12
-"""Per partner that is sent differences."""
 GLOBAL_MEMBERS_MAX = 16
 """With so many a node mixes at most where a run says everybody; of more, groups as large as this
 mix, drawn anew in each round: what a node holds and sends stays bounded.
@@ -71,35 +54,6 @@ PARTNERS = {
 """In a round, at most."""
 
 logger = logging.getLogger(__name__)
-
-
-def require_memory(fragments: tuple[Fragment, ...], spec: RunSpec) -> None:
-    """UserError if the model does not fit beside what else runs; says what it takes."""
-    num = sum(fragment.size for fragment in fragments)
-    per_parameter = REPLICA_BYTES_PER_PARAMETER + LEARNER_BYTES_PER_PARAMETER
-    if spec.sync.gossips:
-        partners = PARTNERS[spec.sync.mix]
-        remembered = RETURNING_MAX if partners_return(spec) else 0
-        swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if spec.sync.strategy == "factored" else 0)
-        per_parameter += swaps * SWAP_BYTES_PER_PARAMETER
-        per_parameter += min(remembered, partners + 2) * REMEMBERED_BYTES_PER_PARAMETER
-    elif spec.rl:
-        per_parameter += ROLLOUTS_BYTES_PER_PARAMETER
-        per_parameter += REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
-    elif _mixes_below_quorum(spec):
-        per_parameter += COPIES_BYTES_PER_PARAMETER
-    needed = num * per_parameter
-    available = psutil.virtual_memory().available
-    logger.info(
-        "%.2f million parameters: about %.0f MB of memory, beside activations",
-        num / 1e6,
-        needed / 1e6,
-    )
-    if needed > available:
-        raise UserError(
-            f"this run's model needs about {needed / 1e9:.1f} GB of memory, "
-            f"{available / 1e9:.1f} GB are free; close other programs or join from a larger machine"
-        )
 
 
 def replica_of(spec: RunSpec, fragments: tuple[Fragment, ...]) -> Replica:
