@@ -131,7 +131,8 @@ async def _ground(options: NodeOptions, stop: asyncio.Event) -> AsyncIterator[Gr
         stack.enter_context(lock_directory(options.directory))
         place = open_place(options.directory, options.invite)
         identity = Identity.load_or_create(place.identity_path)
-        board, settle = StatusBoard(place, identity.peer_id, started), SettleRequest()
+        traffic = Traffic()
+        board, settle = StatusBoard(place, identity.peer_id, started, traffic), SettleRequest()
         served = ServedLog()
         completions = Completions() if options.rollouts else None
         page = build_app(
@@ -145,7 +146,6 @@ async def _ground(options: NodeOptions, stop: asyncio.Event) -> AsyncIterator[Gr
         network = await stack.enter_async_context(
             running_network(partial(_host_options, options, place), on_end=stop.set)
         )
-        traffic = Traffic()
         exchange = Exchange(network.session, traffic)
         yield Ground(
             options=options,

@@ -5,8 +5,9 @@ from dataclasses import replace
 from importlib.metadata import version
 
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.provision.report import ProvisionReport
-from p2pdiloco_daemon.report import Reporter
+from p2pdiloco_daemon.report import Reporter, traffic_status
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.storage.place import Place
 
@@ -14,8 +15,9 @@ from p2pdiloco_daemon.storage.place import Place
 class StatusBoard:
     """What the page reads: a few words while the node starts, then the reporter's."""
 
-    def __init__(self, place: Place, peer_id: str, started: float) -> None:
+    def __init__(self, place: Place, peer_id: str, started: float, traffic: Traffic) -> None:
         self._place = place
+        self._traffic = traffic
         self.started = started
         self.sentence = "Starting."
         self.peer_id = peer_id
@@ -39,4 +41,5 @@ class StatusBoard:
             sentence=self.sentence,
             uptime_s=asyncio.get_running_loop().time() - self.started,
             page_url=self.page_url,
+            traffic=traffic_status(self._traffic),
         )

@@ -89,7 +89,7 @@ class Reporter:
             pacing=self._pacing() if state.config.times.slack_steps else None,
             fragments=[self._fragment(register) for register in state.registers],
             members=self._members(),
-            traffic=self._traffic(),
+            traffic=traffic_status(self.traffic),
             network=view.Network(
                 connected=self.network.problem is None,
                 restarts=self.network.restarts,
@@ -389,18 +389,6 @@ class Reporter:
             is_synchronizer=is_synchronizer,
         )
 
-    def _traffic(self) -> view.Traffic:
-        up, down = self.traffic.up, self.traffic.down
-        return view.Traffic(
-            sent_bytes=up.total(),
-            received_bytes=down.total(),
-            upload_limit_bytes_per_s=self.traffic.uplink.rate,
-            by_kind={
-                kind: view.ByteCount(sent_bytes=up[kind], received_bytes=down[kind])
-                for kind in sorted(up.keys() | down.keys())
-            },
-        )
-
     def _checkpoint(self) -> view.Checkpoint:
         saved_at = self.holdings.disk.saved_at
         return view.Checkpoint(
@@ -408,6 +396,19 @@ class Reporter:
             error=self.holdings.disk.error,
             bytes_on_disk=self.holdings.bytes_on_disk,
         )
+
+
+def traffic_status(traffic: Traffic) -> view.Traffic:
+    up, down = traffic.up, traffic.down
+    return view.Traffic(
+        sent_bytes=up.total(),
+        received_bytes=down.total(),
+        upload_limit_bytes_per_s=traffic.uplink.rate,
+        by_kind={
+            kind: view.ByteCount(sent_bytes=up[kind], received_bytes=down[kind])
+            for kind in sorted(up.keys() | down.keys())
+        },
+    )
 
 
 def _sentence_of(sync: view.NextSync) -> str:

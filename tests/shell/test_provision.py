@@ -297,6 +297,23 @@ def test_missing_own_data_is_refused_before_any_download(swarm: Swarm) -> None:
         asyncio.run(swarm.join())
 
 
+def test_own_shards_are_not_served_even_if_the_manifest_lists_them(
+    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(provisioner, "tokenize", lambda *_: asyncio.sleep(0))
+    swarm.spec = SPEC.model_copy(update={"data": specs.DataSpec(source="own")})
+    swarm.options = replace(swarm.options, data=("mine.txt",))
+    swarm.offer("first")
+    write(swarm.files.root / SHARDS[0], CONTENT[SHARDS[0]])
+
+    async def scenario() -> None:
+        async with swarm.node() as node:
+            await node.prepare()
+            assert swarm.files.data not in {path.parent for path in node.store.served.values()}
+
+    asyncio.run(scenario())
+
+
 def test_options_that_the_run_cannot_honour_are_refused(swarm: Swarm) -> None:
     for flag, options in {
         "--data": replace(swarm.options, data=("mine.txt",)),

@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+from functools import partial
 from pathlib import Path
 
 from huggingface_hub import constants as hub_settings
 
+from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import UserError
 from p2pdiloco.run_files import listed
 from p2pdiloco.spec import HubSource, RunFile, RunSpec
@@ -73,8 +75,9 @@ class BaseFetcher:
         if file not in self._differs_on_hub:
             while (offset := await self._store.resume_offset(file)) < file.num_bytes:
                 try:
-                    with self._report.working(f"Downloading {file.name} from the hub") as progress:
-                        await run_job(_job(hub, file, self._store.partial(file)), progress)
+                    with self._report.working(f"Downloading {_name(file)}") as progress:
+                        job = _job(hub, file, self._store.partial(file))
+                        await run_job(job, partial(self._on_bytes, progress))
                 except JobFailed as error:
                     if await self._store.resume_offset(file) < offset + HUB_RESUME_BYTES:
                         return f"the hub did not give {hub.repository} ({error})"
@@ -84,13 +87,17 @@ class BaseFetcher:
             self._differs_on_hub.add(file)
         return f"{_name(file)} of {hub.repository} on the hub differs from the run's"
 
+    def _on_bytes(self, progress: Progress, done_bytes: int, total_bytes: int | None) -> None:
+        self._report.set_problem(None)
+        progress(done_bytes, total_bytes)
+
     def _tell(self, file: RunFile, source: str) -> None:
         if _is_weights(file):
             self._report.set_base_source(source)
 
 
-def _job(hub: HubSource, file: RunFile, partial: Path) -> Job:
-    arguments = [hub.repository, hub.revision, _name(file), str(partial), file.num_bytes]
+def _job(hub: HubSource, file: RunFile, target: Path) -> Job:
+    arguments = [hub.repository, hub.revision, _name(file), str(target), file.num_bytes]
     return Job(
         name="the download",
         module="p2pdiloco_daemon.provision.hub_process",

@@ -67,7 +67,7 @@ class PeerFetcher:
         """Completes the partial file, and returns where its bytes came from."""
         offset = await self._store.resume_offset(file)
         sources = {KEPT} if offset else set()
-        with self._report.working(f"Fetching {file.name} from peers") as progress:
+        with self._report.working(f"Fetching {file.name}") as progress:
             progress(offset, file.num_bytes)
             for start in range(offset, file.num_bytes, SEGMENT_BYTES):
                 donors = await self._choose_donors(file, sources)
@@ -111,5 +111,7 @@ class PeerFetcher:
         finally:
             gathering.cancel()
             await asyncio.wait((gathering,))
+            if not gathering.cancelled():
+                gathering.exception()  # not logged as forgotten if the disk failed at the same time
             body.data = bytearray()  # cancelled tasks hold `body` until the next garbage collection
         return set(body.donors.values())

@@ -12,13 +12,11 @@ from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
-from p2pdiloco.errors import UserError
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import DataSpec
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.provision.job import OnNote, serve_job
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
-from p2pdiloco_daemon.storage.place import IDENTITY_FILE
 
 RECEIPT_FILE = "own-shards.json"
 """Says which files the shards were made of. It is written last."""
@@ -28,7 +26,7 @@ def update_shards(
     data: DataSpec, task: Literal["text", "chat"], files: RunFiles, progress: Progress
 ) -> list[str]:
     """Returns the report for the member. `data.paths` are absolute."""
-    receipt_path, inputs = files.root / RECEIPT_FILE, _fingerprint(data, files.root.parent)
+    receipt_path, inputs = files.root / RECEIPT_FILE, _fingerprint(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         if receipt["inputs"] == inputs and receipt["shards"] == _digests(files.data):
@@ -49,13 +47,8 @@ def update_shards(
 
 def _fingerprint(data: DataSpec, directory: Path) -> str:
     """Changes when a file is added, removed or written."""
-    digest, key = hashlib.sha256(), (directory / IDENTITY_FILE).resolve()
+    digest = hashlib.sha256()
     for path in find_files(data.paths, directory, DataReport()):
-        if path.resolve() == key:
-            raise UserError(
-                f"it includes the node's directory {directory}, and so its private key; name a "
-                "folder that holds only data, or choose another --dir"
-            )
         with disk_access(path):
             stat = path.stat()
         digest.update(ascii((str(path), stat.st_size, stat.st_mtime_ns, stat.st_ino)).encode())

@@ -195,8 +195,9 @@ function drawFigures(status) {
 }
 
 /** The figure that says how well the model has learnt so far. */
-function learntFigure({ learner, learning }) {
-  if (!learning) return ["Held-out loss", decimals(learner.held_out_loss_per_token, 3), "nats per token"];
+function learntFigure({ learner, learning, held_out_per_token_curve: points }) {
+  const when = points.length ? `, at step ${whole.format(points[points.length - 1][0])}` : "";
+  if (!learning) return ["Held-out loss", decimals(learner.held_out_loss_per_token, 3), `nats per token${when}`];
   const note = learning.step === null
     ? "no rollouts yet" : `step ${whole.format(learning.step)}, drift ${decimals(learning.drift, 4)}`;
   return ["Reward", decimals(learning.reward, 3), note];
