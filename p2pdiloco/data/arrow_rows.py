@@ -31,7 +31,7 @@ def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize
                         raise UserError(f"{place}, row {number}: {TOO_LARGE}")
                     origin = f"{place}, row {number}"
                     try:
-                        yield origin, {**dict.fromkeys(names), **_plain(row)}
+                        yield origin, {**dict.fromkeys(names), **plain_value(row)}
                     except UnicodeDecodeError:
                         yield origin, RowError("a cell holds bytes that are not UTF-8 text")
     except (pyarrow.ArrowException, OSError, ValueError, KeyError, OverflowError) as error:
@@ -80,13 +80,13 @@ def _converted(batch: Any) -> Iterator[Any]:
             yield from _converted(batch.slice(index, 1))
 
 
-def _plain(value: Any) -> Any:
+def plain_value(value: Any) -> Any:
     """Drops the nulls with which Arrow fills the fields that only other rows have."""
     match value:
         case dict():
-            return {str(key): _plain(item) for key, item in value.items() if item is not None}
+            return {str(key): plain_value(item) for key, item in value.items() if item is not None}
         case list():
-            return [_plain(item) for item in value]
+            return [plain_value(item) for item in value]
         case bytes():
             return value.decode()
         case Decimal() | date() | time():

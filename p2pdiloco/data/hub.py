@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import IO
 
+from p2pdiloco.data.arrow_rows import plain_value
+from p2pdiloco.data.cells import Row
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -23,10 +25,23 @@ def dataset_files(name: str, data: DataSpec) -> list[str]:
     wanted = [split.strip() for split in data.split.split("+")]
     if not all(split in splits for split in wanted):
         known = ", ".join(map(str, splits))
-        raise UserError(
-            f'data.split: expected a whole split of {name} ({known}), got "{data.split}"'
-        )
+        raise UserError(f'data.split: expected a split of {name} ({known}), got "{data.split}"')
     return [str(file) for split in wanted for file in splits[split]]
+
+
+def is_selection(split: str) -> bool:
+    """Whether the split is a slice such as `train[:10%]`, or `all`."""
+    return "[" in split or split == "all"
+
+
+def selected_rows(name: str, data: DataSpec) -> Iterator[Row]:
+    """The rows of such a split. `datasets` has to count them, so it caches and parses them all."""
+    import datasets
+
+    with _explained(f'data.dataset "{name}"'):
+        rows = datasets.load_dataset(name, data.dataset_config, split=data.split)
+        for number, row in enumerate(rows, 1):
+            yield f"{name}, row {number}", plain_value(row)
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from p2pdiloco.data import exclusions, unpacking
 from p2pdiloco.data.arrow_rows import arrow_rows
 from p2pdiloco.data.csv_rows import csv_layout, csv_rows, looks_like_table
 from p2pdiloco.data.decoding import TextDecoder, check_encoding
-from p2pdiloco.data.hub import dataset_files, open_remote
+from p2pdiloco.data.hub import dataset_files, is_selection, open_remote, selected_rows
 from p2pdiloco.data.json_rows import JsonRows, json_format
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import find_files, locate, shown, skipped_lines
@@ -93,7 +93,12 @@ class _Reader:
             raise UserError(f"{place}: cannot be read: {error.strerror}") from error
 
     def dataset(self, name: str, base: Path) -> Iterator[Record]:
-        if path := locate(name, base):
+        path = locate(name, base)
+        if is_selection(self._data.split):
+            converter = RowConverter(self._shapes, self._report, name, "parsed by `datasets`")
+            yield from _bounded(converter.records(selected_rows(str(path or name), self._data)))
+            return
+        if path:
             is_saved = any((path / file).exists() for file in ("state.json", "dataset_dict.json"))
             is_plain = is_saved or not path.is_dir()
             names = [name] if is_plain else dataset_files(str(path.absolute()), self._data)

@@ -484,3 +484,12 @@ def test_damage_raises_only_user_errors(name: str, packer: str, data: st.DataObj
     start = data.draw(st.integers(0, len(content)))
     with suppress(UserError):
         read(write(content[:start] + data.draw(st.binary(max_size=2)) + content[start + 1 :], name))
+
+
+@pytest.mark.parametrize("split", ["train[2:4]", "train[20%:40%]"])
+def test_a_slice_of_a_split_is_read(split: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", Path("cache").absolute())
+    monkeypatch.setattr("datasets.config.HF_UPDATE_DOWNLOAD_COUNTS", False)
+    Path("set").mkdir()
+    Path("set/train.jsonl").write_text("".join(f'{{"text": "row {n}"}}\n' for n in range(10)))
+    assert read(dataset="set", split=split)[0] == ["row 2", "row 3"]
