@@ -69,6 +69,17 @@ def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
             )
 
 
+@torch.no_grad()
+def is_untrained_token(model: PreTrainedModel, token: int) -> bool:
+    """Tokens that never occurred in pre-training end up with nearly the same row in the head, so
+    nothing below the head can favour one of them."""
+    rows = model.get_output_embeddings().weight
+    if token >= len(rows):
+        return True
+    distances = torch.cat([(part - rows[token]).norm(dim=1) for part in rows.split(4096)])
+    return int((distances <= 0.01 * distances.median()).sum()) > 1
+
+
 def measure_footprint(model: PreTrainedModel, example_tokens_max: int) -> Footprint:
     """Counts what autograd keeps for the backward pass. Attention that is not fused needs more
     than this for long sequences."""

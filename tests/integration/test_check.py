@@ -204,6 +204,25 @@ def test_a_config_that_cannot_be_trained_is_refused(config: dict, cause: str) ->
         check(RunSpec(name="a", model=ModelSpec(config=sizes | config)))
 
 
+def test_a_token_without_an_embedding_is_refused_only_where_the_data_has_it() -> None:
+    tokenizer = AutoTokenizer.from_pretrained(BASE)
+    tokenizer.add_tokens([f"<image{n}>" for n in range(64)])
+    tokenizer.save_pretrained(BASE)
+    assert check(LORA).report.warnings == []
+    with Path("chats.jsonl").open("a") as chats:
+        chats.write('{"question": "<image63>", "answer": "a"}')
+    with pytest.raises(UserError, match="'<image63>', for which the model has no embedding"):
+        check(LORA)
+
+
+def test_an_end_token_that_a_frozen_head_cannot_tell_from_another_is_pointed_out() -> None:
+    model = tiny_model()
+    model.lm_head.weight.data[END_OF_TURN] = model.lm_head.weight.data[1]
+    write_checkpoint(BASE, model)
+    [warning] = check(LORA).report.warnings
+    assert "end token '<end>'" in warning
+
+
 def test_a_misspelt_target_is_refused() -> None:
     with pytest.raises(UserError, match=r"'vproj' cannot be adapted.*v_proj"):
         check(LORA.model_copy(update={"adapter": AdapterSpec(targets=("q_proj", "vproj"))}))

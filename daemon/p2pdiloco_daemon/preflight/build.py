@@ -14,6 +14,8 @@ import torch
 from transformers import AutoModelForCausalLM, PreTrainedModel
 from transformers.utils import cached_file
 
+from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn import models, probes
@@ -62,7 +64,9 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
     genesis = _write_states(draft, model, directory)
     if not draft.needs_manifest:
         return Built(draft.with_genesis(genesis), logits, precision, None)
-    task, data, example_tokens_max = _write_data(inputs, files)
+    task, data, example_tokens_max = _write_data(inputs, files, model)
+    if task == "chat" and draft.adapter:
+        _warn_of_untrained_ends(inputs, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
     hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
@@ -103,7 +107,8 @@ def _original(inputs: Inputs, precision: Precision) -> PreTrainedModel:
 
 def _require_room_for_tokens(inputs: Inputs, model: PreTrainedModel) -> None:
     num_tokens, num_rows = len(inputs.tokenizer), model.get_input_embeddings().num_embeddings
-    if num_tokens <= num_rows:
+    # Some checkpoints have added tokens without an embedding, which the data must then avoid.
+    if (inputs.tokenizer.vocab_size if inputs.model.checkpoint else num_tokens) <= num_rows:
         return
     name = inputs.tokenizer.name_or_path or "bytes"
     problem = (
@@ -112,6 +117,24 @@ def _require_room_for_tokens(inputs: Inputs, model: PreTrainedModel) -> None:
     if inputs.model.checkpoint is None:
         raise UserError(f"{problem}; give model.config a vocab_size of {num_tokens}")
     raise UserError(f"{problem}; save the checkpoint again after resize_token_embeddings")
+
+
+def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
+    if (token := int(example.tokens.max(initial=0))) >= num_rows:
+        raise UserError(
+            f"the data has the token {inputs.tokenizer.decode([token])!r}, for which the model has "
+            "no embedding; save the checkpoint again after resize_token_embeddings"
+        )
+    return example
+
+
+def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
+    for token in end_of_turn_ids(inputs.tokenizer):
+        if probes.is_untrained_token(model, token):
+            inputs.warnings.append(
+                f"the model has never learnt the end token {inputs.tokenizer.decode([token])!r}"
+                ", so with a frozen head it may not learn to stop; take its instruct version"
+            )
 
 
 def _write_states(draft: RunSpec, model: PreTrainedModel, directory: Path) -> GenesisSpec:
@@ -131,7 +154,9 @@ def _write_states(draft: RunSpec, model: PreTrainedModel, directory: Path) -> Ge
     )
 
 
-def _write_data(inputs: Inputs, files: RunFiles) -> tuple[TaskName, DataFacts | None, int]:
+def _write_data(
+    inputs: Inputs, files: RunFiles, model: PreTrainedModel
+) -> tuple[TaskName, DataFacts | None, int]:
     """The task, what was written, and the length of the longest example that a node will meet."""
     draft, tokenizer = inputs.draft, inputs.tokenizer
     length, is_own = draft.data.sequence_length, draft.data.source == "own"
@@ -142,6 +167,8 @@ def _write_data(inputs: Inputs, files: RunFiles) -> tuple[TaskName, DataFacts | 
     files.data.mkdir(parents=True, exist_ok=True)
     with progress_bar("tokenizing") as progress:
         task, examples = inputs.examples(progress)
+        if len(tokenizer) > (num_rows := model.get_input_embeddings().num_embeddings):
+            examples = (_embeddable(example, inputs, num_rows) for example in examples)
         first = next(examples)
         written = write_shards(chain([first], examples), task, tokenizer, length, files.data)
     facts = DataFacts(
