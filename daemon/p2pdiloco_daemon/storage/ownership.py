@@ -32,6 +32,8 @@ def claim_directory(directory: Path) -> None:
         require_absent(directory, RESERVED_NAMES)
         (directory / MARKER).touch()
     elif not (directory / MARKER).exists():
+        if not _has_signed_spec(directory):  # its run may carry files, which 0.1.0 never wrote
+            require_absent(directory, ["run-files"])
         with suppress(OSError):  # a full disk must not keep a node from resuming
             (directory / MARKER).touch()
 
