@@ -85,7 +85,7 @@ def peers(monkeypatch: pytest.MonkeyPatch) -> FakePeers:
 
 
 async def serve(directory: Path) -> None:
-    await bootstrap.serve(ARGUMENTS, OWNER, signed_spec(), directory)
+    await bootstrap.serve(ARGUMENTS, OWNER, signed_spec(), directory, {})
 
 
 def press_ctrl_c() -> None:
