@@ -9,6 +9,7 @@ from safetensors import SafetensorError
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.learn.checkpoint import BUILT_IN_CODE
 from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.probes import probe_logits
 from p2pdiloco.learn.text import HubTokenizer
@@ -26,7 +27,7 @@ class Sampler:
             )
         try:
             self._model = AutoModelForCausalLM.from_pretrained(
-                directory, use_safetensors=True, trust_remote_code=False
+                directory, use_safetensors=True, **BUILT_IN_CODE
             )
             self._tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
         except (OSError, ValueError, KeyError, SafetensorError) as error:

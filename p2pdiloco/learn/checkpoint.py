@@ -24,6 +24,14 @@ from transformers.utils import cached_file
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.fit import Precision
 
+BUILT_IN_CODE = {
+    "trust_remote_code": False,
+    "attn_implementation": None,
+    "experts_implementation": None,
+}
+"""transformers chooses among its own kernels. A config may name others, which a member lacks or
+which would be downloaded."""
+
 _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
 
@@ -52,15 +60,16 @@ def load_checkpoint(
     warn: Callable[[str], None] = lambda _: None,
 ) -> PreTrainedModel:
     """The model in training mode. `warn` hears of tensors that the model does not use."""
-    load_config(source)
+    config = load_config(source)
     with _loading(source):
         model, found = AutoModelForCausalLM.from_pretrained(
             _located(source),
             dtype=torch.bfloat16 if precision == "bf16" else torch.float32,
+            config=config,
             device_map=device,
             quantization_config=_nf4(device) if precision == "4bit" else None,
             use_safetensors=True,
-            trust_remote_code=False,
+            **BUILT_IN_CODE,
             ignore_mismatched_sizes=True,  # they are named below
             output_loading_info=True,
         )

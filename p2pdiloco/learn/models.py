@@ -12,7 +12,7 @@ from pydantic import JsonValue
 from transformers import AutoConfig, AutoModelForCausalLM, LlamaConfig, PretrainedConfig
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.learn.checkpoint import load_checkpoint, load_config
+from p2pdiloco.learn.checkpoint import BUILT_IN_CODE, load_checkpoint, load_config
 from p2pdiloco.spec import ModelSpec
 
 BYTE_VOCABULARY = 256
@@ -52,9 +52,7 @@ def build_model(spec: ModelSpec, seed: int, sequence_length: int) -> torch.nn.Mo
         return model
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        model = AutoModelForCausalLM.from_config(
-            config, dtype=torch.float32, trust_remote_code=False
-        )
+        model = AutoModelForCausalLM.from_config(config, dtype=torch.float32, **BUILT_IN_CODE)
     return model.train()
 
 

@@ -223,6 +223,14 @@ def test_an_end_token_that_a_frozen_head_cannot_tell_from_another_is_pointed_out
     assert "end token '<end>'" in warning
 
 
+@pytest.mark.parametrize("key", ["attn_implementation", "_attn_implementation"])
+@pytest.mark.parametrize("draft", [FULL, LORA], ids=["full", "lora"])
+def test_a_checkpoint_does_not_choose_a_member_s_kernels(draft: RunSpec, key: str) -> None:
+    config = BASE / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {key: "flash_attention_2"}))
+    assert start(draft).model().config._attn_implementation == "sdpa"
+
+
 def test_a_misspelt_target_is_refused() -> None:
     with pytest.raises(UserError, match=r"'vproj' cannot be adapted.*v_proj"):
         check(LORA.model_copy(update={"adapter": AdapterSpec(targets=("q_proj", "vproj"))}))

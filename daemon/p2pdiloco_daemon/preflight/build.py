@@ -20,7 +20,12 @@ from p2pdiloco.data.shards import write_shards
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn import models, probes
 from p2pdiloco.learn.adapters import add_adapter
-from p2pdiloco.learn.checkpoint import checkpoint_folder, load_checkpoint, weight_files
+from p2pdiloco.learn.checkpoint import (
+    BUILT_IN_CODE,
+    checkpoint_folder,
+    load_checkpoint,
+    weight_files,
+)
 from p2pdiloco.learn.fit import TRAINED_BYTES_PER_PARAMETER, Precision
 from p2pdiloco.learn.run_model import save_untrained
 from p2pdiloco.optim.fragments import plan_fragments
@@ -85,7 +90,7 @@ def _precision_that_fits(inputs: Inputs) -> Precision:
     """From the configuration alone, before any weights are downloaded."""
     config = models.build_config(inputs.model, inputs.draft.data.sequence_length)
     with torch.device("meta"):
-        size = AutoModelForCausalLM.from_config(config, trust_remote_code=False).num_parameters()
+        size = AutoModelForCausalLM.from_config(config, **BUILT_IN_CODE).num_parameters()
     free, has_adapter = free_memory_bytes("cpu"), inputs.draft.adapter is not None
     needed = size * (2 if has_adapter else TRAINED_BYTES_PER_PARAMETER)
     if needed > free:
