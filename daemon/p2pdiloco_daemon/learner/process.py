@@ -347,9 +347,10 @@ class LearnerProcess:
         started = self._clock()
         score, predictions = self._judge.score(), self._judge.predictions()
         ended = self._clock()
+        if not self._evaluation_wanted:  # the one at the start does not put off the next
+            self._next_evaluation = ended + (ended - started) * (1 / EVALUATION_SHARE_MAX - 1)
         self._evaluation_wanted = False
         self._evaluated_step, self._evaluated_at = self._trainer.num_steps, ended
-        self._next_evaluation = ended + (ended - started) * (1 / EVALUATION_SHARE_MAX - 1)
         if score is not None:
             step, seconds = self._trainer.num_steps, ended - started
             self._control.post(
