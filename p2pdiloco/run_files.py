@@ -15,6 +15,9 @@ from pathlib import Path
 
 from p2pdiloco.spec import RunFile, RunSpec
 
+SHARDS_AHEAD = 2
+"""A node needs the shard that it reads and so many after it; it keeps more only if they fit."""
+
 HELD_OUT_SHARD = "held-out.shard"
 _TRAINING_PREFIX = "train-"
 

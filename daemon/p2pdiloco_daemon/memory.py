@@ -14,7 +14,7 @@ from p2pdiloco.compress.codec import max_encoded_bytes
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.fit import Fit, Preferences, learner_bytes, smallest_fit
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.run_files import RunFiles, listed
+from p2pdiloco.run_files import SHARDS_AHEAD, RunFiles, listed, training_shards
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.bound import bound_command
 from p2pdiloco_daemon.storage import scratch
@@ -111,7 +111,8 @@ def require_room(spec: RunSpec, device: str, preferences: Preferences, directory
 
 def _require_disk(spec: RunSpec, directory: Path) -> None:
     root = RunFiles.in_directory(directory).root
-    lacking = sum(file.num_bytes for file in listed(spec) if not (root / file.name).exists())
+    needed = set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
+    lacking = sum(file.num_bytes for file in needed if not (root / file.name).exists())
     existing = next(path for path in (directory, *directory.parents) if path.exists())
     free = shutil.disk_usage(existing).free
     advice = "free some space or choose another --dir"

@@ -6,13 +6,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pdiloco.errors import StoreError
+from p2pdiloco.run_files import SHARDS_AHEAD
 from p2pdiloco.spec import RunFile
 from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
 from p2pdiloco_daemon.storage.files import disk_access
-
-SHARDS_AHEAD = 2
 
 BUDGET_BYTES = 2_000_000_000
 """Of training shards. The one being read and those ahead of it are kept in any case."""
