@@ -64,7 +64,7 @@ _ANSWER_BYTES_MAX = 200
 
 _COUNTER_MAX = 2**50
 
-Check = Callable[[bytearray, str], object]
+Check = Callable[[bytearray | memoryview, str], object]
 """(all bytes, expected digest); PeerError where they do not belong together. Runs in a thread."""
 
 
@@ -120,13 +120,13 @@ class FetchFailed(ExchangeError):
 class Fetched:
     """Checked bytes, and how they came."""
 
-    data: bytearray
+    data: bytearray | memoryview
     bytes_by_donor: Mapping[str, int]
     liars: tuple[str, ...]
     """Donors that sent other bytes than these under this digest."""
 
 
-def check_payload(data: bytearray, digest: str) -> None:
+def check_payload(data: bytearray | memoryview, digest: str) -> None:
     """PayloadError unless `digest` is the blake2b-256 of the bytes, in hex."""
     got = blake2b(data, digest_size=32).hexdigest()
     if got != digest:

@@ -52,9 +52,9 @@ KEPT = ""
 class Gathering:
     """A body as it comes together, unchecked: its bytes, and who sent which chunk."""
 
-    def __init__(self, num_bytes: int) -> None:
+    def __init__(self, num_bytes: int, buffer: memoryview | None = None) -> None:
         assert num_bytes > 0
-        self.data = bytearray(num_bytes)
+        self.data = bytearray(num_bytes) if buffer is None else buffer
         self.num_chunks = -(-num_bytes // CHUNK_BYTES)
         self.donors: dict[int, str] = {}
         self.on_chunk: Callable[[int], None] = lambda chunk: None

@@ -372,7 +372,7 @@ class NodeShell:
         body = await self._holdings.arrivals.gathering(fragment, part)
         checked: list[FragmentState] = []
 
-        def check(data: bytearray, digest: str) -> None:
+        def check(data: bytearray | memoryview, digest: str) -> None:
             state = unpack_state(data, fragment, size, digest)
             if state.version != info.version:  # its digest was named for another one
                 raise PayloadError(f"a state of v{state.version}; expected v{info.version}")
@@ -401,7 +401,7 @@ class NodeShell:
         digest: str,
         check: Check,
         body: Gathering | None = None,
-    ) -> bytearray:
+    ) -> bytearray | memoryview:
         """From several donors; who sent wrong bytes is held to account."""
         try:
             fetched = await self._exchange.fetch(

@@ -5,11 +5,10 @@ import weakref
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from functools import partial
-from typing import cast
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco_daemon.fetch import CHUNK_BYTES, Gathering
+from p2pdiloco_daemon.fetch import Gathering
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
 from p2pdiloco_daemon.storage.scratch import Scratch, is_large, release
@@ -73,7 +72,8 @@ class Arrivals:
     async def _empty(self, num_bytes: int) -> Gathering:
         if not is_large(num_bytes):
             return Gathering(num_bytes)
-        return _GatheringIn((await self._disk.run(self._scratch.allocate, num_bytes)).data)
+        buffer = await self._disk.run(self._scratch.allocate, num_bytes)
+        return Gathering(num_bytes, buffer.data)
 
     def _open(self, fragment: int, part: PartInfo, place: memoryview) -> list[tuple[int, int]]:
         try:
@@ -98,15 +98,6 @@ class Arrivals:
             self._files.save_chunk(fragment, version, offset, chunk)
         finally:
             release(chunk)
-
-
-class _GatheringIn(Gathering):
-    """A gathering in a buffer that the caller provides."""
-
-    def __init__(self, buffer: memoryview) -> None:
-        super().__init__(1)
-        self.data = cast(bytearray, buffer)  # it is only sliced, never resized
-        self.num_chunks = -(-len(buffer) // CHUNK_BYTES)
 
 
 def _name(fragment: int) -> str:
