@@ -17,7 +17,7 @@ AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 .PHONY: help install demo test check style types imports format clean
 
 help:
-	@echo "make demo     three nodes on this machine train one model together (NODES=3 MINUTES=5)"
+	@echo "make demo     three nodes on this machine train one model together (TASK=chat NODES=3 MINUTES=5)"
 	@echo "make test     all tests (TESTS=tests/unit for some)"
 	@echo "make check    style, types, import rules"
 	@echo "make format   rewrite the sources as 'make style' wants them"
@@ -39,7 +39,7 @@ $(VENV)/installed-dev: $(VENV)/installed
 install: $(VENV)/installed
 
 demo: $(VENV)/installed
-	$(BIN)/p2pdiloco demo $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
+	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
 test: $(VENV)/installed-dev
 	$(BIN)/python -m pytest $(or $(TESTS),$(AT_ONCE))
