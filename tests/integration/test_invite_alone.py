@@ -96,6 +96,9 @@ def test_own_data_is_remembered_and_tokenized_again_only_when_it_changes(swarm: 
     node = swarm.join("anna", None)
     assert "not tokenized again" in node.get()["files"]["data_notes"][-1]
     node.leave()
+    (refused := swarm.root / "empty.txt").touch()
+    swarm.started.append(NodeProcess(node.directory, None, options=("--data", str(refused))))
+    assert wait_until("the refusal", swarm.started[-1].process.poll) == 2
     chats.write_text("".join(chats.read_text().splitlines(keepends=True)[:20]))
     node = swarm.join("anna", None)
     assert "not tokenized again" not in node.get()["files"]["data_notes"][-1]

@@ -3,6 +3,7 @@
 Its shards never enter the `FileStore`, so they cannot be served.
 """
 
+import asyncio
 import json
 from collections.abc import Sequence
 
@@ -12,7 +13,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.provision.job import Job, JobFailed, run_job
 from p2pdiloco_daemon.provision.report import ProvisionReport
-from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.storage.files import write_whole
 
 PATHS_FILE = "own-paths.json"
 
@@ -21,22 +22,13 @@ SILENCE_S = 1800.0
 
 
 def own_paths(files: RunFiles, given: Sequence[str]) -> list[str]:
-    """Remembers and returns the given paths, or else returns the remembered ones. Blocks."""
-    path = files.root / PATHS_FILE
-    try:
-        remembered = [str(name) for name in json.loads(path.read_bytes())]
-    except (OSError, ValueError, TypeError):
-        remembered = []
-    if not given and not remembered:
-        raise UserError(
-            "in this run each member trains on its own data, which never leaves its machine; "
-            "name yours with --data FILE_OR_FOLDER"
-        )
-    if given and list(given) != remembered:
-        with disk_access(path):
-            files.root.mkdir(exist_ok=True)
-        write_whole(path, json.dumps(given).encode(), ())
-    return list(given) or remembered
+    """Returns the given paths, or else those that were last tokenized. Blocks."""
+    if paths := list(given) or _remembered(files):
+        return paths
+    raise UserError(
+        "in this run each member trains on its own data, which never leaves its machine; "
+        "name yours with --data FILE_OR_FOLDER"
+    )
 
 
 async def tokenize(
@@ -61,3 +53,16 @@ async def tokenize(
             await run_job(job, progress, report.add_data_note)
     except JobFailed as error:
         raise UserError(f"--data: {error}") from error
+    await asyncio.to_thread(_remember, files, paths)
+
+
+def _remembered(files: RunFiles) -> list[str]:
+    try:
+        return [str(name) for name in json.loads((files.root / PATHS_FILE).read_bytes())]
+    except (OSError, ValueError, TypeError):
+        return []
+
+
+def _remember(files: RunFiles, paths: Sequence[str]) -> None:
+    if list(paths) != _remembered(files):  # a full disk must not keep a node from resuming
+        write_whole(files.root / PATHS_FILE, json.dumps(paths).encode(), ())
