@@ -48,7 +48,7 @@ class Shapes:
             *((prompt, completion) for prompt in _PROMPTS for completion in _COMPLETIONS),
             ("text",),
         ]
-        self.columns = _CONTENT.union(*self._shapes, _SYSTEMS, _TOOLS, ["history"])
+        self.columns = _CONTENT.union(*self._shapes, _SYSTEMS, _TOOLS, ["history", "label"])
         """All columns that are looked at."""
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
@@ -114,6 +114,8 @@ class RowConverter:
         self._describe(cells, used)
         if is_text:
             return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin)
+        if str(cells.get("label")).lower() == "false" and "completion" in shape:
+            raise RowError("its label marks the completion as undesirable, as in data for KTO")
         conversation = _conversation({name: cells[name] for name in used}, shape, origin)
         for name in sorted(_CONTENT.intersection(cells).difference(used)):
             if not _is_redundant(cells[name], conversation):

@@ -493,3 +493,10 @@ def test_a_slice_of_a_split_is_read(split: str, monkeypatch: pytest.MonkeyPatch)
     Path("set").mkdir()
     Path("set/train.jsonl").write_text("".join(f'{{"text": "row {n}"}}\n' for n in range(10)))
     assert read(dataset="set", split=split)[0] == ["row 2", "row 3"]
+
+
+def test_a_completion_that_is_marked_as_bad_is_not_learnt() -> None:
+    Path("kto.csv").write_text("prompt,completion,label\na,good,True\nb,bad,False\n")
+    [kept], report = read("kto.csv")
+    assert kept.messages[-1]["content"] == "good"
+    assert "undesirable" in report
