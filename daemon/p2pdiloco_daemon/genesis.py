@@ -7,9 +7,11 @@ sets, so they are data that everybody fetches, not a seed.
 import signal
 import subprocess
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from pydantic import BaseModel
+from rich.console import Console
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.run_files import RunFiles, listed
@@ -19,6 +21,7 @@ from p2pdiloco.spec_file import differences
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
 from p2pdiloco_daemon.children.bound import bound_command
 from p2pdiloco_daemon.preflight.report import Checked, Report
+from p2pdiloco_daemon.signals import interruptible
 from p2pdiloco_daemon.storage.files import write_whole
 
 SIGNED_SPEC_FILE = "run.spec"
@@ -66,13 +69,18 @@ def prepare_run(
 
 def check_draft(order: Order) -> Checked:
     """Builds and tries the run in a child process; UserError if it cannot be trained."""
-    child = subprocess.run(
-        bound_command("p2pdiloco_daemon.preflight.trial"),
-        input=order.model_dump_json(exclude_unset=True).encode(),
-        stdout=subprocess.PIPE,
-        check=False,
-        start_new_session=True,  # Ctrl-C reaches this process alone, which then kills the child
-    )
+    try:
+        with interruptible():
+            child = subprocess.run(
+                bound_command("p2pdiloco_daemon.preflight.trial"),
+                input=order.model_dump_json(exclude_unset=True).encode(),
+                stdout=subprocess.PIPE,
+                check=False,
+                start_new_session=True,  # Ctrl-C reaches only this process, which kills the child
+            )
+    finally:
+        with suppress(OSError):  # the terminal is gone
+            Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden
     if child.returncode == REFUSED and child.stdout:
         raise UserError(child.stdout.decode(errors="replace"))
     if child.returncode == -signal.SIGKILL:

@@ -57,6 +57,17 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
             loop.remove_signal_handler(number)
 
 
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """For blocking work: every stop signal raises KeyboardInterrupt, so that it cleans up."""
+    before = {number: signal.signal(number, signal.default_int_handler) for number in _numbers()}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
 def _numbers() -> list[signal.Signals]:
     numbers = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # which `nohup` wants

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from p2pdiloco_daemon.signals import stop_signals
+from p2pdiloco_daemon.signals import interruptible, stop_signals
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -49,3 +49,10 @@ def test_the_end_of_the_supervisor_asks_to_stop() -> None:
         os.close(reading)
 
     asyncio.run(main())
+
+
+def test_blocking_work_can_clean_up_after_sigterm() -> None:
+    before = signal.getsignal(signal.SIGTERM)
+    with pytest.raises(KeyboardInterrupt), interruptible():
+        signal.raise_signal(signal.SIGTERM)
+    assert signal.getsignal(signal.SIGTERM) == before
