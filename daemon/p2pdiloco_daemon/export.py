@@ -78,16 +78,22 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
 
 @contextmanager
 def _appearing_whole(directory: Path) -> Iterator[Path]:
-    """An empty folder that becomes `directory` if the block succeeds."""
+    """An empty folder that becomes `directory` if the block succeeds. One that exists is filled
+    and not replaced, since it may be a mount point."""
+    parent = directory if directory.exists() else directory.parent
     try:
-        directory.parent.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(prefix="unfinished-export-", dir=directory.parent) as scratch:
+        parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix="unfinished-export-", dir=parent) as scratch:
             unfinished = Path(scratch) / "model"  # unlike `scratch`, it has the usual permissions
             unfinished.mkdir()
             yield unfinished
             for weights in unfinished.glob("*.safetensors"):  # written for their owner alone
                 weights.chmod(unfinished.stat().st_mode & 0o666)
-            unfinished.replace(directory)
+            if parent == directory:
+                for path in list(unfinished.iterdir()):
+                    path.rename(directory / path.name)
+            else:
+                unfinished.rename(directory)
     except (OSError, SafetensorError) as error:
         raise UserError(
             f"{directory} cannot be written: {error}; make room, or choose another place"

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from rich.filesize import decimal
+
 from p2pdiloco.compress.codec import max_encoded_bytes
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.fit import Fit, Preferences, learner_bytes, smallest_fit
@@ -120,7 +122,7 @@ def _require_disk(spec: RunSpec, directory: Path) -> None:
 
 
 def _require(what: str, needed: int, free: int, advice: str) -> None:
-    figures = f"this run needs about {needed / 1e9:.2f} GB of {what}, {free / 1e9:.2f} GB are free"
+    figures = f"this run needs about {decimal(needed)} of {what}, {decimal(free)} are free"
     if needed > free:
         raise UserError(f"{figures}; {advice}")
     logger.info("%s", figures)

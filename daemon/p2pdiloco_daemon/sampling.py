@@ -31,11 +31,14 @@ class Sampler:
             )
             self._tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
         except (OSError, ValueError, KeyError, SafetensorError) as error:
-            raise UserError(f"{directory} cannot be loaded: {error}; export it again") from error
+            advice = "export it again"
+            if (directory / "adapter_config.json").exists():
+                advice = "an adapter needs the base that it names; export without --adapter"
+            raise UserError(f"{directory} cannot be loaded: {one_line(error)}; {advice}") from error
         probe_logits(self._model)
         self._model.eval()
         self._directory = directory
-        self._num_tokens, self._seed, self._temperature = num_tokens, seed, temperature
+        self._num_tokens, self._seed, self._temperature = num_tokens, seed % 2**64, temperature
         positions = getattr(self._model.config, "max_position_embeddings", None)
         self._length: int = min(self._tokenizer.model_max_length, positions or 1 << 20)
 

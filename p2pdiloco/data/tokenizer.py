@@ -8,7 +8,7 @@ import numpy.typing as npt
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
 
 UNKNOWN_SAMPLE_TOKENS = 100_000
 """Tokens after which mostly unknown data is refused without reading the rest."""
@@ -22,6 +22,16 @@ def load_tokenizer(source: str, chat_template: Path | None = None) -> PreTrained
     if chat_template is not None:
         tokenizer.chat_template = _read_template(chat_template)
     return tokenizer
+
+
+def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
+    """Writes the tokenizer with its chat templates; OSError if the disk refuses."""
+    try:
+        tokenizer.save_pretrained(folder)
+    except Exception as error:  # The tokenizers library raises a bare Exception for a full disk.
+        if type(error) is not Exception:
+            raise
+        raise OSError(str(error)) from error
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:
@@ -85,7 +95,7 @@ def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
     try:
         tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
     except Exception as error:  # The tokenizers library raises a bare Exception for a bad file.
-        cause = " ".join(str(error).split())[:300]
+        cause = one_line(error)
         raise UserError(f"no tokenizer can be loaded from {source} ({cause}); {_ADVICE}") from error
     # From a config.json alone, transformers builds special tokens and at most a word separator.
     ordinary = tokenizer.get_vocab().keys() - tokenizer.get_added_vocab().keys()

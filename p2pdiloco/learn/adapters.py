@@ -36,7 +36,8 @@ def add_adapter(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftMo
             adapted = get_peft_model(model, config)
         except ValueError as error:
             raise UserError(
-                f"the adapter does not fit the model: {one_line(error)}; see adapter.targets"
+                f"the adapter does not fit the model: {one_line(error)}; name the layers in "
+                "adapter.targets"
             ) from error
     for matrix in a_matrices(model).values():
         matrix.requires_grad_(not spec.freeze_a)

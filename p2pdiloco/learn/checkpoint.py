@@ -112,6 +112,11 @@ def _located(source: str) -> str:
             f"model.checkpoint {source!r} is an adapter; merge it into its base first, as "
             "`p2pdiloco export` does without --adapter"
         )
+    if any(folder.glob("pytorch_model*.bin")) and not any(folder.glob("*.safetensors")):
+        raise UserError(
+            f"model.checkpoint {source!r} cannot be loaded: its weights are pickled, which can run "
+            "code; if you trust it, load it with transformers and save_pretrained it as safetensors"
+        )
     if folder.is_dir():
         return str(folder)
     if source.startswith((".", "/", "~")):

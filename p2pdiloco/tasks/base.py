@@ -12,7 +12,7 @@ from pathlib import Path
 
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
 from p2pdiloco.learn.fit import Fit, Precision
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.run_model import rebuild_model, set_weights
@@ -92,6 +92,6 @@ class Task(ABC):
         if self.spec.model.checkpoint is None or self.spec.data.tokenizer == "bytes":
             # Only a pretrained model has seen positions beyond the run's sequence length.
             self.tokenizer.model_max_length = self.spec.data.sequence_length
-        self.tokenizer.save_pretrained(folder)
+        save_tokenizer(self.tokenizer, folder)
         if (pieces := self.files.tokenizer / SENTENCEPIECE_FILE).exists():
             shutil.copyfile(pieces, folder / SENTENCEPIECE_FILE)

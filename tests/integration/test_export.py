@@ -14,6 +14,7 @@ import torch
 from safetensors import SafetensorError
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 
+from p2pdiloco.data.tokenizer import byte_tokenizer, save_tokenizer
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.models import build_model
 from p2pdiloco.optim.fragments import fragments_of
@@ -254,3 +255,17 @@ def test_a_full_disk_is_told_and_nothing_is_left(
 def test_a_run_without_an_adapter_exports_none(node: Node, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="has no adapter"):
         export_checkpoint(node.directory, tmp_path / "model", adapter_only=True)
+
+
+def test_an_existing_directory_stays_the_same_one(node: Node, tmp_path: Path) -> None:
+    """A mount point cannot be replaced."""
+    inode = tmp_path.stat().st_ino
+    export_checkpoint(node.directory, tmp_path)
+    assert tmp_path.stat().st_ino == inode
+    assert (tmp_path / "model.safetensors").exists()
+
+
+def test_a_tokenizer_that_cannot_be_written_is_an_error_of_the_disk(tmp_path: Path) -> None:
+    (tmp_path / "tokenizer.json").mkdir()
+    with pytest.raises(OSError, match="directory"):
+        save_tokenizer(byte_tokenizer(), tmp_path)

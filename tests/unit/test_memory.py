@@ -54,13 +54,13 @@ def test_a_node_needs_less_than_24_bytes_per_parameter_unless_it_gossips() -> No
 
 def test_too_little_memory_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "free_host_bytes", lambda: 10**9)
-    with pytest.raises(UserError, match=r"about 1\d\.\d\d GB of memory, .* larger machine"):
+    with pytest.raises(UserError, match=r"about 1\d\.\d GB of memory, .* larger machine"):
         memory.require_room(SPEC, "cpu", Preferences(), tmp_path)
 
 
 @pytest.mark.parametrize(
     ("program", "words"),
-    [("print(10**9)", "9.60 GB of memory on cuda, 1.00 GB"), ("exit('no driver')", "no driver")],
+    [("print(10**9)", "9.6 GB of memory on cuda, 1.0 GB"), ("exit('no driver')", "no driver")],
 )
 def test_a_gpu_is_asked_by_a_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str, words: str

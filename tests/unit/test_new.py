@@ -105,6 +105,7 @@ def test_it_writes_settings_that_suit_a_pretrained_model(tmp_path: Path, prefix:
     [
         (["--adapter", "lora"], "needs --model"),
         (["--data", "data/typo.jsonl"], "no such file"),
+        (["--model", ""], "expected a folder"),
         (["--model", "./typo"], "expected a folder"),
     ],
 )

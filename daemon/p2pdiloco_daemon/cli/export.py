@@ -8,6 +8,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import last_node
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.storage.files import require_free_directory
+from p2pdiloco_daemon.storage.place import JOIN_FILE
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -45,6 +46,8 @@ def run(arguments: argparse.Namespace) -> int:
     if not node.is_dir():
         raise UserError(f"there is no node in {node}; name its directory with --from")
     require_free_directory(arguments.directory)
+    if not (node / JOIN_FILE).exists():
+        raise UserError(f"{node} has not joined a run yet; --from takes the --dir of a `join`")
     # imported late: torch takes seconds, and a wrong argument should be told at once
     from p2pdiloco_daemon.export import export_checkpoint
 

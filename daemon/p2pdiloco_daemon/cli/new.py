@@ -74,7 +74,7 @@ def run(arguments: argparse.Namespace) -> int:
     path: Path = arguments.file
     data = data_of(arguments.data, path.parent, is_own=arguments.own_data)
     adapter = AdapterSpec() if arguments.adapter == "lora" else None
-    if arguments.model:
+    if arguments.model is not None:
         draft = pretrained_draft(_name_from(path), arguments.model, data, adapter, path.parent)
     elif adapter:
         raise UserError("--adapter needs --model, the pretrained model to adapt")

@@ -18,7 +18,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "type. Of any other model this prints the PROMPT and how the model goes on.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="as `export` wrote it")
-    parser.add_argument("--prompt", default="", help="a message, or text to go on from")
+    parser.add_argument(
+        "--prompt", type=_valid_text, default="", help="a message, or text to go on from"
+    )
     parser.add_argument(
         "--tokens", type=_token_count, default=300, help="the most to write (default: %(default)s)"
     )
@@ -29,7 +31,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         default=0.8,
         help="0 takes the likeliest tokens (default: %(default)s)",
     )
-    parser.add_argument("--system", help="system message of a chat")
+    parser.add_argument("--system", type=_valid_text, help="system message of a chat")
     parser.add_argument("--raw", action="store_true", help="continue the text, even if it can chat")
     parser.set_defaults(run=run)
 
@@ -57,7 +59,14 @@ def _typed_lines() -> Iterator[str]:
     with suppress(EOFError):
         while True:
             if line := input("> " if sys.stdin.isatty() else "").strip():
-                yield line
+                yield _valid_text(line)
+
+
+def _valid_text(text: str) -> str:
+    try:
+        return text.encode().decode()
+    except UnicodeError:
+        raise UserError(f"{text!r:.60} is not UTF-8; set the terminal's encoding to that") from None
 
 
 def _temperature(text: str) -> float:

@@ -17,6 +17,7 @@ from transformers.utils import cached_file
 from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
+from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn import models, probes
 from p2pdiloco.learn.adapters import add_adapter
@@ -200,7 +201,7 @@ def _task_without_data(inputs: Inputs) -> TaskName:
 
 
 def _write_tokenizer(inputs: Inputs, files: RunFiles) -> None:
-    inputs.tokenizer.save_pretrained(files.tokenizer)
+    save_tokenizer(inputs.tokenizer, files.tokenizer)
     try:
         pieces = cached_file(
             inputs.tokenizer.name_or_path, SENTENCEPIECE_FILE, local_files_only=True

@@ -81,7 +81,8 @@ def _refusing(directory: Path) -> Iterator[None]:
         yield
     except (OSError, SafetensorError) as error:
         raise UserError(
-            f"the run cannot be written to {directory}: {one_line(error)}; make room there"
+            f"the run cannot be written to {directory}: {one_line(error)}; make room, or choose "
+            "another place (bootstrap: --dir; check: TMPDIR)"
         ) from error
     except (
         ArithmeticError,
