@@ -47,7 +47,7 @@ def _short_directory(long: Path) -> Iterator[Path]:
 
 
 def _remove_sockets(directory: Path, prefix: str) -> None:
-    for path in directory.glob(f"{prefix}p2p*-*.sock"):  # as hivemind names them
+    for path in directory.glob(f"{prefix}p2p*.sock"):  # p2pd's own, and its clients'
         if path.is_socket():
             path.unlink(missing_ok=True)
 

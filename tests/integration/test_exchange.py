@@ -4,6 +4,7 @@ import asyncio
 import os
 import random
 import signal
+import socket
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -560,13 +561,15 @@ def test_a_closed_host_leaves_nothing_behind(swarm: Swarm, short_path: Path) -> 
     assert [path.name for path in short_path.iterdir()] == ["guest.key"]
 
 
-def test_sockets_of_a_killed_host_are_taken_away_by_the_next(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["p2pd.sock", "p2pclient-12345678901.sock"])
+def test_sockets_of_a_killed_host_are_taken_away_by_the_next(tmp_path: Path, name: str) -> None:
     for directory in (tmp_path, tmp_path / ("long-" * 15)):
         directory.mkdir(exist_ok=True)
         with socket_prefix(directory / "me.key") as prefix:
-            leftover = Path(f"{prefix}p2pclient-12345678901.sock")
+            leftover = Path(prefix + name)
         leftover.parent.mkdir(mode=0o700, exist_ok=True)
-        leftover.touch()
+        with socket.socket(socket.AF_UNIX) as abandoned:
+            abandoned.bind(str(leftover))
         with socket_prefix(directory / "me.key") as again:
             assert again == prefix
             assert not leftover.exists()

@@ -276,7 +276,7 @@ def test_a_learner_that_cannot_start_says_why_and_is_tried_again(tmp_path: Path)
     [died] = asyncio.run(life())
     assert isinstance(died, Died)
     assert "exit code 1" in died.reason
-    assert "the fragments were planned for another model" in died.reason
+    assert "the model built here differs from the run's" in died.reason
     assert died.restart_in_s == 1.0
 
 
