@@ -47,8 +47,8 @@ def _short_directory(long: Path) -> Iterator[Path]:
 
 
 def _remove_sockets(directory: Path, prefix: str) -> None:
-    for path in directory.glob(f"{prefix}p2p*.sock"):  # p2pd's own, and its clients'
-        if path.is_socket():
+    for path in directory.glob(f"{prefix}*.sock"):
+        if path.name.removeprefix(prefix).startswith(("p2p", "probe")) and path.is_socket():
             path.unlink(missing_ok=True)
 
 

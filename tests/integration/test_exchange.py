@@ -561,7 +561,7 @@ def test_a_closed_host_leaves_nothing_behind(swarm: Swarm, short_path: Path) -> 
     assert [path.name for path in short_path.iterdir()] == ["guest.key"]
 
 
-@pytest.mark.parametrize("name", ["p2pd.sock", "p2pclient-12345678901.sock"])
+@pytest.mark.parametrize("name", ["p2pd.sock", "probe.sock", "p2pclient-12345678901.sock"])
 def test_sockets_of_a_killed_host_are_taken_away_by_the_next(tmp_path: Path, name: str) -> None:
     for directory in (tmp_path, tmp_path / ("long-" * 15)):
         directory.mkdir(exist_ok=True)
