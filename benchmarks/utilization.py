@@ -26,9 +26,9 @@ from typing import Any
 
 import aiohttp
 
+from benchmarks.harness.paced_learner import STEP_S
+from benchmarks.harness.swarm import machine, table, write
 from benchmarks.lab import Host, Lab, open_lab
-from benchmarks.paced_learner import STEP_S
-from benchmarks.swarm import machine, table, write
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
@@ -76,7 +76,7 @@ def predicted(strategy: str, mbit_s: float) -> float | None:
 
 def free_of(home: Home) -> Home:
     """The same place, for a node with a paced learner."""
-    return Home(home.listen, (*home.prefix, sys.executable, "-m", "benchmarks.paced_node"))
+    return Home(home.listen, (*home.prefix, sys.executable, "-m", "benchmarks.harness.paced_node"))
 
 
 async def measure(

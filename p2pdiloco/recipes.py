@@ -1,7 +1,7 @@
 """Settings that suit a pretrained model, as `p2pdiloco new --model` writes them.
 
 The defaults of the spec are for training a small model from scratch, and they never change, since
-signed runs rely on them. The learning rates here come from `benchmarks.finetune_sweep`.
+signed runs rely on them. The learning rates here come from `benchmarks.finetuning.sweep`.
 """
 
 from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, OuterSpec, RunSpec, SyncSpec

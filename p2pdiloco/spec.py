@@ -10,8 +10,7 @@ from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, model_validator
 
-from p2pdiloco.protocol.turns import HELD_MAX
-from p2pdiloco.protocol.wire import FRAGMENTS_MAX, PROTOCOL_VERSION
+from p2pdiloco.protocol.wire import FRAGMENTS_MAX, HELD_MAX, PROTOCOL_VERSION
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""

@@ -18,8 +18,8 @@ from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
 from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX, make_invite
+from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage, add_files, exchange_application
 from p2pdiloco_bootstrap.serving import Body, Traffic
-from p2pdiloco_bootstrap.shelf import Contribution, RecordsPage, add_files, exchange_application
 
 BOOTSTRAP_ROLE = "bootstrap"
 PEER_KEY = "peer.key"
@@ -84,7 +84,7 @@ async def running_bootstrap(options: BootstrapOptions) -> AsyncIterator[FirstPee
     """The first peer, serving; PeerError where the spec is not signed as it claims."""
     signed = SignedSpec.unpack(options.signed_spec, verify_with_key)
     traffic = Traffic()
-    app = exchange_application(GenesisShelf(signed, options.genesis), traffic)
+    app = exchange_application(GenesisContent(signed, options.genesis), traffic)
     digests = {file.sha256 for file in listed(signed.spec)} & options.files.keys()
     add_files(app, {digest: options.files[digest] for digest in digests}, traffic)
     host_options = HostOptions(
@@ -106,7 +106,7 @@ async def running_bootstrap(options: BootstrapOptions) -> AsyncIterator[FirstPee
         yield FirstPeer(host, discovery, traffic, signed.run_id, announcing)
 
 
-class GenesisShelf:
+class GenesisContent:
     """Version 0 of everything, and nothing newer."""
 
     def __init__(self, signed: SignedSpec, genesis: Mapping[int, Body]) -> None:

@@ -22,17 +22,17 @@ from aiohttp import web
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap import addresses as multiaddrs
+from p2pdiloco_bootstrap.connection_pruning import close_dead_links, replace_relayed_links
 from p2pdiloco_bootstrap.control import CONTROL_TIMEOUT_S, Control, Stream
 from p2pdiloco_bootstrap.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.dht import dht_node, p2p_client, translated
 from p2pdiloco_bootstrap.discovery import ANNOUNCE_RETRY_S
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.links import close_dead_links, replace_relayed_links
 from p2pdiloco_bootstrap.neighbours import BootstrapStatus, Neighbours
 from p2pdiloco_bootstrap.p2pd import NetworkDaemon, running_p2pd
 from p2pdiloco_bootstrap.reachability import Reachability
+from p2pdiloco_bootstrap.redial import Redialer
 from p2pdiloco_bootstrap.relay import running_relay
-from p2pdiloco_bootstrap.seeking import Seeker
 from p2pdiloco_bootstrap.serving import MAX_REQUESTS, MAX_REQUESTS_PER_PEER, current_sender
 from p2pdiloco_bootstrap.streams import attach, new_session
 
@@ -114,7 +114,7 @@ class Host:
         self._neighbours = Neighbours(bootstraps, control, self.connect, dht)
         self._addresses_changed = asyncio.Event()
         self._directory: Directory | None = None
-        self._seeker = Seeker(self._find)
+        self._redialer = Redialer(self._find)
         self._tending: asyncio.Task[None] | None = None
         self._reachability = (
             Reachability(
@@ -252,7 +252,7 @@ class Host:
 
     def seek(self, peer: str) -> None:
         """Looks for a peer that has not answered, soon, unless that was tried just now."""
-        self._seeker.seek(peer)
+        self._redialer.seek(peer)
 
     async def _open_stream(self, peer: str) -> Stream:
         try:
@@ -267,7 +267,7 @@ class Host:
         """What a host does by itself, for ever."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._neighbours.tend(), name="neighbours")
-            tasks.create_task(self._seeker.run(), name="seeking")
+            tasks.create_task(self._redialer.run(), name="seeking")
             tasks.create_task(close_dead_links(self._control), name="dead links")
             replacing = replace_relayed_links(self._control, self._remembered, self.connect)
             tasks.create_task(replacing, name="relayed links")

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import islice
 
-from p2pdiloco.protocol.naming import PeerId
-from p2pdiloco.protocol.pauses import Pauses
+from p2pdiloco.protocol.backoff import Backoff
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap import addresses as multiaddrs
 from p2pdiloco_bootstrap import protobuf
 from p2pdiloco_bootstrap.control import Control
@@ -96,9 +96,9 @@ class Reachability:
         self._asks = asks
         self._on_change = on_change
         self._slots: dict[str, HeldSlot] = {}
-        self._refusals = Pauses(*REFUSAL_S)
+        self._refusals = Backoff(*REFUSAL_S)
         self._own_addresses: tuple[str, ...] = ()
-        self._punches: Pauses | None = None
+        self._punches: Backoff | None = None
         """None while no hole can be punched."""
         self._started_at = asyncio.get_running_loop().time()
         self._in_doubt = asyncio.Event()
@@ -153,7 +153,7 @@ class Reachability:
             self._punches = None
             return
         is_first = self._punches is None
-        self._punches = self._punches or Pauses(*PUNCH_PAUSE_S)
+        self._punches = self._punches or Backoff(*PUNCH_PAUSE_S)
         for peer in map(PeerId, relayed):
             is_due = self._punches.over(peer, now)
             is_new = not self._punches.count(peer)  # p2pd tries by itself

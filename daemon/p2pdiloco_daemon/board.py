@@ -9,14 +9,16 @@ from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.report import Reporter, traffic_status
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.storage.place import Place
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 
 class StatusBoard:
     """What the page reads: a few words while the node starts, then the reporter's."""
 
-    def __init__(self, place: Place, peer_id: str, started: float, traffic: Traffic) -> None:
-        self._place = place
+    def __init__(
+        self, node_dir: NodeDirectory, peer_id: str, started: float, traffic: Traffic
+    ) -> None:
+        self._node_dir = node_dir
         self._traffic = traffic
         self.started = started
         self.sentence = "Starting."
@@ -36,7 +38,7 @@ class StatusBoard:
             app_version=version("p2pdiloco"),
             peer_id=self.peer_id,
             node_name=self.peer_id[-8:],
-            run=view.Run(id=self._place.run_id, name=self.run_name),
+            run=view.Run(id=self._node_dir.run_id, name=self.run_name),
             state=view.NodeState.STARTING,
             sentence=self.sentence,
             uptime_s=asyncio.get_running_loop().time() - self.started,

@@ -1,4 +1,4 @@
-"""The client half of what peers say and hand to each other; `p2pdiloco_bootstrap.shelf` serves.
+"""The client half of what peers say and hand to each other; `p2pdiloco_bootstrap.peer_api` serves.
 
 Every call ends: it has a limit for connecting, for silence and for size. What fails because a peer
 is dead, slow, busy or has not got it raises an `ExchangeError` (an OSError: try again or another);
@@ -8,7 +8,7 @@ ExchangeError
 ├── Unreachable   no connection, or it broke, or nobody spoke in time
 ├── Refused       answered no: `status` and the peer's words
 │   └── Busy      503: the same again in a second
-└── FetchFailed   none of several donors; `reasons` of each, and the `liars` among them
+└── FetchFailed   none of several donors; `reasons` of each, and the `invalid_senders` among them
 """
 
 import asyncio
@@ -22,8 +22,7 @@ from yarl import URL
 
 from p2pdiloco.errors import PayloadError, PeerError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
-from p2pdiloco_bootstrap.serving import CHUNK_BYTES, Traffic
-from p2pdiloco_bootstrap.shelf import (
+from p2pdiloco_bootstrap.peer_api import (
     HELD_HEADER,
     MESSAGE_BYTES_MAX,
     RECORDS_BYTES_MAX,
@@ -35,6 +34,7 @@ from p2pdiloco_bootstrap.shelf import (
     contribution_path,
     mix_path,
 )
+from p2pdiloco_bootstrap.serving import CHUNK_BYTES, Traffic
 from p2pdiloco_bootstrap.streams import peer_url
 from p2pdiloco_daemon.fetch import KEPT, Gathering, NotGathered, gather_chunks
 
@@ -106,14 +106,16 @@ class Busy(Refused):
 class FetchFailed(ExchangeError):
     """No donor gave the bytes wanted."""
 
-    def __init__(self, path: str, reasons: Mapping[str, str], liars: Sequence[str]) -> None:
+    def __init__(
+        self, path: str, reasons: Mapping[str, str], invalid_senders: Sequence[str]
+    ) -> None:
         told = "; ".join(
             why.replace(donor, donor[-8:]) if donor in why else f"{donor[-8:]}: {why}"
             for donor, why in reasons.items()
         )
         super().__init__(f"none of {len(reasons)} donors gave {path}: {told}")
         self.reasons = dict(reasons)
-        self.liars = tuple(liars)
+        self.invalid_senders = tuple(invalid_senders)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +124,7 @@ class Fetched:
 
     data: bytearray | memoryview
     bytes_by_donor: Mapping[str, int]
-    liars: tuple[str, ...]
+    invalid_senders: tuple[str, ...]
     """Donors that sent other bytes than these under this digest."""
 
 
@@ -374,7 +376,7 @@ class _Attempt:
         self._check = check
         self._idle_timeout_s = idle_timeout_s
         self._reasons: dict[str, str] = {}
-        self._liars: list[str] = []
+        self._invalid_senders: list[str] = []
 
     async def run(self, donors: Sequence[str], together: Gathering) -> Fetched:
         if not await self._gather(donors, together):
@@ -382,12 +384,12 @@ class _Attempt:
         if await self._is_good(together):
             return self._fetched(together)
         for donor in dict.fromkeys(donors):
-            if donor in self._liars:
+            if donor in self._invalid_senders:
                 continue
             alone = Gathering(self._num_bytes)
             if await self._gather([donor], alone) and await self._is_good(alone):
-                for liar in await asyncio.to_thread(_differing_donors, together, alone):
-                    self._accuse(liar)
+                for invalid_sender in await asyncio.to_thread(_differing_donors, together, alone):
+                    self._accuse(invalid_sender)
                 return self._fetched(alone)
         raise self._failed()
 
@@ -411,12 +413,12 @@ class _Attempt:
         return True
 
     def _accuse(self, donor: str) -> None:
-        if donor not in self._liars:
-            self._liars.append(donor)
+        if donor not in self._invalid_senders:
+            self._invalid_senders.append(donor)
             self._reasons.setdefault(donor, "sent wrong bytes")
 
     def _failed(self) -> FetchFailed:
-        return FetchFailed(self._path, self._reasons, self._liars)
+        return FetchFailed(self._path, self._reasons, self._invalid_senders)
 
     def _fetched(self, body: Gathering) -> Fetched:
         by_donor: dict[str, int] = {}
@@ -424,7 +426,7 @@ class _Attempt:
             span = body.span(chunk)
             by_donor[donor] = by_donor.get(donor, 0) + span.stop - span.start
         by_donor.pop(KEPT, None)
-        return Fetched(body.data, by_donor, tuple(self._liars))
+        return Fetched(body.data, by_donor, tuple(self._invalid_senders))
 
 
 def _differing_donors(suspect: Gathering, good: Gathering) -> list[str]:

@@ -11,14 +11,14 @@ from tempfile import TemporaryDirectory
 from safetensors import SafetensorError
 
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError
-from p2pdiloco.learn.fit import Precision
+from p2pdiloco.models.fit import Precision
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.run_files import RunFiles, listed, sha256_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.storage.files import require_free_directory
-from p2pdiloco_daemon.storage.place import open_place
+from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica
 from p2pdiloco_daemon.storage.store import Store
 
@@ -36,7 +36,7 @@ def export_checkpoint(
     UserError if the node has nothing yet, or `directory` exists and is not empty.
     """
     require_free_directory(directory)
-    signed = open_place(node_directory, None).spec()
+    signed = open_directory(node_directory, None).spec()
     if signed is None:
         raise UserError(f"{node_directory} has not received its run yet; let it join first")
     spec, files = signed.spec, RunFiles.in_directory(node_directory)

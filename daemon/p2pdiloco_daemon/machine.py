@@ -17,14 +17,14 @@ import psutil
 from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.pacing.calibration import LatencySample
+from p2pdiloco.pacing.pacer import Served
+from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.calibration import Answer
-from p2pdiloco.protocol.pacer import Served
-from p2pdiloco.protocol.policies import Pressure
 from p2pdiloco.protocol.uplink import DELAY_S
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.node import NodeShell
-from p2pdiloco_daemon.storage.holdings import Holdings
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 LOOK_S = 0.25
 """Between looks at whether bodies move or the worker computes."""
@@ -107,7 +107,7 @@ class ServedLog:
             self._passed_s = self._rate = self.busy = 0.0
             return None
         answers = tuple(
-            Answer(a.latency_s, a.load, syncs.overlap(at - a.latency_s, at))
+            LatencySample(a.latency_s, a.load, syncs.overlap(at - a.latency_s, at))
             for at, a in self._answers
         )
         self._answers.clear()
@@ -186,7 +186,7 @@ class Serves(Protocol):
 
 async def measure_machine(
     served: ServedLog,
-    holdings: Holdings,
+    storage: NodeStorage,
     shell: NodeShell,
     traffic: Traffic,
     learner: Saves,
@@ -200,10 +200,10 @@ async def measure_machine(
         saving, in_work = False, 0
         for _ in range(LOOKS):
             await asyncio.sleep(LOOK_S)
-            saving |= learner.saving or holdings.disk.is_waiting
+            saving |= learner.saving or storage.disk.is_waiting
             in_work += rollouts.running + rollouts.waiting if rollouts else 0
             moved = _bodies(traffic)
-            spans.look(loop.time(), moved, holdings.num_computed, computing=holdings.is_computing)
+            spans.look(loop.time(), moved, storage.num_computed, computing=storage.is_computing)
         now = loop.time()
         answers = served.since_last(now, now - told_at, spans)
         owner = await asyncio.to_thread(processors.share_of_others)  # it looks at all processes

@@ -1,7 +1,7 @@
 """The memory and disk that a node needs, and whether this machine has them.
 
 The estimates follow from the spec alone, so a node knows before it downloads anything.
-`benchmarks/node_memory.py` compares them with a real node.
+`benchmarks/node/memory.py` compares them with a real node.
 """
 
 import logging
@@ -14,10 +14,13 @@ from rich.filesize import decimal
 
 from p2pdiloco.compress.codec import max_encoded_bytes
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.fit import Fit, Preferences, learner_bytes, smallest_fit
+from p2pdiloco.models.fit import Fit, Preferences, learner_bytes, smallest_fit
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.run_files import SHARDS_AHEAD, RunFiles, listed, training_shards
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.strategies.gossip.settings import (
+    mixing_bytes_per_parameter,
+)
 from p2pdiloco_daemon.children.bound import bound_command
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.files import disk_access
@@ -37,12 +40,6 @@ ROLLOUTS_BYTES_PER_PARAMETER = 12
 """In an rl run every node generates: the weights, and both areas of the shared memory."""
 REFERENCE_BYTES_PER_PARAMETER = 4
 """The weights of the older policy, where there is a KL term."""
-SWAP_BYTES_PER_PARAMETER = 8
-"""In gossip, per partner of a round: its vector, and ours as it has it."""
-COPIES_BYTES_PER_PARAMETER = 13
-"""Below the quorum: our values, the partner's copy of them, its own values, and their encoding."""
-REMEMBERED_BYTES_PER_PARAMETER = 12
-"""In gossip, per partner that is sent differences."""
 
 PAYLOADS_PER_ROUND = 4
 """Two contributions, their merge and the merge before. Each further contributor adds one."""
@@ -159,21 +156,7 @@ def _strategy_bytes_per_parameter(spec: RunSpec) -> int:
     if spec.rl:
         reference = REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
         return ROLLOUTS_BYTES_PER_PARAMETER + reference
-    if spec.sync.gossips:
-        return _gossip_bytes_per_parameter(spec)
-    mixes = spec.sync.strategy == "quorum" and spec.sync.gossip_below_quorum
-    return COPIES_BYTES_PER_PARAMETER if mixes else 0
-
-
-def _gossip_bytes_per_parameter(spec: RunSpec) -> int:
-    # Imported late: the learner uses this module too, and needs none of the daemon's networking.
-    from p2pdiloco_daemon.mixing import RETURNING_MAX
-    from p2pdiloco_daemon.waking import GLOBAL_MEMBERS_MAX, PARTNERS, partners_return
-
-    partners = PARTNERS[spec.sync.mix]
-    swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if spec.sync.strategy == "factored" else 0)
-    remembered = min(RETURNING_MAX, partners + 2) if partners_return(spec) else 0
-    return swaps * SWAP_BYTES_PER_PARAMETER + remembered * REMEMBERED_BYTES_PER_PARAMETER
+    return mixing_bytes_per_parameter(spec)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.fit import Preferences
+from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.rollouts.backends import TORCH

@@ -5,20 +5,19 @@ from dataclasses import asdict, dataclass
 from importlib.metadata import version
 from typing import Protocol
 
+from p2pdiloco.node import Node
+from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.protocol.membership import Member
-from p2pdiloco.protocol.naming import PeerId
-from p2pdiloco.protocol.node import Node
-from p2pdiloco.protocol.pacer import Pacer
 from p2pdiloco.protocol.register import Register
-from p2pdiloco.protocol.state import Condition, Post
+from p2pdiloco.protocol.state import Condition
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.lag import LagMonitor
-from p2pdiloco_daemon.learner_report import STILL_S, LearnerReport
+from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node import NodeShell
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.storage.holdings import Holdings
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 DIGEST_SHOWN = 12
 
@@ -44,7 +43,7 @@ class Reporter:
     now: Callable[[], float]
     node: Node
     shell: NodeShell
-    holdings: Holdings
+    storage: NodeStorage
     traffic: Traffic
     lag: LagMonitor
     learner: LearnerReport
@@ -57,7 +56,7 @@ class Reporter:
 
     def status(self) -> view.Status:
         state = self.node.state
-        synchronizer, term, attempt = self._post()
+        synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
         return view.Status(
             protocol_version=self.spec.protocol_version,
             app_version=version("p2pdiloco"),
@@ -84,7 +83,7 @@ class Reporter:
             synchronizer=view.Synchronizer(peer=synchronizer, is_self=synchronizer == state.me)
             if synchronizer
             else None,
-            disagreement=self._disagreement(),
+            disagreement=self.shell.strategy.disagreement(),
             rounds=self._rounds(),
             pacing=self._pacing() if state.config.times.slack_steps else None,
             fragments=[self._fragment(register) for register in state.registers],
@@ -131,9 +130,9 @@ class Reporter:
         problem = self.network.problem or (self.network.loneliness() if cut_off else None)
         if problem:
             what += f" {problem[0].upper()}{problem[1:]}."
-        if self.holdings.disk.error:
+        if self.storage.disk.error:
             what += " Training goes on, but the checkpoint cannot be written: "
-            what += f"{self.holdings.disk.error}"
+            what += f"{self.storage.disk.error}"
         if self.rollouts and self.rollouts.state is view.RolloutState.RESTARTING:
             what += " The rollout worker ended and is started again."
         return what
@@ -155,8 +154,8 @@ class Reporter:
                 return f"No other node can be reached; {idle}."
             case view.NodeState.ISOLATED:
                 return (
-                    f"No other node can be reached: training locally, {self._what_alone()}, "
-                    "and looking for the others."
+                    "No other node can be reached: training locally, "
+                    f"{self.node.strategy.describe_alone()}, and looking for the others."
                 )
             case _:
                 pass
@@ -165,34 +164,8 @@ class Reporter:
         if idle:
             go_on = "goes on" if others == 1 else "go on"
             return f"{idle[0].upper()}{idle[1:]}; {swarm} {go_on} meanwhile."
-        return self._how_it_trains(swarm)
-
-    def _what_alone(self) -> str:
-        quorum = self.node.state.config.times.quorum
-        if self.node.gossiper:
-            return "mixing with nobody"
-        return "merging only with itself" if quorum == 1 else f"{quorum} are needed for a merge"
-
-    def _how_it_trains(self, swarm: str) -> str:
-        state = self.node.state
-        if self.node.gossiper:
-            return f"Training with {swarm}, without a synchronizer; this node learns and mixes."
-        if self.node.fallback and self.node.fallback.active:
-            quorum = state.config.times.quorum
-            return (
-                f"Training with {swarm}, fewer than the quorum of {quorum}: nothing can be merged; "
-                f"until more are back, learners' values are mixed by gossip."
-            )
-        if state.lacks_quorum:
-            return (
-                f"Training with {swarm}; {state.config.times.quorum} nodes are needed for a merge, "
-                "so nothing is merged until more are here."
-            )
-        post = state.post(state.registers[0])[0]
-        role = "is the synchronizer" if post == state.me else "contributes its progress"
-        if self.learner.state is view.LearnerState.IDLE:
-            return f"Training with {swarm}; this node waits for rollouts and {role}."
-        return f"Training with {swarm}; this node learns and {role}."
+        waits = self.learner.state is view.LearnerState.IDLE
+        return self.node.strategy.describe(swarm, "waits for rollouts" if waits else "learns")
 
     def _why_idle(self) -> str | None:
         """What keeps the learner from training, in words; None while it trains."""
@@ -215,12 +188,6 @@ class Reporter:
 
     # ---------------------------------------------------------------- the parts
 
-    def _post(self) -> Post:
-        """Of the first fragment; nobody's where there is no synchronizer."""
-        if self.node.gossiper:
-            return None, 0, 0
-        return self.node.state.post(self.node.state.registers[0])
-
     def _learner(self) -> view.Learner:
         state, learner = self.node.state, self.learner
         return view.Learner(
@@ -242,18 +209,6 @@ class Reporter:
             evaluation_s=learner.evaluation_s,
             restarts=learner.restarts,
             last_error=learner.last_error,
-        )
-
-    def _disagreement(self) -> view.Disagreement | None:
-        if not (self.shell.gossip and self.node.gossiper):
-            return None
-        distance = self.shell.gossip.mixing.distance
-        parameters, share = distance or (None, None)
-        return view.Disagreement(
-            outputs=self.shell.gossip.output_distance,
-            parameters=parameters,
-            parameters_share=share,
-            curve=self.shell.gossip.output_distances.points(),
         )
 
     def _tokens(self) -> view.TokenLedger:
@@ -327,7 +282,7 @@ class Reporter:
         )
 
     def _fragment(self, register: Register) -> view.Fragment:
-        held = self.holdings.replica.state(register.index)
+        held = self.storage.replica.state(register.index)
         if held and held.version != register.version:
             held = None  # it has just been replaced, which the core learns in a moment
         head = register.chain.head if register.chain else None
@@ -336,7 +291,7 @@ class Reporter:
             version=register.version,
             head_version=max(register.newest_seen, register.version),
             state=_sync_state(register),
-            num_values=self.holdings.replica.fragments[register.index].size,
+            num_values=self.storage.replica.fragments[register.index].size,
             digest=held.digest[:DIGEST_SHOWN] if held else None,
             record_digest=head.digest[:DIGEST_SHOWN] if head else None,
             local_steps=register.steps,
@@ -349,9 +304,9 @@ class Reporter:
 
     def _members(self) -> list[view.Member]:
         state = self.node.state
-        posts = set[PeerId | None]()
-        if not self.node.gossiper:
-            posts = {state.post(register)[0] for register in state.registers}
+        synchronizers = {
+            self.node.strategy.synchronizer_of(register)[0] for register in state.registers
+        }
         me = view.Member(
             peer=state.me,
             name=state.config.name,
@@ -363,10 +318,10 @@ class Reporter:
             step_s=state.step_s or None,
             tokens_per_s=state.tokens_per_s or None,
             last_heard_s=0.0,
-            is_synchronizer=state.me in posts,
+            is_synchronizer=state.me in synchronizers,
         )
         known = sorted(state.membership.members.items())
-        return [me, *(self._member(m, peer in posts) for peer, m in known)]
+        return [me, *(self._member(m, peer in synchronizers) for peer, m in known)]
 
     def _member(self, member: Member, is_synchronizer: bool) -> view.Member:
         state, heartbeat = self.node.state, member.heartbeat
@@ -390,11 +345,11 @@ class Reporter:
         )
 
     def _checkpoint(self) -> view.Checkpoint:
-        saved_at = self.holdings.disk.saved_at
+        saved_at = self.storage.disk.saved_at
         return view.Checkpoint(
             last_saved_s_ago=self.now() - saved_at if saved_at is not None else None,
-            error=self.holdings.disk.error,
-            bytes_on_disk=self.holdings.bytes_on_disk,
+            error=self.storage.disk.error,
+            bytes_on_disk=self.storage.bytes_on_disk,
         )
 
 

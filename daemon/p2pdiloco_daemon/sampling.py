@@ -9,10 +9,10 @@ from safetensors import SafetensorError
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.learn.checkpoint import BUILT_IN_CODE
 from p2pdiloco.learn.evaluate import sample_text
-from p2pdiloco.learn.probes import probe_logits
 from p2pdiloco.learn.text import HubTokenizer
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE
+from p2pdiloco.models.probes import probe_logits
 
 
 class Sampler:

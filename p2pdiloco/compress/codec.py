@@ -25,7 +25,7 @@ Vector: TypeAlias = npt.NDArray[np.float32]
 
 PIECE_VALUES = 1 << 17
 """Values in a piece, a multiple of every block: 512 KiB of float32 (measured:
-benchmarks/codec.py).
+benchmarks/network/codec.py).
 """
 
 _MAGIC = b"PDG1"

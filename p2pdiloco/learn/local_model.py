@@ -4,7 +4,7 @@ overwritten.
 Counters say what each fragment has seen since it was last received; Adam's moments outlive an
 overwrite, and the learning rate follows the cumulative steps (Decoupled DiLoCo, arXiv 2604.21428,
 leaves both open). What a step learns from is the subclass's: text (`inner_loop.py`) or episodes
-(`p2pdiloco.rl.loop`).
+(`p2pdiloco.tasks.rl.loop`).
 
 Shapes: n elements of a fragment.
 """
@@ -22,8 +22,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.learn.fit import Fit
-from p2pdiloco.learn.models import trained_parameters
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import InnerSpec
 

@@ -32,8 +32,9 @@ import numpy.typing as npt
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import MergeRule, merge
 from p2pdiloco.optim.outer import nesterov_step
-from p2pdiloco.protocol.naming import PeerId
-from p2pdiloco.protocol.topology import PAIRS, Row, Topology, everybody
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.mixing_plan import Row, Topology
+from p2pdiloco.strategies.gossip.topology import PAIRS, everybody
 
 Vector: TypeAlias = npt.NDArray[np.float32]
 """A flat float32 vector, in the order of a fragment's slots."""

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.events import SnapshotInfo
+from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.naming import MixId, PeerId, RoundId
-from p2pdiloco.protocol.topology import Row
+from p2pdiloco.protocol.mixing_plan import Row
 from p2pdiloco.protocol.wire import Message
 
 
@@ -182,22 +182,7 @@ class BlendValues:
     row: Row
 
 
-Action = (
-    Send
-    | Note
-    | PrepareContribution
-    | DropContribution
-    | PullContribution
-    | MergeRound
-    | DropRound
-    | CommitRecord
-    | FetchRecords
-    | CatchUp
-    | InstallFragment
-    | OpenMix
-    | FetchMix
-    | CutRound
-    | FinishRound
-    | TakeValues
-    | BlendValues
-)
+ContributionAction = PrepareContribution | DropContribution | PullContribution
+QuorumAction = ContributionAction | MergeRound | DropRound | CommitRecord
+MixAction = OpenMix | FetchMix | CutRound | FinishRound | TakeValues | BlendValues
+Action = Send | Note | FetchRecords | CatchUp | InstallFragment | QuorumAction | MixAction

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
+from p2pdiloco.pacing.pacer import Served
+from p2pdiloco.pacing.policies import Pressure
+from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.naming import MixId, PeerId, RoundId
-from p2pdiloco.protocol.pacer import Served
-from p2pdiloco.protocol.policies import Pressure
 from p2pdiloco.protocol.wire import Message
 
 
@@ -293,36 +293,12 @@ class LeaveAsked:
     """The owner stops this node."""
 
 
-Event = (
-    Woke
-    | MessageArrived
-    | PeersFound
-    | StepsDone
-    | MachineMeasured
-    | LearnerStarted
-    | LearnerStopped
-    | FragmentInstalled
-    | ContributionPrepared
-    | ContributionFailed
-    | ContributionPulled
-    | PullFailed
-    | RoundMerged
-    | MergeFailed
-    | RecordsFetched
-    | RecordsFailed
-    | StateReached
-    | CatchUpFailed
-    | StateDamaged
-    | MixFetched
-    | MixFailed
-    | RoundCut
-    | RoundFinished
-    | RoundUnfinished
-    | ValuesTaken
-    | ValuesBlended
-    | ValuesLost
-    | WrongBytes
-    | DispatcherIdle
-    | SettleAsked
-    | LeaveAsked
-)
+LearnerEvent = StepsDone | LearnerStarted | LearnerStopped | FragmentInstalled
+CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
+ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
+QuorumEvent = ContributionEvent | RoundMerged | MergeFailed | DispatcherIdle
+BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
+MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
+PeerEvent = MessageArrived | PeersFound | WrongBytes
+LocalEvent = Woke | MachineMeasured | SettleAsked | LeaveAsked
+Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

@@ -20,7 +20,7 @@ import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.naming import Count, Digest, FragmentIndex, PeerId, PeerText, Sentence
+from p2pdiloco.protocol.ids import Count, Digest, FragmentIndex, PeerId, PeerText, Sentence
 
 RECORDS_KEPT = 256
 """Records of a fragment that stay in memory: a node that slept through fewer merges sees what

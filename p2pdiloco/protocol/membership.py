@@ -7,14 +7,14 @@ the same in both: who was heard of lately stands at the end of a dictionary, and
 sample is looked at.
 """
 
+import math
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice, takewhile
 from math import sqrt
 
-from p2pdiloco.protocol.election import weight
-from p2pdiloco.protocol.naming import PeerId
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import SIGHTINGS_MAX, Heartbeat, Sighting
 
 HEARTBEAT_S = 1.0
@@ -283,3 +283,9 @@ class Membership:
 
 def _drawn(names: list[PeerId], num: int, rng: random.Random) -> list[PeerId]:
     return names if len(names) <= num else rng.sample(names, num)
+
+
+def weight(uplink_mb_s: float) -> float:
+    if uplink_mb_s <= 0:
+        return 1.0
+    return float(2.0 ** round(math.log2(min(max(uplink_mb_s, 2**-4), 2**4))))

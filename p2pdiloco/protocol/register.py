@@ -3,12 +3,17 @@ another fragment.
 """
 
 from dataclasses import dataclass
+from typing import Any, Generic
+
+from typing_extensions import TypeVar
 
 from p2pdiloco.protocol.actions import CatchUp
+from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Record
-from p2pdiloco.protocol.naming import PeerId, RoundId
-from p2pdiloco.protocol.round import Round
 from p2pdiloco.protocol.wire import ContributionReady, Head
+
+RoundT = TypeVar("RoundT", default=Any)
+"""The strategy's type for a round that this node leads."""
 
 
 @dataclass(slots=True)
@@ -27,7 +32,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True)
-class Pursuit:
+class PendingCatchUp:
     """A catch-up under way towards the last of `lineage`, which `source` told us of."""
 
     catch_up: CatchUp
@@ -46,7 +51,7 @@ class Pursuit:
 
 
 @dataclass(slots=True)
-class Register:
+class Register(Generic[RoundT]):
     """`chain` is None while we hold no state; `installed` is the version that the learner trains
     on, if any, `handed` the digest of the newest one given to it.
 
@@ -62,12 +67,12 @@ class Register:
     steps: int = 0
     fence: tuple[int, int] = (0, 0)
     offer: Offer | None = None
-    round: Round | None = None
+    round: RoundT | None = None
     opened_at: float = float("-inf")
     """When we opened a round of it last: one whose rounds fail must not keep the others waiting."""
     reopen_at: float = float("-inf")
     """Not before this do we open another round of it, after one that failed."""
-    pursuit: Pursuit | None = None
+    pursuit: PendingCatchUp | None = None
     asked: PeerId | None = None
     asked_after: int = 0
     asked_at: float = 0.0

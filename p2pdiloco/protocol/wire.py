@@ -12,8 +12,7 @@ import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.naming import (
+from p2pdiloco.protocol.ids import (
     Count,
     Digest,
     FragmentIndex,
@@ -24,6 +23,7 @@ from p2pdiloco.protocol.naming import (
     Sentence,
     sentence,
 )
+from p2pdiloco.protocol.lineage import Record
 
 PROTOCOL_VERSION = 1
 """What a run asks for unless it uses something newer. A node speaks the version of its run."""
@@ -37,6 +37,8 @@ heartbeat within seconds.
 """
 FRAGMENTS_MAX = 400
 """Their heads and counters must fit into a heartbeat."""
+HELD_MAX = 4096
+"""Turns that one report may list: more trajectories than a step has on any one worker."""
 NAME_CHARS_MAX = 64
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 

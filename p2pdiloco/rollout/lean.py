@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear, rms_norm, silu
 from transformers import LlamaForCausalLM, PretrainedConfig, PreTrainedModel
 
-from p2pdiloco.learn.models import has_adapter
+from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.packed import Packed, Segment
 from p2pdiloco.rollout.rows import Rows
 

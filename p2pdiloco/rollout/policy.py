@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.learn.models import has_adapter
+from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.request import Request
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from p2pdiloco.protocol.follower import PURSUITS_MAX
+from p2pdiloco.protocol.backoff import PAUSES_MAX
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
-from p2pdiloco.protocol.pauses import PAUSES_MAX
-from p2pdiloco.protocol.state import REFUSALS_KEPT, ROUNDS_KEPT, NodeState
+from p2pdiloco.protocol.state import REFUSALS_KEPT, ROUNDS_KEPT, CoreState
+from p2pdiloco.protocol.state_fetcher import CATCH_UPS_MAX
 from p2pdiloco.simulation.disk import SNAPSHOT_EVERY, SNAPSHOTS_KEPT, WRITES_MAX
 from p2pdiloco.simulation.machine import INBOX_MAX, Machine
 from p2pdiloco.simulation.promises import at_most
@@ -19,7 +19,7 @@ MERGES_KEPT = SNAPSHOTS_KEPT * SNAPSHOT_EVERY
 """Payloads of a fragment on disk."""
 
 
-def out_of_bounds(world: World, machine: Machine, state: NodeState) -> str | None:
+def out_of_bounds(world: World, machine: Machine, state: CoreState) -> str | None:
     """What there is too much of, if anything."""
     num_open = 0
     num_busy = 0
@@ -33,7 +33,7 @@ def out_of_bounds(world: World, machine: Machine, state: NodeState) -> str | Non
             return f"{len(log.merges)} merges and {len(log.snapshots)} snapshots are on disk"
     kept = (
         ("open rounds", num_open, world.swarm.overlap_steps),
-        ("questions", num_busy, PURSUITS_MAX),
+        ("questions", num_busy, CATCH_UPS_MAX),
         ("rounds remembered", len(state.rounds), ROUNDS_KEPT),
         ("members", len(state.membership.members), len(world.machines) - 1),
         ("strikes", len(state.strikes), PAUSES_MAX),

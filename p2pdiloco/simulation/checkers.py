@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING
 
+from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.election import term_of
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.naming import PeerId
-from p2pdiloco.protocol.node import Node
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.simulation import promises
@@ -25,6 +24,7 @@ from p2pdiloco.simulation.bounds import out_of_bounds
 from p2pdiloco.simulation.disk import State
 from p2pdiloco.simulation.machine import Contribution, Machine
 from p2pdiloco.simulation.promises import FragmentSight, Sight
+from p2pdiloco.strategies.quorum.election import term_of
 
 if TYPE_CHECKING:
     from p2pdiloco.simulation.world import World

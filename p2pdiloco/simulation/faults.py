@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
-from p2pdiloco.protocol.naming import PeerId
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.simulation.disk import Disk
 from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.world import World

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from statistics import fmean, median
 
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.naming import PeerId
 from p2pdiloco.simulation.goodput_parallel import RESOLUTION_S
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.network import HOME_LINKS

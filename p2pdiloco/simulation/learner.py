@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.naming import RoundId
+from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.simulation.disk import State
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from p2pdiloco.node import Node
+from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.naming import MixId, PeerId, RoundId
-from p2pdiloco.protocol.node import Node
 from p2pdiloco.simulation.disk import Disk, State, digest
 from p2pdiloco.simulation.learner import LearnerModel
 

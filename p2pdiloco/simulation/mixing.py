@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.naming import MixId, PeerId
-from p2pdiloco.protocol.topology import Row
+from p2pdiloco.protocol.ids import MixId, PeerId
+from p2pdiloco.protocol.mixing_plan import Row
 from p2pdiloco.simulation.disk import SNAPSHOTS_KEPT, Snapshot, State, digest
 from p2pdiloco.simulation.learner import ENCODE_S
 from p2pdiloco.simulation.machine import Machine, Offer

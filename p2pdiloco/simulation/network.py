@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from p2pdiloco.protocol.naming import PeerId
+from p2pdiloco.protocol.ids import PeerId
 
 MBIT = 1e6 / 8
 """Bytes per second."""

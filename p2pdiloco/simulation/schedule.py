@@ -3,7 +3,8 @@
 import random
 from collections.abc import Callable, Sequence
 
-from p2pdiloco.protocol.naming import PeerId
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.simulation.byzantine import InvalidRecordSender, InvalidSender
 from p2pdiloco.simulation.faults import (
     BadNetwork,
     ClockDrift,
@@ -22,7 +23,6 @@ from p2pdiloco.simulation.faults import (
     Stall,
     cut_link,
 )
-from p2pdiloco.simulation.lies import Forger, Liar
 from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.world import World
 
@@ -74,8 +74,8 @@ KINDS: tuple[tuple[int, Draw], ...] = (
     (1, lambda rng, names, s: cut_link(names[0], names[1], s)),
     (1, lambda rng, names, s: [RelayDeath(s)]),
     (2, _bad_network),
-    (1, lambda rng, names, s: [Liar(names[0], s)]),
-    (1, lambda rng, names, s: [Forger(names[0], s)]),
+    (1, lambda rng, names, s: [InvalidSender(names[0], s)]),
+    (1, lambda rng, names, s: [InvalidRecordSender(names[0], s)]),
     (1, _blackout),
 )
 """How often each is drawn, and what it is; a swarm has at least two fragments."""

@@ -6,11 +6,12 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 
-from p2pdiloco.protocol.topology import PAIRS, GossipPlan, Topology, everybody, hypercube
+from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
 from p2pdiloco.simulation.schedule import draw_schedule, inflict
 from p2pdiloco.simulation.world import Swarm, World
+from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube
 
 FAULTS_BEGIN_S = 8.0
 FAULTS_END_S = 45.0

@@ -14,17 +14,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import assert_never
 
+from p2pdiloco.node import Node
+from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.naming import PeerId
-from p2pdiloco.protocol.node import Node
-from p2pdiloco.protocol.pacing import SyncTimes
+from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.state import NodeConfig
-from p2pdiloco.protocol.topology import GossipPlan
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.checkers import Checkers, PromiseBroken
 from p2pdiloco.simulation.disk import WRITES_MAX, Disk, genesis_digest
-from p2pdiloco.simulation.errands import GENESIS_DONOR, Errands
+from p2pdiloco.simulation.handlers import GENESIS_DONOR, ActionHandlers
 from p2pdiloco.simulation.learner import LEARNER_START_S, LearnerModel, Training
 from p2pdiloco.simulation.machine import INBOX_MAX, Clock, KeyedSigner, Machine
 from p2pdiloco.simulation.mixing import Mixings
@@ -111,7 +111,7 @@ class World:
         self._names = sorted(self.machines)
         self.last_seen: dict[PeerId, float] = {}
         self.num_events = 0
-        self.errands = Errands(self)
+        self.errands = ActionHandlers(self)
         self.training = Training(self)
         self.mixings = Mixings(self)
         self.checkers = Checkers(self)

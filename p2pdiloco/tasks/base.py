@@ -13,13 +13,13 @@ from pathlib import Path
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
-from p2pdiloco.learn.fit import Fit, Precision
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.learn.run_model import rebuild_model, set_weights
+from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.optim.outer import Vector
-from p2pdiloco.rl.shares import Shares
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.shares import Shares
 
 SENTENCEPIECE_FILE = "tokenizer.model"
 """transformers does not save it again, but llama.cpp's converter needs it."""

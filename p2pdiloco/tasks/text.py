@@ -11,10 +11,10 @@ from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.learn.disagreement import output_distributions, probe_batch
 from p2pdiloco.learn.evaluate import held_out_loss, total_loss
-from p2pdiloco.learn.fit import Fit
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
 from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
 from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
+from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.run_files import HELD_OUT_SHARD, shards_in, training_shards
 from p2pdiloco.tasks.base import Score, Task

@@ -9,7 +9,21 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 import torch
-from test_synchronous_diloco import (
+
+from p2pdiloco.optim.fragments import Fragment, plan_fragments
+from p2pdiloco.optim.merge import MergeRule
+from p2pdiloco.optim.mixing import (
+    DILOCO,
+    Exchanged,
+    Factors,
+    WorkerState,
+    finish_round,
+    mix_gradients,
+    mix_parameters,
+)
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.strategies.gossip.topology import everybody
+from tests.golden.test_synchronous_diloco import (
     EMBEDDING,
     LEARNING_RATE,
     MOMENTUM,
@@ -25,20 +39,6 @@ from test_synchronous_diloco import (
     synchronous_diloco,
     unflatten,
 )
-
-from p2pdiloco.optim.fragments import Fragment, plan_fragments
-from p2pdiloco.optim.merge import MergeRule
-from p2pdiloco.optim.mixing import (
-    DILOCO,
-    Exchanged,
-    Factors,
-    WorkerState,
-    finish_round,
-    mix_gradients,
-    mix_parameters,
-)
-from p2pdiloco.protocol.naming import PeerId
-from p2pdiloco.protocol.topology import everybody
 
 MEMBERS = [PeerId(f"peer{m}") for m in range(M)]
 

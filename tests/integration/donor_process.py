@@ -6,11 +6,11 @@ import asyncio
 import sys
 from pathlib import Path
 
+from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage, exchange_application
 from p2pdiloco_bootstrap.serving import Body, Traffic, serving_on_tcp
-from p2pdiloco_bootstrap.shelf import Contribution, RecordsPage, exchange_application
 
 
-class FileShelf:
+class FileSource:
     """One file, which is a state under any name."""
 
     def __init__(self, path: Path) -> None:
@@ -35,7 +35,7 @@ class FileShelf:
 
 
 async def serve(path: Path) -> None:
-    async with serving_on_tcp(exchange_application(FileShelf(path), Traffic())) as url:
+    async with serving_on_tcp(exchange_application(FileSource(path), Traffic())) as url:
         sys.stdout.write(f"{url}\n")
         sys.stdout.flush()
         await asyncio.to_thread(sys.stdin.read)

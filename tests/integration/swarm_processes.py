@@ -24,7 +24,7 @@ from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import PREFIX
 from p2pdiloco_daemon.status.app import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.place import IDENTITY_FILE
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 
 T = TypeVar("T")
 

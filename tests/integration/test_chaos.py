@@ -1,7 +1,7 @@
-"""Twenty episodes of chaos for one swarm of real daemons; see `benchmarks.chaos`.
+"""Twenty episodes of chaos for one swarm of real daemons; see `benchmarks.faults.chaos`.
 
 Each seed kills, stops, cuts off and starves nodes, then waits until all is well again. A seed that
-fails says what it did; `python -m benchmarks.chaos --seed N` does the same again. Faults that the
+fails says what it did; `python -m benchmarks.faults.chaos --seed N` does the same again. Faults that the
 machine does not allow are left out, never in CI.
 """
 
@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 import pytest
 from forked import shared_forkserver
 
-from benchmarks.chaos import NUM_NODES, START_S, play, settle_and_leave
-from benchmarks.chaos_faults import FAULTS_MAX, RESTARTS, Kind, draw
-from benchmarks.chaos_swarm import ChaosSwarm, running_chaos_swarm
-from benchmarks.chaos_watch import Watch
+from benchmarks.faults.chaos import NUM_NODES, START_S, play, settle_and_leave
+from benchmarks.faults.chaos_faults import FAULTS_MAX, RESTARTS, Kind, draw
+from benchmarks.faults.chaos_swarm import ChaosSwarm, running_chaos_swarm
+from benchmarks.faults.chaos_watch import Watch
 from p2pdiloco_daemon.children.forkserver import Forkserver
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(2400)]

@@ -14,11 +14,11 @@ from tiny_checkpoint import END_OF_TURN, SIZES, tiny_model, write_chats, write_c
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.fit import Fit, Precision
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.learn.models import trained_parameters
-from p2pdiloco.learn.probes import probe_logits
-from p2pdiloco.learn.run_model import set_weights
+from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.presets import trained_parameters
+from p2pdiloco.models.probes import probe_logits
+from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.rollout.lean import lean_pass
 from p2pdiloco.rollout.policy import overwrite

@@ -19,6 +19,7 @@ from yarl import URL
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
+from p2pdiloco.protocol.ids import MixId
 from p2pdiloco.protocol.uplink import Uplink
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
@@ -31,14 +32,7 @@ from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
 from p2pdiloco_bootstrap.invite import parse_invite
 from p2pdiloco_bootstrap.p2pd import DaemonEnded
-from p2pdiloco_bootstrap.serving import (
-    MAX_REQUESTS_PER_PEER,
-    Body,
-    FilePart,
-    Traffic,
-    serving_on_tcp,
-)
-from p2pdiloco_bootstrap.shelf import (
+from p2pdiloco_bootstrap.peer_api import (
     MESSAGE_BYTES_MAX,
     Contribution,
     MixVector,
@@ -46,6 +40,13 @@ from p2pdiloco_bootstrap.shelf import (
     exchange_application,
     merge_path,
     state_path,
+)
+from p2pdiloco_bootstrap.serving import (
+    MAX_REQUESTS_PER_PEER,
+    Body,
+    FilePart,
+    Traffic,
+    serving_on_tcp,
 )
 from p2pdiloco_bootstrap.streams import peer_url
 from p2pdiloco_daemon import fetch
@@ -63,7 +64,7 @@ IDLE_S = 3.0
 """Longer than a living donor on this machine ever keeps a byte back."""
 
 
-class FakeShelf:
+class FakeSource:
     """Serves `data` under any digest; `on_read` may do what a test needs at the n-th request."""
 
     def __init__(self, data: bytes = DATA) -> None:
@@ -112,13 +113,10 @@ class CountingUplink(Uplink):
 class FakeGossip:
     """Tells who asked for what; of fragment 1 nothing is kept."""
 
-    async def vector_for(
-        self, peer: str, part: str, fragment: int, round_: int, held: int | None
-    ) -> MixVector | None:
-        return MixVector(held, f"{peer} {part} {round_}".encode()) if fragment == 0 else None
+    predictions = bytes(PREDICTIONS_BYTES)
 
-    def predictions(self) -> bytes | None:
-        return bytes(PREDICTIONS_BYTES)
+    async def vector_for(self, peer: str, mix: MixId, held: int | None) -> MixVector | None:
+        return None if mix.fragment else MixVector(held, f"{peer} {mix.part} {mix.round}".encode())
 
 
 class Node:
@@ -126,7 +124,7 @@ class Node:
 
     def __init__(self, host: Host) -> None:
         self.host = host
-        self.shelf = FakeShelf()
+        self.content = FakeSource()
         self.traffic = Traffic()
         self.exchange = Exchange(host.session(), self.traffic)
         self.inbox: list[tuple[str, bytes]] = []
@@ -137,7 +135,7 @@ class Node:
         return self.host.peer_id
 
     def application(self) -> aiohttp.web.Application:
-        return exchange_application(self.shelf, self.traffic, self.on_message, FakeGossip())
+        return exchange_application(self.content, self.traffic, self.on_message, FakeGossip())
 
     def on_message(self, peer: str, body: bytes) -> bool:
         if body == b"garbage":
@@ -214,7 +212,7 @@ def nobody_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def nodes(swarm: Swarm) -> list[Node]:
     for node in swarm.nodes:
-        node.shelf.__init__()  # type: ignore[misc]
+        node.content.__init__()  # type: ignore[misc]
         node.inbox.clear()
         node.inbox_size = 8
     return swarm.nodes
@@ -299,7 +297,7 @@ def test_a_fetch_takes_from_all_donors(swarm: Swarm, nodes: list[Node]) -> None:
     a, *donors = nodes
     fetched = swarm.run(a.exchange.fetch([d.peer for d in donors], MERGE, len(DATA), DIGEST))
     assert fetched.data == DATA
-    assert fetched.liars == ()
+    assert fetched.invalid_senders == ()
     assert set(fetched.bytes_by_donor) == {d.peer for d in donors}
     assert sum(fetched.bytes_by_donor.values()) == len(DATA)
 
@@ -312,7 +310,7 @@ def test_a_file_is_served_like_a_buffer(swarm: Swarm, nodes: list[Node], tmp_pat
         (path, DATA[: 3 << 20]),
         (FilePart(path, 1000, 2 << 20), DATA[1000 : 1000 + (2 << 20)]),
     ):
-        b.shelf.data = body
+        b.content.data = body
         digest = blake2b(content, digest_size=32).hexdigest()
         asked = merge_path(0, 1, digest)
         fetched = swarm.run(a.exchange.fetch([b.peer], asked, len(content), digest))
@@ -331,15 +329,15 @@ def test_a_donor_killed_half_way_is_replaced(swarm: Swarm, nodes: list[Node]) ->
         async with swarm.open_node("victim") as victim:
             killed = asyncio.Event()
             for donor in (victim, b, c):
-                donor.shelf.data = data
-            b.shelf.gate = c.shelf.gate = killed
+                donor.content.data = data
+            b.content.gate = c.content.gate = killed
 
             def kill_at_the_fifth(number: int) -> None:
                 if number == 5:
                     os.kill(victim.host.daemon_pid, signal.SIGKILL)
                     killed.set()
 
-            victim.shelf.on_read = kill_at_the_fifth
+            victim.content.on_read = kill_at_the_fifth
             donors = [victim.peer, b.peer, c.peer]
             fetched = await a.exchange.fetch(donors, merge_path(0, 1, digest), len(data), digest)
             assert fetched.data == data
@@ -356,9 +354,9 @@ def test_a_stopped_donor_costs_the_idle_timeout(swarm: Swarm, nodes: list[Node])
     async def main() -> None:
         async with swarm.open_node("stopped") as stopped:
             pid = stopped.host.daemon_pid
-            stopped.shelf.on_read = lambda n: os.kill(pid, signal.SIGSTOP) if n == 3 else None
+            stopped.content.on_read = lambda n: os.kill(pid, signal.SIGSTOP) if n == 3 else None
             with pytest.raises(Unreachable, match="silent"):
-                stopped.shelf.num_reads = 2
+                stopped.content.num_reads = 2
                 await a.exchange.get(stopped.peer, MERGE, 1 << 30, idle_timeout_s=IDLE_S)
             donors = [stopped.peer, b.peer]
             fetched = await a.exchange.fetch(
@@ -372,25 +370,25 @@ def test_a_stopped_donor_costs_the_idle_timeout(swarm: Swarm, nodes: list[Node])
 
 
 def test_a_lying_donor_is_named(swarm: Swarm, nodes: list[Node]) -> None:
-    a, b, liar, d = nodes
-    liar.shelf.data = DATA[::-1]
-    donors = [b.peer, liar.peer, d.peer]
+    a, b, invalid_sender, d = nodes
+    invalid_sender.content.data = DATA[::-1]
+    donors = [b.peer, invalid_sender.peer, d.peer]
     fetched = swarm.run(a.exchange.fetch(donors, MERGE, len(DATA), DIGEST))
     assert fetched.data == DATA
-    assert fetched.liars == (liar.peer,)
+    assert fetched.invalid_senders == (invalid_sender.peer,)
 
 
 def test_a_single_lying_donor_fails_the_fetch(swarm: Swarm, nodes: list[Node]) -> None:
-    a, liar, *_ = nodes
-    liar.shelf.data = bytes(100)
+    a, invalid_sender, *_ = nodes
+    invalid_sender.content.data = bytes(100)
     with pytest.raises(FetchFailed, match="expected bytes with digest") as caught:
-        swarm.run(a.exchange.fetch([liar.peer], MERGE, 100, DIGEST))
-    assert caught.value.liars == (liar.peer,)
+        swarm.run(a.exchange.fetch([invalid_sender.peer], MERGE, 100, DIGEST))
+    assert caught.value.invalid_senders == (invalid_sender.peer,)
 
 
 def test_a_donor_with_another_size_is_of_no_use(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
-    b.shelf.data = bytes(50)
+    b.content.data = bytes(50)
     with pytest.raises(FetchFailed, match=r"416|was asked for bytes"):
         swarm.run(a.exchange.fetch([b.peer], MERGE, 100, DIGEST))
 
@@ -412,7 +410,7 @@ def test_nobody_at_home_is_unreachable(swarm: Swarm, nodes: list[Node]) -> None:
 
 def test_one_peer_cannot_ask_for_everything_at_once(swarm: Swarm, nodes: list[Node]) -> None:
     _, b, *_ = nodes
-    b.shelf.gate = gate = asyncio.Event()
+    b.content.gate = gate = asyncio.Event()
 
     async def main() -> None:
         async with serving_on_tcp(b.application()) as url, aiohttp.ClientSession() as session:

@@ -16,10 +16,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 
 from p2pdiloco.data.tokenizer import byte_tokenizer, save_tokenizer
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.learn.models import build_model
+from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.naming import PeerId
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.identity import Identity
@@ -32,7 +32,7 @@ from p2pdiloco_daemon.genesis import Order
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.sampling import Sampler
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
-from p2pdiloco_daemon.storage.place import open_place
+from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica, payload_digest, unpack_state
 from p2pdiloco_daemon.storage.store import Store
 
@@ -66,7 +66,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Node:
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
     invite = make_invite(owner, signed.run_id, [address], time.time() + 60)
-    open_place(directory, invite).keep_spec(signed)
+    open_directory(directory, invite).keep_spec(signed)
     states = genesis_states(spec, tmp_path_factory.getbasetemp())
     payload, merged = merge_once(spec, states[MERGED])
     record = record_of(signed.run_id, payload, merged, states[MERGED])

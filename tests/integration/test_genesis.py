@@ -7,7 +7,7 @@ import pytest
 from pydantic import JsonValue
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.models import build_model, parameter_shapes
+from p2pdiloco.models.presets import build_model, parameter_shapes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec

@@ -18,7 +18,7 @@ import pytest
 from learner_stage import START_S, Stage, open_stage
 from swarm_processes import is_running, wait_until
 
-from benchmarks.made_up import made_up_spec
+from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.children.background import NICENESS

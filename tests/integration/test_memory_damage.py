@@ -19,11 +19,11 @@ from swarm_processes import (
 )
 
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco_daemon.restore import replica_of
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.place import open_place
+from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replica import FragmentState
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.waking import replica_of
 
 pytestmark = [
     pytest.mark.loopback,
@@ -77,7 +77,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 
 def newest_on_disk(directory: Path, fragment: int) -> FragmentState:
-    signed = open_place(directory, None).spec()
+    signed = open_directory(directory, None).spec()
     assert signed
     fragments = fragments_of(signed.spec)
     replica = replica_of(signed.spec, fragments)

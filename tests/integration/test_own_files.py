@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from swarm_processes import BootstrapProcess, NodeProcess, wait_until
 
-from benchmarks.swarm import free_port
+from benchmarks.harness.swarm import free_port
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.storage.ownership import MARKER, RESERVED_NAMES
 

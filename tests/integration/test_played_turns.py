@@ -15,14 +15,14 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from benchmarks.made_up import made_up_spec
-from p2pdiloco.learn.models import build_model
+from benchmarks.harness.unsigned_run import made_up_spec
+from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.protocol.turns import Holding, TurnId
-from p2pdiloco.rl.checks import story
-from p2pdiloco.rl.episodes import pack, unpack
-from p2pdiloco.rl.rules import rulebook_of
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.tasks.rl.checks import check_transcript
+from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
+from p2pdiloco.tasks.rl.episodes import pack, unpack
+from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.children.shared_memory import Vector
 from p2pdiloco_daemon.rollouts.held_turns import Played
 from p2pdiloco_daemon.rollouts.messages import Installed, Speeds
@@ -134,7 +134,7 @@ def test_a_trajectory_is_the_same_at_one_worker_and_at_two() -> None:
                 assert [turn.held for turn in ours] == [turn.held for turn in theirs]
                 episode, other = unpack(ours[-1].episode), unpack(theirs[-1].episode)
                 assert (episode.tokens, episode.reward) == (other.tokens, other.reward)
-                assert story(episode, RULES) is None
+                assert check_transcript(episode, RULES) is None
             await check_them(two, [turns[-1].episode for turns in alone])
             await move_on(one)
 

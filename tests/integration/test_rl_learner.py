@@ -9,17 +9,17 @@ import numpy as np
 import pytest
 from learner_stage import Stage, open_stage
 
-from benchmarks.made_up import made_up_spec
-from p2pdiloco.rl.episodes import pack
-from p2pdiloco.rl.rules import rulebook_of
+from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.tasks.rl.episodes import pack
+from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.learner.learner import (
     Died,
     Idle,
     Installed,
-    Learned,
     Ready,
+    ShareProcessed,
     Snapshot,
     StepsDone,
 )
@@ -55,7 +55,7 @@ async def learn_from_one(stage: Stage, version: int) -> None:
     stage.install_all(version)
     await stage.next(Installed, since)
     assert stage.learner.learn(version, share(version))
-    learned = await stage.next(Learned, since)
+    learned = await stage.next(ShareProcessed, since)
     assert (learned.step, learned.num_episodes, learned.num_dropped) == (version, 8, 0)
     assert learned.num_learnt_from == 8
     assert 0 < learned.reward < 1

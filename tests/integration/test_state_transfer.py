@@ -17,8 +17,8 @@ import donor_process
 import pytest
 from yarl import URL
 
+from p2pdiloco_bootstrap.peer_api import state_path
 from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_bootstrap.shelf import state_path
 from p2pdiloco_daemon import fetch
 from p2pdiloco_daemon.exchange import Chunk, Exchange, Fetched, FetchFailed
 from p2pdiloco_daemon.fetch import CHUNK_BYTES, WORKERS_PER_DONOR, Gathering
@@ -152,7 +152,7 @@ def test_when_all_donors_have_died_each_ones_reason_is_told_and_the_rest_is_fetc
                 await transfer.run(body)
             assert set(told.value.reasons) == set(deaths)
             assert all(name in str(told.value) and why for name, why in told.value.reasons.items())
-            assert told.value.liars == ()
+            assert told.value.invalid_senders == ()
             kept = body.num_bytes_here
             assert 0 <= transfer.received - kept <= 3 * IN_FLIGHT_BYTES
             assert kept >= NUM_BYTES * 90 // 100 - 3 * IN_FLIGHT_BYTES

@@ -20,7 +20,7 @@ from swarm_processes import (
     wait_until,
 )
 
-from benchmarks.chaos_watch import WAITING_S_MAX, WAITING_SHARE_MAX
+from benchmarks.faults.chaos_watch import WAITING_S_MAX, WAITING_SHARE_MAX
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import make_invite
 from p2pdiloco_daemon.storage.store import Store

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 from two_hosts import two_hosts
 
-from p2pdiloco.protocol.turns import Held, Holding, Load, TurnId
+from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_bootstrap.serving import Traffic, new_application
 from p2pdiloco_daemon.exchange import Unreachable
-from p2pdiloco_daemon.rl.client import asking_workers
-from p2pdiloco_daemon.rl.routes import RolloutRoutes
 from p2pdiloco_daemon.rollouts.held_turns import Played
+from p2pdiloco_daemon.tasks.rl.client import asking_workers
+from p2pdiloco_daemon.tasks.rl.routes import RolloutRoutes
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 

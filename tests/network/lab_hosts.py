@@ -14,8 +14,8 @@ import pytest
 from aiohttp import ClientError, web
 
 from benchmarks import lab
+from p2pdiloco_bootstrap import connection_pruning as links_module
 from p2pdiloco_bootstrap import host as host_module
-from p2pdiloco_bootstrap import links as links_module
 from p2pdiloco_bootstrap import p2pd as p2pd_module
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host

@@ -8,7 +8,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import last_node
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.storage.files import require_free_directory
-from p2pdiloco_daemon.storage.place import JOIN_FILE
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

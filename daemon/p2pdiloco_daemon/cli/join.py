@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.fit import Preferences
+from p2pdiloco.models.fit import Preferences
 from p2pdiloco_bootstrap.invite import parse_invite
 from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number, require_free

@@ -33,9 +33,9 @@ from p2pdiloco_daemon.storage.store import Store
 if TYPE_CHECKING:
     from torch.nn import Module
 
-    from p2pdiloco.rl.checks import Rulebook
-    from p2pdiloco.rl.episodes import Episode
     from p2pdiloco.tasks.base import Task
+    from p2pdiloco.tasks.rl.checks import Rulebook
+    from p2pdiloco.tasks.rl.episodes import Episode
 
 _PROMPT = "In the beginning "
 _SAMPLE_TOKENS = 300
@@ -153,7 +153,7 @@ class _Scores(TypedDict, total=False):
 
 
 def _model_with(task: "Task", anchors: Sequence[Vector]) -> "Module":
-    from p2pdiloco.learn.run_model import set_weights
+    from p2pdiloco.models.run_model import set_weights
 
     model: Module = task.model()
     set_weights(model, task.spec, anchors)
@@ -182,7 +182,7 @@ def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scor
 
 def _rewards(spec: RunSpec, models: "Iterable[Module]") -> _Scores:
     """Mean of as many tasks as a step has trajectories, with each of the models."""
-    from p2pdiloco.rl.rules import rulebook_of
+    from p2pdiloco.tasks.rl.rules import rulebook_of
 
     rules = rulebook_of(spec, "evaluation", 0)
     tasks = replace(rules.tasks, num_groups=rules.tasks.num_trajectories, group_size=1)
@@ -196,8 +196,8 @@ def _rewards(spec: RunSpec, models: "Iterable[Module]") -> _Scores:
 
 
 def _played(model: "Module", rules: "Rulebook") -> "list[Episode]":
-    from p2pdiloco.rl.alone import play_step
     from p2pdiloco.rollout.engine import Engine, Limits
+    from p2pdiloco.tasks.rl.local_rollout import play_step
 
     limits = Limits(num_waiting_max=rules.tasks.num_trajectories)
     return play_step(Engine(model.eval(), limits, time.monotonic), rules)

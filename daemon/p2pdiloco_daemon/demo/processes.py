@@ -26,7 +26,7 @@ from p2pdiloco_bootstrap.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.invite import PREFIX
 from p2pdiloco_daemon.children.forkserver import ForkedProcess, Forkserver, reading
 from p2pdiloco_daemon.demo.forked_command import written_order
-from p2pdiloco_daemon.storage.place import IDENTITY_FILE
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 
 logger = logging.getLogger(__name__)
 

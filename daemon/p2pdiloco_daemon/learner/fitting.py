@@ -1,11 +1,11 @@
-"""Measures the learner's device, so that `p2pdiloco.learn.fit` can plan for it."""
+"""Measures the learner's device, so that `p2pdiloco.models.fit` can plan for it."""
 
 import time
 
 import torch
 
-from p2pdiloco.learn.fit import Device, Fit, Preferences, plan_fit
 from p2pdiloco.learn.inner_loop import bf16_is_faster
+from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.memory import free_memory_bytes

@@ -19,7 +19,7 @@ from typing import get_args
 
 import numpy as np
 
-from p2pdiloco.learn.fit import Preferences
+from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.child import Child
@@ -38,7 +38,6 @@ from p2pdiloco_daemon.learner.messages import (
     Idle,
     Install,
     Installed,
-    Learned,
     Message,
     Ready,
     ReleaseSnapshot,
@@ -46,6 +45,7 @@ from p2pdiloco_daemon.learner.messages import (
     Saving,
     SetPaused,
     ShardOpened,
+    ShareProcessed,
     SnapshotRefused,
     SnapshotTaken,
     Start,
@@ -65,7 +65,6 @@ __all__ = [
     "Fitted",
     "Idle",
     "Installed",
-    "Learned",
     "Learner",
     "LearnerEvent",
     "LearnerOptions",
@@ -73,6 +72,7 @@ __all__ = [
     "RoundLeft",
     "Saving",
     "ShardOpened",
+    "ShareProcessed",
     "Snapshot",
     "SnapshotRefused",
     "StepsDone",
@@ -123,7 +123,7 @@ class Died:
 
 
 @dataclass(frozen=True, slots=True)
-class Taught:
+class ShareQueued:
     """The learner was given episodes to learn from."""
 
 
@@ -139,11 +139,11 @@ LearnerEvent = (
     | ShardOpened
     | Fitted
     | Idle
-    | Learned
+    | ShareProcessed
     | Saving
     | CheckpointFailed
     | Died
-    | Taught
+    | ShareQueued
 )
 
 OnEvent = Callable[[LearnerEvent], None]
@@ -277,7 +277,7 @@ class Learner(ChildKeeper[Command, Message]):
 
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
         """A share of a step of an rl run, as packed episodes that have been checked; answered by
-        `Learned` once it has been learnt from or dropped, unless the learner dies. False if it is
+        `ShareProcessed` once it has been learnt from or dropped, unless the learner dies. False if it is
         not running.
         """
         child = self._ready_child()
@@ -286,7 +286,7 @@ class Learner(ChildKeeper[Command, Message]):
         for piece in pieces_of_share(step, episodes):
             child.send(piece)
         if episodes:
-            self._on_event(Taught())
+            self._on_event(ShareQueued())
         return True
 
     def pause(self) -> None:

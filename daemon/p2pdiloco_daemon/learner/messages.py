@@ -33,7 +33,7 @@ class Start:
     threads: int
     eval_every_steps: int
     preferences: str = "{}"
-    """A `p2pdiloco.learn.fit.Preferences` as JSON."""
+    """A `p2pdiloco.models.fit.Preferences` as JSON."""
     num_oom_kills: int = 0
     """How many learners before this one the system has killed for lack of memory."""
 
@@ -102,7 +102,7 @@ class Evaluate:
 
 @dataclass(frozen=True, slots=True)
 class Learn:
-    """A piece of a share of a step to learn from, see `pieces_of_share`; answered by `Learned` when
+    """A piece of a share of a step to learn from, see `pieces_of_share`; answered by `ShareProcessed` when
     the whole share has been learnt from or dropped. More pieces follow until one `is_last`.
     """
 
@@ -253,8 +253,8 @@ class Idle:
 
 
 @dataclass(frozen=True, slots=True)
-class Learned:
-    """What became of a share; see `p2pdiloco.rl.shares.Lesson`."""
+class ShareProcessed:
+    """What became of a share; see `p2pdiloco.tasks.rl.shares.ShareResult`."""
 
     step: int
     num_episodes: int
@@ -291,14 +291,14 @@ Message = (
     | ShardOpened
     | Fitted
     | Idle
-    | Learned
+    | ShareProcessed
     | Saving
     | CheckpointFailed
 )
 
 
 def pieces_of_share(step: int, episodes: Sequence[bytes]) -> Iterator[Learn]:
-    """Packed episodes (`p2pdiloco.rl.episodes`) as the commands that bring them."""
+    """Packed episodes (`p2pdiloco.tasks.rl.episodes`) as the commands that bring them."""
     whole = bytes(msgpack.packb(list(episodes)))
     for start in range(0, len(whole), PIECE_BYTES_MAX):
         end = start + PIECE_BYTES_MAX

@@ -23,17 +23,17 @@ from typing import Protocol, assert_never
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
-from p2pdiloco.learn.fit import Fit
 from p2pdiloco.learn.local_model import LocalModel, StepResult
-from p2pdiloco.learn.models import num_parameters
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.mixing import Continuation
-from p2pdiloco.rl.episodes import unpack
-from p2pdiloco.rl.shares import Shares
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Score, Task
+from p2pdiloco.tasks.rl.episodes import unpack
+from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
@@ -52,13 +52,13 @@ from p2pdiloco_daemon.learner.messages import (
     Install,
     Installed,
     Learn,
-    Learned,
     Ready,
     ReleaseSnapshot,
     RoundEnded,
     Saving,
     SetPaused,
     ShardOpened,
+    ShareProcessed,
     SnapshotRefused,
     SnapshotTaken,
     Start,
@@ -263,7 +263,7 @@ class LearnerProcess:
 
     def _tell_lessons(self) -> None:
         for lesson in self._shares.take_ended() if self._shares else ():
-            self._control.post(Learned(**asdict(lesson)))
+            self._control.post(ShareProcessed(**asdict(lesson)))
 
     def _blend(self, wanted: Blend) -> None:
         p = wanted.fragment

@@ -19,16 +19,16 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn import models, probes
-from p2pdiloco.learn.adapters import add_adapter
-from p2pdiloco.learn.checkpoint import (
+from p2pdiloco.models import presets, probes
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import (
     BUILT_IN_CODE,
     checkpoint_folder,
     load_checkpoint,
     weight_files,
 )
-from p2pdiloco.learn.fit import TRAINED_BYTES_PER_PARAMETER, Precision
-from p2pdiloco.learn.run_model import save_untrained
+from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
+from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.run_files import RunFiles, sha256_of
 from p2pdiloco.spec import (
@@ -89,7 +89,7 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
 
 def _precision_that_fits(inputs: Inputs) -> Precision:
     """From the configuration alone, before any weights are downloaded."""
-    config = models.build_config(inputs.model, inputs.draft.data.sequence_length)
+    config = presets.build_config(inputs.model, inputs.draft.data.sequence_length)
     with torch.device("meta"):
         size = AutoModelForCausalLM.from_config(config, **BUILT_IN_CODE).num_parameters()
     free, has_adapter = free_memory_bytes("cpu"), inputs.draft.adapter is not None
@@ -106,7 +106,7 @@ def _precision_that_fits(inputs: Inputs) -> Precision:
 def _original(inputs: Inputs, precision: Precision) -> PreTrainedModel:
     if inputs.model.checkpoint:
         return load_checkpoint(inputs.model.checkpoint, precision, warn=inputs.warnings.append)
-    model = models.build_model(inputs.model, inputs.draft.seed, inputs.draft.data.sequence_length)
+    model = presets.build_model(inputs.model, inputs.draft.seed, inputs.draft.data.sequence_length)
     probes.require_known_keys(model, inputs.model.config or ())
     return model
 
@@ -144,18 +144,18 @@ def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
 
 
 def _write_states(draft: RunSpec, model: PreTrainedModel, directory: Path) -> GenesisSpec:
-    shapes, embeddings = models.parameter_shapes(model), models.embedding_names(model)
+    shapes, embeddings = presets.parameter_shapes(model), presets.embedding_names(model)
     digests = []
     for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings):
         tensors = [model.get_parameter(slot.name).detach().numpy() for slot in fragment.slots]
         digests.append(write_genesis(directory, fragment.index, np.concatenate(tensors, axis=None)))
     return GenesisSpec(
-        num_parameters=models.num_parameters(model),
+        num_parameters=presets.num_parameters(model),
         tensors=tuple(
             TensorLayout(name=name, shape=shape, is_embedding=name in embeddings)
             for name, shape in shapes.items()
         ),
-        config=models.config_table(model) if draft.model.checkpoint else None,
+        config=presets.config_table(model) if draft.model.checkpoint else None,
         state_digests=tuple(digests),
     )
 

@@ -12,7 +12,7 @@ from p2pdiloco.data.paths import locate
 from p2pdiloco.data.records import DataReport, Example, Progress
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.checkpoint import load_config
+from p2pdiloco.models.checkpoint import load_config
 from p2pdiloco.spec import ModelSpec, RunSpec
 
 

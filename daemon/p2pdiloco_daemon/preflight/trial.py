@@ -18,19 +18,19 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.compress.codec import max_encoded_bytes
 from p2pdiloco.errors import P2PDilocoError, UserError, one_line
-from p2pdiloco.learn.fit import Device, Preferences, plan_fit, smallest_fit
 from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.learn.models import num_parameters
-from p2pdiloco.learn.probes import require_same_logits
-from p2pdiloco.learn.run_model import set_weights
+from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
+from p2pdiloco.models.presets import num_parameters
+from p2pdiloco.models.probes import require_same_logits
+from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import learning_rate_warning
-from p2pdiloco.rl.rules import rulebook_of, step_of
 from p2pdiloco.run_files import RunFiles, listed, training_shards
 from p2pdiloco.signed_spec import canonical_bytes, spec_from_bytes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
 from p2pdiloco_daemon.genesis import OUT_OF_MEMORY, REFUSED, Order
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes

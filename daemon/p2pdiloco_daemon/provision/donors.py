@@ -8,7 +8,7 @@ from math import inf
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.spec import RunFile
-from p2pdiloco_bootstrap.shelf import file_path
+from p2pdiloco_bootstrap.peer_api import file_path
 from p2pdiloco_daemon.exchange import Busy, Chunk, Exchange
 
 MEMBERS_ASKED_MAX = 16

@@ -5,17 +5,17 @@ from contextlib import suppress
 
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host
+from p2pdiloco_bootstrap.peer_api import MESSAGE_BYTES_MAX, add_files
 from p2pdiloco_bootstrap.serving import Traffic, new_application
-from p2pdiloco_bootstrap.shelf import MESSAGE_BYTES_MAX, add_files
 from p2pdiloco_daemon.network import Network
-from p2pdiloco_daemon.node import Expected
 from p2pdiloco_daemon.provision.provisioner import Provisioner
-from p2pdiloco_daemon.storage.holdings import Holdings
+from p2pdiloco_daemon.shell import Expected
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 
-async def find_members(network: Network, run_id: str, holdings: Holdings) -> list[str]:
+async def find_members(network: Network, run_id: str, storage: NodeStorage) -> list[str]:
     """The other members: those in the DHT, and those remembered on disk."""
-    remembered = await holdings.disk.run(holdings.load_peers)
+    remembered = await storage.disk.run(storage.load_peers)
     if (host := network.host) is None:
         return []
     found: list[str] = []

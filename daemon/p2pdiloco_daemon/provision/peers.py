@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.spec import RunFile
-from p2pdiloco_bootstrap.shelf import file_path
+from p2pdiloco_bootstrap.peer_api import file_path
 from p2pdiloco_daemon.exchange import Chunk, Exchange
 from p2pdiloco_daemon.fetch import KEPT, Gathering, NotGathered, gather_chunks
 from p2pdiloco_daemon.provision.donors import ANSWER_S, Donors

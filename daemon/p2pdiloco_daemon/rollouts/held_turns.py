@@ -3,7 +3,8 @@
 from collections import OrderedDict
 from dataclasses import dataclass
 
-from p2pdiloco.protocol.turns import HELD_MAX, Held, Holding, TurnId
+from p2pdiloco.protocol.wire import HELD_MAX
+from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
 
 HELD_BYTES_MAX = 64 << 20
 """Of packed episodes; an hour of turns of a small model. The oldest give way."""

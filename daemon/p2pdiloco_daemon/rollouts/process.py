@@ -25,10 +25,9 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.learn.models import has_adapter
 from p2pdiloco.learn.text import HubTokenizer, Tokenizer, open_tokenizer
+from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.optim.fragments import Fragment, fragments_of
-from p2pdiloco.rl.rules import rulebook_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
@@ -37,6 +36,7 @@ from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
@@ -99,7 +99,7 @@ class Control:
             raise EOFError from error
 
 
-class Answer:
+class OpenCompletion:
     """The text of one request as it grows: what may be shown of it, and where it stops."""
 
     def __init__(self, tokenizer: Tokenizer, stops: Sequence[str], prompt_tokens: int) -> None:
@@ -188,7 +188,7 @@ class RolloutProcess:
         self._start_tokens = start_tokens
         self._turns = turns
         self._clock = clock
-        self._answers: dict[str, Answer] = {}
+        self._answers: dict[str, OpenCompletion] = {}
         """By id of the request."""
         self._num_tokens = 0
         self._busy_s = 0.0
@@ -258,7 +258,7 @@ class RolloutProcess:
         except ValueError as error:
             self._control.post(Refused(wanted.id, str(error), is_busy=False))
         else:
-            self._answers[request.id] = Answer(
+            self._answers[request.id] = OpenCompletion(
                 self._tokenizer, json.loads(wanted.stops), len(request.prompt)
             )
 
@@ -319,7 +319,7 @@ class RolloutProcess:
         if self._clock() >= self._speeds_at + SPEEDS_PERIOD_S:
             self._tell_speeds()
 
-    def _tell(self, progress: Progress, answer: Answer) -> None:
+    def _tell(self, progress: Progress, answer: OpenCompletion) -> None:
         """Its tokens, up to a stop; and the end, if that is reached."""
         number, finish = int(progress.id), progress.finish
         tokens = [token.token for token in progress.tokens]

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.protocol.placement import QUEUED_PER_ROW
-from p2pdiloco.protocol.turns import Held, Holding, Load, TurnId
+from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
+from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_daemon.children.channel import MESSAGE_BYTES_MAX
 from p2pdiloco_daemon.children.child import Child
 from p2pdiloco_daemon.rollouts.held_turns import HeldTurns, Played

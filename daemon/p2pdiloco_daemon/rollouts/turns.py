@@ -13,13 +13,13 @@ from collections.abc import Callable
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, PeerError
-from p2pdiloco.protocol.turns import TurnId
-from p2pdiloco.rl.checks import Refusal, Rulebook, resume, story
-from p2pdiloco.rl.episodes import Episode, pack, unpack
-from p2pdiloco.rl.playing import Player, Turned
-from p2pdiloco.rl.replay import replay
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Progress, QueueFull
+from p2pdiloco.tasks.rl.checks import Refusal, Rulebook, check_transcript, resume
+from p2pdiloco.tasks.rl.dispatch.turns import TurnId
+from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
+from p2pdiloco.tasks.rl.playing import Player, Turned
+from p2pdiloco.tasks.rl.replay import replay
 from p2pdiloco_daemon.rollouts.messages import Check, Checked, Message, Play, Played, Refused
 
 
@@ -100,7 +100,7 @@ class Turns:
             resumed = resume(episode, rules)
             refusal = resumed if isinstance(resumed, Refusal) else None
         else:
-            refusal = story(episode, rules)
+            refusal = check_transcript(episode, rules)
         if refusal is None and wanted.replayed:
             models = {self._engine.version: self._engine.model}
             refusal = replay(episode, rules, models, self._engine.referee.margin)

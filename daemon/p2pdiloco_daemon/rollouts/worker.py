@@ -16,9 +16,9 @@ from typing import get_args
 import numpy as np
 
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.protocol import turns
-from p2pdiloco.protocol.turns import TurnId
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.dispatch import turns
+from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco_daemon.children.child import Child
 from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.children.keeper import ChildKeeper, kept_alive

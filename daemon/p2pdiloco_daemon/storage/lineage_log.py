@@ -54,7 +54,7 @@ class LineageLog:
         following: Sequence[Record],
         before: Weight | None,
     ) -> None:
-        """As `Holdings.load`: at once if the new lineage outweighs the one that is on disk."""
+        """As `NodeStorage.load`: at once if the new lineage outweighs the one that is on disk."""
         p, records = state.fragment, {record.version: record for record in vouching}
         weight = vouching[-1].weight if vouching else (0, 0)
         if before and (adopting := self._adopting.get(p)):

@@ -1,0 +1,77 @@
+"""`trl.SFTTrainer` with the model, adapter, optimizer and examples of one of our runs."""
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import numpy as np
+import torch
+from datasets import Dataset
+from peft import LoraConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, set_seed
+from trl import SFTConfig, SFTTrainer
+
+from p2pdiloco.data.records import Example
+from p2pdiloco.data.shards import Shard
+from p2pdiloco.data.stream import ShardStream
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.run_files import HELD_OUT_SHARD, RunFiles, training_shards
+from p2pdiloco.spec import RunSpec
+
+
+def sft_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, fit: Fit) -> SFTTrainer:
+    """It gets the batches that this node would; `first` is the first peer's directory."""
+    assert spec.adapter
+    files, inner = RunFiles.in_directory(first), spec.inner
+    stream = ShardStream(files.data, len(training_shards(spec)), spec.seed, node_key)
+    set_seed(spec.seed)
+    settings = SFTConfig(
+        output_dir=str(first.parent / "sft"),
+        max_steps=steps,
+        per_device_train_batch_size=fit.micro_batch_size,
+        gradient_accumulation_steps=inner.batch_size // fit.micro_batch_size,
+        gradient_checkpointing=fit.gradient_checkpointing,
+        learning_rate=inner.learning_rate,
+        lr_scheduler_type="constant_with_warmup",
+        warmup_steps=inner.warmup_steps,
+        adam_beta1=inner.betas[0],
+        adam_beta2=inner.betas[1],
+        weight_decay=inner.weight_decay,
+        max_grad_norm=inner.clip_norm,
+        max_length=spec.data.sequence_length,
+        train_sampling_strategy="sequential",
+        use_cpu=True,
+        bf16=False,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+    )
+    return SFTTrainer(
+        AutoModelForCausalLM.from_pretrained(files.base, dtype=torch.float32),
+        settings,
+        train_dataset=Dataset.from_list(_rows(stream.next_batch(steps * inner.batch_size))),
+        processing_class=AutoTokenizer.from_pretrained(files.tokenizer),
+        peft_config=LoraConfig(
+            task_type="CAUSAL_LM",
+            r=spec.adapter.rank,
+            lora_alpha=spec.adapter.alpha,
+            target_modules="all-linear",
+        ),
+    )
+
+
+@torch.no_grad()
+def held_out_loss(model: PreTrainedModel, first: Path) -> float:
+    """Nats per answer token, as transformers itself computes them."""
+    examples = Shard(RunFiles.in_directory(first).data / HELD_OUT_SHARD)
+    losses = [
+        model(**{key: torch.tensor([ids]) for key, ids in row.items()}).loss.item()
+        for row in _rows(examples)
+    ]
+    return float(np.average(losses, weights=[example.num_targets for example in examples]))
+
+
+def _rows(examples: Iterable[Example]) -> list[dict[str, list[int]]]:
+    return [
+        {"input_ids": e.tokens.tolist(), "labels": np.where(e.is_target, e.tokens, -100).tolist()}
+        for e in examples
+    ]

@@ -1,0 +1,122 @@
+"""What the learner's events add up to, for the status."""
+
+import logging
+from dataclasses import asdict, dataclass, field
+from math import isfinite
+
+from p2pdiloco_daemon.curve import Curve
+from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner.share_report import ShareReport
+from p2pdiloco_daemon.status import view
+
+logger = logging.getLogger(__name__)
+
+STILL_S = 60.0
+STILL_STEPS = 20
+"""A learner that has taken no step for so long, and for the time of so many, is said to stand
+still: many times what evaluations and checkpoints take."""
+
+
+@dataclass
+class LearnerReport:
+    """What the learner's events add up to."""
+
+    state: view.LearnerState = view.LearnerState.STARTING
+    step: int = 0
+    loss: float | None = None
+    held_out_loss: float | None = None
+    held_out_loss_per_token: float | None = None
+    fit: view.Fit | None = None
+    device: str | None = None
+    num_parameters: int | None = None
+    compute_s: float = 0.0
+    compute_queued_s: float = 0.0
+    stall_s: float = 0.0
+    stall_queued_s: float = 0.0
+    evaluation_s: float = 0.0
+    restarts: int = 0
+    last_error: str | None = None
+    paused: bool = False
+    saving: bool = False
+    """Whether its process is writing the inner checkpoint."""
+    stepped_at: float | None = None
+    """When its process last took a step; None before the first."""
+    losses: Curve = field(default_factory=Curve)
+    held_out: Curve = field(default_factory=Curve)
+    held_out_per_token: Curve = field(default_factory=Curve)
+    lessons: ShareReport = field(default_factory=ShareReport)
+
+    def take(self, event: learners.LearnerEvent, now: float) -> None:
+        match event:
+            case learners.Ready():
+                self.state, self.step = view.LearnerState.WAITING, event.step
+                self.device, self.num_parameters = event.device, event.num_parameters
+            case learners.StepsDone():
+                self.state, self.step = view.LearnerState.TRAINING, event.step
+                self.stepped_at = now
+                self.compute_s += event.step_s
+                self.compute_queued_s += event.step_queued_s
+                self.stall_s += event.stall_s
+                self.stall_queued_s += event.stall_queued_s
+                self.loss = _smoothed(self.loss, event.loss)
+                self.losses.add(event.step, event.loss)
+            case learners.Idle():
+                self.state = view.LearnerState.IDLE
+            case learners.ShareQueued() if self.state is view.LearnerState.IDLE:
+                self.state, self.stepped_at = view.LearnerState.TRAINING, now
+            case learners.Died():
+                self.state, self.last_error = view.LearnerState.RESTARTING, event.reason
+                self.restarts += 1
+                self.saving = False
+            case learners.Saving():
+                self.saving = event.under_way
+            case learners.CheckpointFailed():
+                self.last_error = event.reason
+            case _:
+                self._take_result(event)
+
+    def _take_result(self, event: learners.LearnerEvent) -> None:
+        match event:
+            case learners.Evaluated():
+                self.held_out_loss = event.loss
+                self.evaluation_s += event.seconds
+                self.held_out.add(event.step, event.loss)
+                self.held_out_loss_per_token = event.loss_per_token
+                self.held_out_per_token.add(event.step, event.loss_per_token)
+            case learners.Fitted():
+                self.fit = _fit(event)
+                logger.info("the learner computes in %s (%s)", self.fit.words, event.reason)
+            case learners.ShareProcessed():
+                self.lessons.take(event)
+            case _:
+                pass
+
+    def stands_still(self, now: float, step_s: float) -> bool:
+        """Whether it should train and has not for long, as a process that hangs or was stopped."""
+        return (
+            self.state is view.LearnerState.TRAINING
+            and not self.paused
+            and self.stepped_at is not None
+            and now - self.stepped_at > max(STILL_S, STILL_STEPS * step_s)
+        )
+
+    @property
+    def stall_share(self) -> float:
+        stall_s = self.stall_s - self.stall_queued_s
+        total_s = self.compute_s - self.compute_queued_s + stall_s
+        return stall_s / total_s if total_s > 0 else 0.0
+
+
+def _smoothed(before: float | None, sample: float) -> float:
+    """Begins anew after what is no number, as the loss of a step that was skipped may be."""
+    if before is None or not isfinite(before):
+        return sample
+    return 0.9 * before + 0.1 * sample
+
+
+def _fit(event: learners.Fitted) -> view.Fit:
+    words = (
+        f"{event.precision}, micro-batches of {event.micro_batch_size}, "
+        f"gradient checkpointing {'on' if event.gradient_checkpointing else 'off'}"
+    )
+    return view.Fit(**asdict(event), words=words)

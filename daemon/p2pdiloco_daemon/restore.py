@@ -1,0 +1,140 @@
+"""From a verified spec and a directory to a core that stands where its last life ended."""
+
+import logging
+import random
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pdiloco.node import Node
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Chain, Signer
+from p2pdiloco.protocol.state import NodeConfig
+from p2pdiloco.signed_spec import SignedSpec
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.strategies.gossip.settings import (
+    gossip_plan,
+    mixes_below_quorum,
+)
+from p2pdiloco_bootstrap import identity as identities
+from p2pdiloco_bootstrap.addresses import split_peer
+from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_daemon.node import SAVED_NODE, saved
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.replica import Replica
+
+RL_GRACE_S = 2.0
+"""What a round of an rl run waits for learners that are on their way: they all wait for its merge,
+and the next step's rollouts take longer than this."""
+
+INCARNATION_MAX = 1 << 53
+"""No clock and no number of lives comes near; what a file says beyond it is damage."""
+
+logger = logging.getLogger(__name__)
+
+
+def replica_of(spec: RunSpec, fragments: tuple[Fragment, ...]) -> Replica:
+    return Replica(
+        fragments,
+        outer_learning_rate=spec.outer.learning_rate,
+        outer_momentum=spec.outer.momentum,
+        wire=spec.sync.wire,
+        merge_rule=spec.sync.merge,
+        paced_inner_steps=spec.sync.inner_steps if spec.sync.slack_steps else None,
+        may_stand_still=spec.rl is not None,
+    )
+
+
+class _Signer:
+    """The core's view of the node's key and of the keys in peer ids."""
+
+    def __init__(self, identity: Identity) -> None:
+        self._identity = identity
+
+    def sign(self, data: bytes) -> bytes:
+        return self._identity.sign(data)
+
+    def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool:
+        return identities.verify(peer, data, signature)
+
+
+def restore_node(
+    storage: NodeStorage,
+    signed: SignedSpec,
+    identity: Identity,
+    node_dir: NodeDirectory,
+    now: float,
+) -> Node:
+    """The core with what an earlier life left on disk. Blocks."""
+    spec, signer = signed.spec, _Signer(identity)
+    assert spec.genesis
+    plan = gossip_plan(spec, signed.run_id)
+    chains = storage.resume(
+        signed.run_id, spec.genesis.state_digests, signer, unvouched=plan is not None
+    )
+    kept = storage.load_json(SAVED_NODE)
+    if not isinstance(kept, dict):
+        if kept is not None:
+            logger.warning("the kept ledger is damaged (%.80r); a new one begins", kept)
+        kept = {}
+    config = NodeConfig(
+        run_id=signed.run_id,
+        me=PeerId(identity.peer_id),
+        name=identity.peer_id[-8:],
+        incarnation=next_incarnation(kept.get("incarnation"), time.time()),
+        genesis_digests=spec.genesis.state_digests,
+        genesis_donors=tuple(
+            dict.fromkeys(PeerId(split_peer(address)[1]) for address in node_dir.bootstraps)
+        ),
+        times=SyncTimes(
+            inner_steps=spec.sync.inner_steps,
+            num_fragments=spec.sync.num_fragments,
+            overlap_steps=spec.sync.overlap_steps,
+            quorum=spec.sync.quorum,
+            grace_factor=spec.sync.grace_factor,
+            slack_steps=spec.sync.slack_steps,
+            grace_least_s=RL_GRACE_S if spec.rl else 0.0,
+        ),
+        term_merges=spec.sync.term_merges,
+        pacing=spec.sync.pacing,
+        pacing_tokens=spec.sync.pacing_tokens,
+        contributors_max=spec.limits.max_contributors,
+        gossip=plan,
+        mixes_below_quorum=mixes_below_quorum(spec),
+        blocks=spec.sync.strategy == "diloco",
+        rolls_out=spec.rl is not None,
+        protocol_version=spec.protocol_version,
+    )
+    node = _restore_ledger(config, signer, now, chains, kept.get("core"))
+    storage.store.save_json(SAVED_NODE, saved(node))
+    return node
+
+
+def next_incarnation(before: object, now: float) -> int:
+    """Above the last life's; `before` is what a file says of it, `now` is a clock's.
+
+    The clock helps where the file was lost: peers ignore a life that seems older than the last.
+    """
+    match before:
+        case int(last) if 0 <= last < INCARNATION_MAX:
+            return max(last + 1, int(now))
+        case _:
+            return int(now)
+
+
+def _restore_ledger(
+    config: NodeConfig,
+    signer: Signer,
+    now: float,
+    chains: Sequence[Chain | None],
+    core: Mapping[str, Any] | None,
+) -> Node:
+    """With the ledger that was kept, or with a new one where that cannot be read."""
+    try:
+        return Node(config, signer, random.Random(), now, chains, core)
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+        logger.warning("the kept ledger is damaged (%r); a new one begins", error)
+        return Node(config, signer, random.Random(), now, chains)

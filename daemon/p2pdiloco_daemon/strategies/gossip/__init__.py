@@ -1,0 +1,1 @@
+"""The I/O of gossip: vectors are exchanged with partners and mixed."""

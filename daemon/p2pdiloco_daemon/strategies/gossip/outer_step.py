@@ -1,0 +1,108 @@
+"""The arithmetic that ends a round of gossip. It runs in the worker thread."""
+
+from math import sqrt
+
+from p2pdiloco.compress.codec import decode, encode
+from p2pdiloco.optim.merge import norm
+from p2pdiloco.optim.mixing import (
+    Continuation,
+    WorkerState,
+    finish_round,
+    mix_gradients,
+    mix_parameters,
+)
+from p2pdiloco.protocol.actions import FinishRound
+from p2pdiloco.protocol.ids import MixId, PeerId
+from p2pdiloco_bootstrap.peer_api import MixVector
+from p2pdiloco_daemon.storage.replica import (
+    FragmentState,
+    Replica,
+    StaleBaseError,
+    Vector,
+    make_finite_state,
+    require_sound,
+)
+from p2pdiloco_daemon.strategies.gossip.vectors import MixSettings, Swap, Vectors
+
+
+class GossipOuterStep:
+    """A round ends by `continuation` and `finish`, or with a Mix2 by `cut` and `finish_cut`."""
+
+    def __init__(self, replica: Replica, vectors: Vectors, settings: MixSettings) -> None:
+        self._replica = replica
+        self._vectors = vectors
+        self._settings = settings
+        self._gradients: dict[int, Vector] = {}
+        """Our whole outer gradients, of rounds that were cut."""
+        self._distances: dict[int, tuple[float, float]] = {}
+        """By fragment: squared distance to partners, mean, and own squared length."""
+
+    @property
+    def distance(self) -> tuple[float, float] | None:
+        """The root mean square distance to the latest partners, and its ratio to our norm."""
+        if not self._distances:
+            return None
+        apart, length = map(sum, zip(*list(self._distances.values()), strict=True))
+        return sqrt(apart), sqrt(apart / length) if length else 0.0
+
+    def continuation(self, action: FinishRound) -> Continuation:
+        state, mixed = self._mixed_start(action)
+        settings = self._settings
+        return Continuation.of(_worker(state), mixed, settings.learning_rate, settings.momentum)
+
+    def finish(
+        self, action: FinishRound, continuation: Continuation, local: Vector
+    ) -> FragmentState:
+        state = self._base(action)
+        after = continuation.finish(_worker(state), local, self._settings.momentum)
+        return make_finite_state(action.fragment, action.version, after.start, after.momentum)
+
+    def cut(self, mix: MixId, local: Vector, partners: tuple[PeerId, ...]) -> Swap:
+        """All of a group mix the same vectors: ours is what the others decode. What is not mixed
+        stays as it was.
+        """
+        start = self._vectors.offered(MixId(mix.fragment, mix.round, "start")).own
+        wire = self._settings.outer_wire
+        part = self._settings.outer_parts[mix.fragment]
+        gradient = start - local
+        payload = encode(part.take(gradient), wire)
+        own = decode(payload, part.layout.size, wire)
+        self._gradients[mix.fragment] = gradient
+        swap = Swap(mix, own, partners)
+        swap.coded[self._settings.me] = None, (MixVector(None, payload), own)
+        return swap
+
+    def finish_cut(self, action: FinishRound) -> FragmentState:
+        p, settings = action.fragment, self._settings
+        state, mixed = self._mixed_start(action)
+        swap = self._vectors.offered(MixId(p, action.round, "outer"))
+        assert action.outers
+        part, mine = self._settings.outer_parts[p], {settings.me: swap.own}
+        mixed_part = mix_gradients(
+            settings.me, mine | swap.theirs, action.outers, part.layout, settings.merge_rule
+        )
+        gradient = part.put(self._gradients.pop(p), mixed_part)
+        after = finish_round(
+            _worker(state), mixed, gradient, settings.learning_rate, settings.momentum
+        )
+        return make_finite_state(p, action.version, after.start, after.momentum)
+
+    def _mixed_start(self, action: FinishRound) -> tuple[FragmentState, Vector]:
+        state = self._base(action)
+        exchanged = self._vectors.offered(MixId(action.fragment, action.round, "start")).exchanged()
+        require_sound(state)
+        counted = [exchanged[peer] for peer in action.starts.partners if peer in exchanged]
+        if counted:
+            apart = sum(norm(link.theirs - link.mine) ** 2 for link in counted) / len(counted)
+            self._distances[action.fragment] = apart, norm(state.anchor) ** 2
+        return state, mix_parameters(state.anchor, action.starts, exchanged)
+
+    def _base(self, action: FinishRound) -> FragmentState:
+        state = self._replica.state(action.fragment)
+        if state is None or state.version != action.round:
+            raise StaleBaseError(f"fragment {action.fragment} is no longer in round {action.round}")
+        return state
+
+
+def _worker(state: FragmentState) -> WorkerState:
+    return WorkerState(state.anchor, state.momentum)

@@ -1,0 +1,1 @@
+"""The I/O that a task needs beside its learner. Text and chat need none."""

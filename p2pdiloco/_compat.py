@@ -1,0 +1,164 @@
+"""Keeps the names of earlier releases working after a move or a rename. Our code uses none of them.
+
+An old module is the same object as its successor, so `isinstance` and patching work across both.
+"""
+
+import sys
+from collections.abc import Sequence
+from functools import partial, reduce
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pkgutil import resolve_name
+from types import ModuleType
+
+RENAMED = {
+    # Old module: new module. A package stands for its modules too.
+    "learn.models": "models.presets",
+    "protocol.calibration": "pacing.calibration",
+    "protocol.contributor": "strategies.quorum.contributor",
+    "protocol.dealing": "tasks.rl.dispatch.share_assignment",
+    "protocol.election": "strategies.quorum.election",
+    "protocol.fallback": "strategies.gossip.below_quorum",
+    "protocol.follower": "strategies.quorum.follower",
+    "protocol.gossip": "strategies.gossip.rounds",
+    "protocol.links": "strategies.gossip.pair_exchange",
+    "protocol.naming": "protocol.ids",
+    "protocol.node": "node",
+    "protocol.pacer": "pacing.pacer",
+    "protocol.pacing": "pacing.schedule",
+    "protocol.pauses": "protocol.backoff",
+    "protocol.placement": "tasks.rl.dispatch.placement",
+    "protocol.policies": "pacing.policies",
+    "protocol.replicas": "tasks.rl.dispatch.replicas",
+    "protocol.round": "strategies.quorum.round",
+    "protocol.scores": "tasks.rl.dispatch.scores",
+    "protocol.standing": "tasks.rl.dispatch.reputation",
+    "protocol.synchronizer": "strategies.quorum.synchronizer",
+    "protocol.topology": "strategies.gossip.topology",
+    "protocol.trajectories": "tasks.rl.dispatch.trajectories",
+    "protocol.transfer": "strategies.quorum.transfer",
+    "protocol.turns": "tasks.rl.dispatch.turns",
+    "protocol.waiting": "tasks.rl.dispatch.timeout",
+    "protocol.window": "tasks.rl.dispatch.concurrency",
+    "rl": "tasks.rl",
+    "rl.alone": "tasks.rl.local_rollout",
+    "rl.harvest": "tasks.rl.episode_buffer",
+    "simulation.errands": "simulation.handlers",
+    "simulation.lies": "simulation.byzantine",
+    # Current module and old name: new name, with its module if that is another one.
+    "node:LOSS_SMOOTHING": "protocol.learner:LOSS_SMOOTHING",
+    "node:NO_HEAD": "protocol.heartbeats:NO_HEAD",
+    "node:UNSAVED": "strategies.gossip.strategy:UNSAVED",
+    "pacing.calibration:Answer": "LatencySample",
+    "protocol.backoff:Pauses": "Backoff",
+    "protocol.register:Pursuit": "PendingCatchUp",
+    "protocol.state:AT_ONCE_MAX": "strategies.quorum.state:AT_ONCE_MAX",
+    "protocol.state:DEAD_ENDS_MAX": "strategies.quorum.state:DEAD_ENDS_MAX",
+    "protocol.state:DRAWINGS_KEPT": "strategies.quorum.state:DRAWINGS_KEPT",
+    "protocol.state:NUM_DEPUTIES": "strategies.quorum.state:NUM_DEPUTIES",
+    "protocol.state:NodeState": "strategies.quorum.state:QuorumState",
+    "protocol.state:Post": "Lease",
+    "protocol.state:REST_MAX_S": "strategies.quorum.state:REST_MAX_S",
+    "simulation.byzantine:Forger": "InvalidRecordSender",
+    "simulation.byzantine:Liar": "InvalidSender",
+    "simulation.handlers:Errands": "ActionHandlers",
+    "strategies.gossip.below_quorum:Fallback": "BelowQuorum",
+    "strategies.gossip.below_quorum:Stage": "BlendStage",
+    "strategies.gossip.pair_exchange:Links": "PairExchanges",
+    "strategies.gossip.rounds:MixEvent": "protocol.events:MixEvent",
+    "strategies.gossip.rounds:Stage": "GossipStage",
+    "strategies.gossip.topology:GossipPlan": "protocol.mixing_plan:GossipPlan",
+    "strategies.gossip.topology:Topology": "protocol.mixing_plan:Topology",
+    "strategies.quorum.contributor:hand_over": "protocol.learner:hand_over",
+    "strategies.quorum.contributor:learner_started": "protocol.learner:learner_started",
+    "strategies.quorum.contributor:steps_done": "protocol.learner:steps_done",
+    "strategies.quorum.follower:ANSWER_S": "protocol.state_fetcher:ANSWER_S",
+    "strategies.quorum.follower:PURSUITS_MAX": "protocol.state_fetcher:CATCH_UPS_MAX",
+    "strategies.quorum.round:Stage": "RoundStage",
+    "tasks.rl.checks:story": "check_transcript",
+    "tasks.rl.dispatch.concurrency:Window": "ConcurrencyLimit",
+    "tasks.rl.dispatch.reputation:Record": "WorkerRecord",
+    "tasks.rl.dispatch.reputation:Standing": "WorkerReputation",
+    "tasks.rl.dispatch.share_assignment:Dealing": "ShareAssignment",
+    "tasks.rl.dispatch.share_assignment:Learner": "ShareRecipient",
+    "tasks.rl.dispatch.timeout:Waiting": "DispatcherTimeout",
+    "tasks.rl.dispatch.trajectories:Stage": "TrajectoryStage",
+    "tasks.rl.episode_buffer:Harvest": "EpisodeBuffer",
+    "tasks.rl.shares:Lesson": "ShareResult",
+    # Current class and old member: new member, or the path to it from an instance.
+    "node:Node.fallback": "strategy.below_quorum",
+    "node:Node.follower": "strategy.fetcher",
+    "node:Node.gossiper": "strategy.gossiper",
+    "node:Node.synchronizer": "strategy.synchronizer",
+    "strategies.gossip.rounds:Gossiper.look_around": "poll",
+    "protocol.state_fetcher:StateFetcher.look_around": "poll",
+    "protocol.state_fetcher:StateFetcher.of_no_use": "back_off",
+    "strategies.quorum.state:QuorumState.is_of_use": "is_eligible",
+    "strategies.quorum.state:QuorumState.post": "synchronizer_of",
+    "strategies.quorum.state:QuorumState.review_posts": "review_leases",
+    "strategies.quorum.synchronizer:Synchronizer.look_around": "poll",
+    "strategies.quorum.synchronizer:Synchronizer.look_for_posts": "update_owned",
+    "strategies.quorum.synchronizer:Synchronizer.lose_patience": "check_timeout",
+    "strategies.quorum.synchronizer:Synchronizer.pass_over": "skip_synchronizer",
+    "tasks.rl.checks:Reason.WRONG_STORY": "WRONG_TRANSCRIPT",
+    "tasks.rl.dispatch.reputation:WorkerReputation.dawdled": "timed_out",
+}
+
+_ROOT = "p2pdiloco."
+
+
+class OldNameFinder(MetaPathFinder):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not fullname.startswith(_ROOT):
+            return None
+        name = fullname.removeprefix(_ROOT)
+        package, _, module = name.partition(".")
+        if name in RENAMED or (package in RENAMED and PathFinder.find_spec(fullname, path)):
+            successor = RENAMED.get(name) or f"{RENAMED[package]}.{module}"
+            return ModuleSpec(fullname, _SuccessorLoader(), origin=_ROOT + successor)
+        spec = PathFinder.find_spec(fullname, path) if _old_names(fullname) else None
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _AliasingLoader(fullname, spec.loader.path)
+        return spec
+
+
+class _SuccessorLoader(Loader):
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ and module.__spec__.origin
+        sys.modules[module.__name__] = import_module(module.__spec__.origin)
+
+
+class _AliasingLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        for old, new in _old_names(self.name).items():
+            class_name, _, name = old.rpartition(".")
+            owner = getattr(module, class_name) if class_name else module
+            if ":" in new:  # Resolved on use, because the other module may import this one.
+                vars(module)["__getattr__"] = partial(_moved_out, self.name)
+            elif hasattr(owner, new):
+                setattr(owner, name, getattr(owner, new))
+            else:
+                setattr(owner, name, property(partial(_follow, new)))
+
+
+def _old_names(module: str) -> dict[str, str]:
+    prefix = f"{module.removeprefix(_ROOT)}:"
+    return {old.removeprefix(prefix): new for old, new in RENAMED.items() if old.startswith(prefix)}
+
+
+def _moved_out(module: str, name: str) -> object:
+    if new := _old_names(module).get(name):
+        return resolve_name(_ROOT + new)
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+def _follow(path: str, instance: object) -> object:
+    """Returns None where the path ends early, as for the gossiper of a node that merges."""
+    return reduce(lambda value, name: getattr(value, name, None), path.split("."), instance)
+
+
+sys.meta_path.insert(0, OldNameFinder())

@@ -1,0 +1,1 @@
+"""Models: presets, checkpoints, adapters, and how they fit a machine."""

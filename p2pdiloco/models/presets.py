@@ -1,0 +1,153 @@
+"""Causal language models: presets, any transformers configuration, any checkpoint.
+
+What is trained is float32: all weights, or those of an adapter (`adapters.py`).
+"""
+
+import json
+from collections.abc import Mapping
+
+import torch
+from huggingface_hub.errors import StrictDataclassError
+from pydantic import JsonValue
+from transformers import AutoConfig, AutoModelForCausalLM, LlamaConfig, PretrainedConfig
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_checkpoint, load_config
+from p2pdiloco.spec import ModelSpec
+
+BYTE_VOCABULARY = 256
+
+_PRESETS: Mapping[str, Mapping[str, int]] = {
+    "tiny": {
+        "hidden_size": 128,
+        "num_hidden_layers": 5,
+        "num_attention_heads": 4,
+        "intermediate_size": 344,
+    },
+    "small": {
+        "hidden_size": 384,
+        "num_hidden_layers": 6,
+        "num_attention_heads": 6,
+        "intermediate_size": 1024,
+    },
+}
+"""Byte-level Llamas with tied embeddings: 1.02 and 10.7 million parameters."""
+
+
+_NOT_ARCHITECTURE = ("architectures", "dtype", "transformers_version", "_name_or_path")
+"""What a config.json says about its file rather than about the model."""
+
+
+def build_model(spec: ModelSpec, seed: int, sequence_length: int) -> torch.nn.Module:
+    """The model with float32 weights on the CPU, in training mode.
+
+    New weights depend on the seed alone on one machine, but not across instruction sets: a run's
+    genesis weights are made once and handed out as data. `sequence_length` is the trained length;
+    a preset knows no positions beyond it, because RoPE does not reach beyond what was trained.
+    """
+    config = build_config(spec, sequence_length)
+    model: torch.nn.Module
+    if spec.checkpoint is not None:
+        model = load_checkpoint(spec.checkpoint)
+        return model
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        model = AutoModelForCausalLM.from_config(config, dtype=torch.float32, **BUILT_IN_CODE)
+    return model.train()
+
+
+def build_config(spec: ModelSpec, sequence_length: int) -> PretrainedConfig:
+    """The transformers configuration of a preset, a `config` table or a checkpoint."""
+    if spec.preset is None:
+        config = (
+            _config_from_table(spec.config) if spec.config else load_config(str(spec.checkpoint))
+        )
+        _check_positions(config, sequence_length)
+        return config
+    return LlamaConfig(
+        vocab_size=BYTE_VOCABULARY,
+        max_position_embeddings=sequence_length,
+        tie_word_embeddings=True,
+        bos_token_id=None,
+        eos_token_id=None,
+        **_PRESETS[spec.preset],
+    )
+
+
+def config_table(model: torch.nn.Module) -> dict[str, JsonValue]:
+    """The model's configuration as `ModelSpec.config` takes it."""
+    table = json.loads(model.config.to_json_string(use_diff=True))  # type: ignore[union-attr, operator]
+    return {name: value for name, value in table.items() if name not in _NOT_ARCHITECTURE}
+
+
+def has_adapter(model: torch.nn.Module) -> bool:
+    return hasattr(model, "peft_config")
+
+
+def trained_parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    """The tensors that make up the fragments: under an adapter its own, else all."""
+    return {
+        name: p for name, p in model.named_parameters() if p.requires_grad or not has_adapter(model)
+    }
+
+
+def parameter_shapes(model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
+    """Name and shape of every trained tensor; tied tensors appear once, under their first name."""
+    return {name: tuple(parameter.shape) for name, parameter in trained_parameters(model).items()}
+
+
+def num_parameters(model: torch.nn.Module) -> int:
+    """Trained scalars; tied tensors count once."""
+    return sum(parameter.numel() for parameter in trained_parameters(model).values())
+
+
+def embedding_names(model: torch.nn.Module) -> frozenset[str]:
+    """The tensors with a row per token or position: embeddings and, where it is not tied, the head.
+
+    Rows of one token point the same way on all learners, so these tensors are merged by plain mean.
+    """
+    tables = [module for module in model.modules() if isinstance(module, torch.nn.Embedding)]
+    weights = [table.weight for table in tables] + _head_weights(model)
+    return frozenset(
+        name
+        for name, parameter in trained_parameters(model).items()
+        if any(parameter is weight for weight in weights)
+    )
+
+
+def _head_weights(model: torch.nn.Module) -> list[torch.nn.Parameter]:
+    find_head = getattr(model, "get_output_embeddings", None)
+    head = find_head() if find_head is not None else None
+    return [] if head is None else [head.weight]
+
+
+def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
+    options = PretrainedConfig._decode_special_floats(dict(table))
+    model_type = options.pop("model_type", None)
+    if not isinstance(model_type, str):
+        raise UserError(
+            "model.config needs model_type, the name of a transformers architecture such as"
+            f' "llama" or "qwen3_moe"; got {model_type!r}'
+        )
+    try:
+        config = AutoConfig.for_model(model_type, **options)
+    except (KeyError, ValueError, TypeError, StrictDataclassError) as error:
+        raise UserError(
+            f"model.config does not describe a {model_type!r} model of transformers:"
+            f" {one_line(error)}"
+        ) from error
+    if type(config) not in AutoModelForCausalLM._model_mapping:
+        raise UserError(
+            f"model.config.model_type {model_type!r} is no causal language model;"
+            ' choose an architecture such as "llama"'
+        )
+    return config
+
+
+def _check_positions(config: PretrainedConfig, sequence_length: int) -> None:
+    positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+    if positions is not None and 0 < positions < sequence_length:
+        raise UserError(
+            f"data.sequence_length is {sequence_length}, but the model knows {positions} positions;"
+            " shorten the sequences or raise max_position_embeddings"
+        )

@@ -1,0 +1,120 @@
+"""Short passes that show whether a model can be trained, and how much memory that takes."""
+
+import difflib
+import inspect
+import re
+import sys
+from collections.abc import Collection
+
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.adapters import linear_layers
+from p2pdiloco.models.presets import num_parameters
+from p2pdiloco.spec import Footprint
+
+PROBE_TOKENS = 8
+"""The shortest sequence that a spec allows."""
+
+_LOGIT_COPIES = 3
+"""The backward pass of the loss holds log-probabilities and two gradients of their size."""
+
+
+@torch.no_grad()
+def probe_logits(model: PreTrainedModel) -> Tensor:
+    """float32 [PROBE_TOKENS, V] for fixed tokens. UserError unless they are finite and causal."""
+    tokens = _probe(model)
+    half = PROBE_TOKENS // 2
+    changed = torch.cat([tokens[:, :half], tokens[:, :half]], dim=1)
+    model.eval()
+    logits: Tensor = model(input_ids=tokens, use_cache=False).logits[0].float()
+    others = model(input_ids=changed, use_cache=False).logits[0].float()
+    model.train()
+    if not logits.isfinite().all():
+        raise UserError("the model's logits are not finite; its weights hold NaN or are damaged")
+    if not _close(logits[:half], others[:half], model):
+        raise UserError(
+            f"this {model.config.model_type} model is not causal: it sees the tokens that it "
+            "should predict; choose a decoder such as Llama, Qwen or GPT-2"
+        )
+    return logits
+
+
+def require_same_logits(rebuilt: PreTrainedModel, expected: Tensor) -> float:
+    """The largest difference from the original's `probe_logits`; UserError beyond rounding."""
+    logits = probe_logits(rebuilt)
+    difference = float((logits - expected).abs().max())
+    if not _close(logits, expected, rebuilt):
+        raise UserError(
+            f"a node would not rebuild this model faithfully: its logits differ by {difference:.3g}"
+            " from the original's; choose another architecture"
+        )
+    return difference
+
+
+def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
+    """UserError for a key of `model.config` that nothing reads; transformers keeps it silently."""
+    modules = {kind.__module__ for kind in (type(model), *type(model.config).__mro__[:-1])}
+    source = "".join(inspect.getsource(sys.modules[name]) for name in modules)
+    defaults = type(model.config)()
+    for key in keys:
+        is_read = re.search(rf"""(config\.|["']){re.escape(key)}\b""", source)
+        if not (hasattr(defaults, key) or is_read):
+            near = difflib.get_close_matches(key, list(defaults.to_dict()), n=1)
+            raise UserError(
+                f"model.config.{key}: unknown key for {model.config.model_type}; "
+                + (f"did you mean {near[0]}?" if near else "remove it")
+            )
+
+
+@torch.no_grad()
+def is_untrained_token(model: PreTrainedModel, token: int) -> bool:
+    """Tokens that never occurred in pre-training end up with nearly the same row in the head, so
+    nothing below the head can favour one of them."""
+    rows = model.get_output_embeddings().weight
+    if token >= len(rows):
+        return True
+    distances = torch.cat([(part - rows[token]).norm(dim=1) for part in rows.split(4096)])
+    return int((distances <= 0.01 * distances.median()).sum()) > 1
+
+
+def measure_footprint(model: PreTrainedModel, example_tokens_max: int) -> Footprint:
+    """Counts what autograd keeps for the backward pass. Attention that is not fused needs more
+    than this for long sequences."""
+    weights = {value.untyped_storage().data_ptr() for value in model.parameters()}
+    kept: dict[int, int] = {}
+
+    def keep(tensor: Tensor) -> Tensor:
+        storage = tensor.untyped_storage()
+        if storage.data_ptr() not in weights:
+            kept[storage.data_ptr()] = storage.nbytes() // tensor.element_size()
+        return tensor.detach()
+
+    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+        logits = model(input_ids=_probe(model), use_cache=False).logits
+    layers, head = sum(kept.values()) // PROBE_TOKENS, _LOGIT_COPIES * logits.shape[-1]
+    depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
+    checkpointed = layers
+    if model.supports_gradient_checkpointing:
+        width = model.get_input_embeddings().embedding_dim
+        checkpointed = min(layers, depth * width + 2 * layers // depth)
+    linear = (layer.get_parameter("weight") for layer in linear_layers(model).values())
+    return Footprint(
+        num_frozen_parameters=model.num_parameters() - num_parameters(model),
+        num_quantizable_parameters=sum(w.numel() for w in linear if not w.requires_grad),
+        activation_bytes_per_token=4 * (layers + head),
+        checkpointed_bytes_per_token=4 * (checkpointed + head),
+        example_tokens_max=example_tokens_max,
+    )
+
+
+def _probe(model: PreTrainedModel) -> Tensor:
+    size = model.get_input_embeddings().num_embeddings
+    return torch.linspace(size // 8, size // 2, PROBE_TOKENS).long()[None]
+
+
+def _close(one: Tensor, other: Tensor, model: PreTrainedModel) -> bool:
+    share = 1e-4 if model.dtype == torch.float32 else 5e-2
+    return bool((one - other).abs().max() <= share * other.abs().max())

@@ -1,0 +1,119 @@
+"""The model of a run as every peer rebuilds it, from the signed spec and the run's files.
+
+A model is its trained tensors, which travel as fragments, and the rest: the frozen base under an
+adapter, *fixed* tensors (persistent buffers, frozen A matrices), and generation settings.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import torch
+from safetensors.torch import load_file, save_file
+from transformers import GenerationConfig, PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.adapters import a_matrices, add_adapter
+from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.presets import build_model, parameter_shapes
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.outer import Vector
+from p2pdiloco.run_files import RunFiles, listed
+from p2pdiloco.spec import RunSpec
+
+if TYPE_CHECKING:
+    from peft import PeftModel
+
+_FIXED = "fixed.safetensors"
+_GENERATION = "generation_config.json"
+
+
+@dataclass(frozen=True, slots=True)
+class RunModel:
+    """`adapter` is peft's view of the same model, where the run has one."""
+
+    model: PreTrainedModel
+    adapter: "PeftModel | None"
+
+    def save_adapter(self, folder: Path, base: str) -> None:
+        """Writes the adapter alone; `base` is where its users find the checkpoint."""
+        assert self.adapter is not None
+        self.adapter.active_peft_config.base_model_name_or_path = base
+        self.model.name_or_path = self.model.config.name_or_path = base
+        self.adapter.save_pretrained(folder, save_embedding_layers=False)
+
+    def save_merged(self, folder: Path, precision: Precision, end_tokens: Sequence[int]) -> None:
+        """Writes a plain checkpoint, which stops at `end_tokens` too."""
+        model = self.model if self.adapter is None else self.adapter.merge_and_unload()
+        settings = model.generation_config
+        own = settings.eos_token_id
+        known = [own] if isinstance(own, int) else own or []
+        if added := sorted(set(end_tokens) - set(known)):
+            settings.eos_token_id = [*known, *added]
+        # Many checkpoints have settings that transformers loads but refuses to save.
+        model.generation_config = GenerationConfig()
+        (model.bfloat16() if precision == "bf16" else model).save_pretrained(folder)
+        settings.to_json_file(folder / _GENERATION)
+
+
+def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
+    """At the owner's: writes the fixed tensors and the generation settings of the original."""
+    files.model.mkdir(parents=True, exist_ok=True)
+    model.generation_config.to_json_file(files.model / _GENERATION)
+    if fixed := _fixed_tensors(model, spec):
+        copies = {name: value.detach().contiguous().clone() for name, value in fixed.items()}
+        save_file(copies, files.model / _FIXED)
+
+
+def rebuild_model(
+    spec: RunSpec, files: RunFiles, precision: Precision = "float32", device: str = "cpu"
+) -> RunModel:
+    """Everything but the values of the trained tensors. `precision` is that of the frozen base."""
+    if spec.adapter:
+        model = load_checkpoint(str(files.base), precision, device)
+        adapter = add_adapter(model, spec.adapter, spec.seed)
+    else:
+        model = build_model(spec.architecture, spec.seed, spec.data.sequence_length).to(device)
+        adapter = None
+    _require_layout(model, spec)
+    if listed(spec, f"model/{_GENERATION}"):
+        model.generation_config = GenerationConfig.from_pretrained(files.model)
+    if listed(spec, f"model/{_FIXED}"):
+        fixed = load_file(files.model / _FIXED)
+        for name, tensor in _fixed_tensors(model, spec).items():
+            tensor.detach().copy_(fixed[name])
+    return RunModel(model, adapter)
+
+
+@torch.no_grad()
+def set_weights(model: PreTrainedModel, spec: RunSpec, anchors: Sequence[Vector]) -> None:
+    """Sets the trained tensors from one float32 vector per fragment."""
+    for fragment, anchor in zip(fragments_of(spec), anchors, strict=True):
+        for slot in fragment.slots:
+            model.get_parameter(slot.name).copy_(torch.tensor(anchor[slot.span]).view(slot.shape))
+
+
+def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:
+    if spec.adapter:  # the base brings its own buffers
+        return a_matrices(model) if spec.adapter.freeze_a else {}
+    persistent = model.state_dict().keys()
+    return {name: buffer for name, buffer in model.named_buffers() if name in persistent}
+
+
+def _require_layout(model: PreTrainedModel, spec: RunSpec) -> None:
+    """Versions of transformers and peft differ in how they name and shape tensors."""
+    assert spec.genesis
+    signed = {(tensor.name, tensor.shape) for tensor in spec.genesis.tensors}
+    if differing := signed ^ set(parameter_shapes(model).items()):
+        owners = spec.manifest.versions if spec.manifest else {}
+        versions = "; ".join(
+            f"{name} {version(name)} here, {owners.get(name, 'unknown')} at the owner's"
+            for name in ("transformers", "peft")
+        )
+        raise UserError(
+            f"the model built here differs from the run's in {min(differing)[0]} ({versions}); "
+            "install the owner's versions"
+        )

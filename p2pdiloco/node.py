@@ -1,0 +1,238 @@
+"""The node: one state machine from events to actions.
+
+    actions = node.handle(event, now)      # and again at node.deadline, with Woke
+
+`now` is a monotonic time in seconds. This file does what every run needs, and passes the rest to
+the run's strategy. Nothing here waits: every wait is a deadline or an event still to come.
+"""
+
+import random
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.pacing.pacer import Pacer, policy_called
+from p2pdiloco.protocol import events, learner
+from p2pdiloco.protocol.actions import Action
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Ledger
+from p2pdiloco.protocol.lineage import Chain, Record, Signer
+from p2pdiloco.protocol.membership import Membership
+from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.state import Condition, NodeConfig
+from p2pdiloco.protocol.wire import (
+    Heartbeat,
+    Left,
+    Message,
+)
+from p2pdiloco.strategies.selection import strategy_of
+
+EVENTS_KEPT = 200
+"""The newest events, for replay in a test; each may hold a message of up to 64 KiB."""
+JOIN_PATIENCE_S = 5.0
+"""A node without state that was told of members waits so long for their heartbeats before it takes
+the genesis weights.
+"""
+FAREWELLS_MAX = 64
+"""Who leaves does not open a connection to everybody in a large swarm."""
+STOPPED = "the node was stopped before they were merged"
+
+
+class Node:
+    """`chains` and `saved` are what an earlier life of this node left on disk, if anything."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        signer: Signer,
+        rng: random.Random,
+        now: float,
+        chains: Sequence[Chain | None] = (),
+        saved: Mapping[str, Any] | None = None,
+    ):
+        num = len(config.genesis_digests)
+        held = list(chains) or [None] * num
+        registers = [Register(p, chain) for p, chain in enumerate(held)]
+        strategy = strategy_of(config)
+        self.state = strategy.state_type(
+            config,
+            signer,
+            rng,
+            now,
+            registers,
+            Membership(config.me),
+            Ledger(num),
+            Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
+        )
+        self.strategy = strategy(self.state)
+        self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
+        self._genesis_at: float | None = None
+        if saved:
+            self._resume_ledger(saved)
+
+    def handle(self, event: events.Event, now: float) -> list[Action]:
+        """Takes in one event; returns what is to be done, in order."""
+        state = self.state
+        assert now >= state.now, f"time went back by {state.now - now} s"
+        state.now = now
+        self.history.append((now, event))
+        if not state.gone:
+            self.strategy.before_event()
+            self._dispatch(event)
+        if not state.gone:
+            self.strategy.after_event(event)
+            self._poll()
+        actions, state.out = state.out, []
+        return actions
+
+    @property
+    def deadline(self) -> float | None:
+        """When to call `handle` with Woke if nothing happens before; None after leaving."""
+        if self.state.gone:
+            return None
+        heartbeat, round_ = self.strategy.heartbeats.deadline, self.strategy.deadline
+        return heartbeat if round_ is None else min(heartbeat, round_)
+
+    @property
+    def condition(self) -> Condition:
+        state = self.state
+        if state.gone:
+            return Condition.LEFT
+        if not all(r.chain for r in state.registers):
+            return Condition.FETCHING
+        if state.settling:
+            return Condition.SETTLED
+        alone = not state.membership.ready(state.now)
+        return Condition.ISOLATED if alone else Condition.TRAINING
+
+    @property
+    def is_settled(self) -> bool:
+        """Settling was asked for, no newer version is known of or on its way, and the learner, if
+        it lives, has received what we hold: so the ledger is final as well.
+        """
+        state = self.state
+        return (
+            state.settling
+            and not self.strategy.is_busy
+            and all(
+                not r.busy
+                and not state.better_heads(r)
+                and (r.installed == r.version or not state.learner_alive)
+                for r in state.registers
+            )
+        )
+
+    def save(self) -> dict[str, Any]:
+        """What a later life needs to keep the ledger exact, as plain data."""
+        installed = [r.installed for r in self.state.registers]
+        return {"ledger": self.state.ledger.save(), "installed": installed}
+
+    def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
+        """What a donor answers to FetchRecords, ascending."""
+        chain = self.state.registers[fragment].chain
+        return tuple(r for r in chain.records if r.version > version) if chain else ()
+
+    def _resume_ledger(self, saved: Mapping[str, Any]) -> None:
+        ledger = self.state.ledger = Ledger.load(saved["ledger"])
+        for register, installed in zip(self.state.registers, saved["installed"], strict=True):
+            p = register.index
+            learner.lose_pending(self.state, p, installed, STOPPED)
+            for record in register.chain.records if register.chain else ():
+                ledger.revise(p, record.version, record.tokens_of(self.state.me))
+        self.strategy.ledger_restored()
+
+    def _dispatch(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
+        state, strategy = self.state, self.strategy
+        match event:
+            case events.Woke():
+                pass
+            case events.MessageArrived(sender, message):
+                if sender != state.me:
+                    self._receive(sender, message)
+            case events.PeersFound(peers):
+                self._peers_found(peers)
+            case events.StepsDone():
+                self._steps_done(event)
+                strategy.handle(event)
+            case events.MachineMeasured(pressure, served):
+                state.pacer.measured(pressure, served)
+                strategy.handle(event)
+            case events.LearnerStarted():
+                learner.learner_started(state)
+            case events.RecordsFailed():
+                strategy.fetcher.records_failed(event)
+            case events.CatchUpFailed():
+                strategy.fetcher.catch_up_failed(event)
+            case events.StateDamaged():
+                strategy.fetcher.state_damaged(event)
+            case events.WrongBytes(peer, reason):
+                state.refuse(reason, peer)
+            case events.SettleAsked():
+                state.settling = True
+                strategy.heartbeats.broadcast()
+            case events.LeaveAsked():
+                self._leave()
+            case _:
+                strategy.handle(event)
+
+    def _poll(self) -> None:
+        strategy = self.strategy
+        if beats := strategy.heartbeats.is_due:
+            strategy.heartbeats.broadcast()
+            self.state.membership.forget(self.state.now)
+            strategy.fetcher.poll()
+            self._start_from_genesis()
+        strategy.poll(beats)
+
+    def _receive(self, sender: PeerId, message: Message) -> None:
+        """A message that breaks the protocol is refused and counted; it never raises."""
+        if isinstance(message, Left):
+            self.state.membership.left(sender)
+            return
+        try:
+            if isinstance(message, Heartbeat):
+                self.strategy.heartbeats.check(message)
+            self.strategy.receive(sender, message)
+        except PeerError as error:
+            self.state.refuse(str(error), sender)
+
+    def _peers_found(self, peers: Sequence[PeerId]) -> None:
+        new = [p for p in peers if p != self.state.me]
+        membership = self.state.membership
+        for peer in new:
+            if peer not in membership.members:
+                membership.meet(peer, self.state.now)
+        if self._genesis_at is None:
+            self._genesis_at = self.state.now + (JOIN_PATIENCE_S if new else 0.0)
+            self.strategy.heartbeats.broadcast()
+
+    def _start_from_genesis(self) -> None:
+        """Nobody who is here has anything newer: take version 0 from those who made it."""
+        state = self.state
+        if self._genesis_at is None or state.now < self._genesis_at:
+            return
+        for register in state.registers:
+            if register.chain is None and not state.better_heads(register):
+                for donor in state.config.genesis_donors:
+                    self.strategy.fetcher.ask(register, donor)
+
+    def _steps_done(self, event: events.StepsDone) -> None:
+        state = self.state
+        before = [r.steps for r in state.registers]
+        learner.steps_done(state, event)
+        learner.update_speed_and_loss(state, event)
+        for register, steps in zip(state.registers, before, strict=True):
+            if steps < state.window(register).opens <= register.steps:
+                self.strategy.announce_due(register)
+
+    def _leave(self) -> None:
+        """Tells every peer; in a large swarm, those that would wait for us and a random few."""
+        state, waiting = self.state, self.strategy.leave()
+        peers = [m.peer for m in state.membership.alive(state.now)]
+        if len(peers) > FAREWELLS_MAX:
+            chosen = dict.fromkeys([*waiting, *state.rng.sample(peers, FAREWELLS_MAX)])
+            peers = [peer for peer in chosen if peer != state.me][:FAREWELLS_MAX]
+        for peer in peers:
+            state.send(peer, Left())
+        state.gone = True

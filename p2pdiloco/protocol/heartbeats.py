@@ -1,0 +1,111 @@
+"""Builds and sends this node's heartbeats, and checks those of its peers."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.wire import (
+    NAME_CHARS_MAX,
+    Head,
+    Heartbeat,
+)
+
+NO_HEAD = Head(-1, "0" * 64, 0)
+
+
+class Heartbeats:
+    """`subscribers` names the peers that get each heartbeat, beside the usual random audience."""
+
+    def __init__(self, state: CoreState, subscribers: Callable[[], Sequence[PeerId]]):
+        self.state = state
+        self.deadline = state.now
+        self._subscribers = subscribers
+        self._heads = [NO_HEAD] * len(state.registers)
+        self._sequence = 0
+
+    @property
+    def is_due(self) -> bool:
+        return self.state.now >= self.deadline
+
+    def broadcast(self) -> None:
+        state, membership = self.state, self.state.membership
+        self.deadline = state.now + membership.heartbeat_s
+        message = self._build()
+        audience = membership.audience(state.now, state.rng)
+        for peer in audience:
+            state.send(peer, message)
+        report = self._without_sightings(message)
+        for peer in dict.fromkeys(self._subscribers()):
+            if peer not in audience:
+                state.send(peer, report)
+
+    def report_to(self, peer: PeerId) -> None:
+        self.state.send(peer, self._without_sightings(self._build()))
+
+    def check(self, heartbeat: Heartbeat) -> None:
+        """Raises PeerError unless the heartbeat belongs to this run."""
+        num = len(self.state.registers)
+        if heartbeat.run_id != self.state.config.run_id:
+            raise PeerError("it takes part in another run")
+        if heartbeat.protocol_version != (ours := self.state.config.protocol_version):
+            raise PeerError(
+                f"it speaks protocol {heartbeat.protocol_version}, this node {ours}; "
+                f"update the older one"
+            )
+        if len(heartbeat.heads) != num or len(heartbeat.local_steps) != num:
+            raise PeerError(f"a heartbeat of {len(heartbeat.heads)} fragments, the run has {num}")
+
+    def receive(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
+        """Updates the membership, and returns whether the heartbeat was new."""
+        state, is_newcomer = self.state, self._is_newcomer(sender, heartbeat)
+        is_new = state.membership.heard(sender, heartbeat, state.now)
+        if is_new and is_newcomer and state.ready:
+            state.send(sender, self._build())
+        return is_new
+
+    def _is_newcomer(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
+        """Whether we hear for the first time, and from itself, of a node that holds no state. It is
+        answered at once: in a large swarm it could wait long for the heartbeat of anybody, and
+        would take the genesis weights meanwhile.
+        """
+        member = self.state.membership.members.get(sender)
+        known = member.heartbeat if member else None
+        empty = any(head.version < 0 for head in heartbeat.heads)
+        return empty and (known is None or known.incarnation < heartbeat.incarnation)
+
+    def _without_sightings(self, message: Heartbeat) -> Heartbeat:
+        """For those who want to hear of this node alone, in a swarm where gossip is most of a
+        heartbeat.
+        """
+        return replace(message, sightings=()) if self.state.membership.slowness > 1 else message
+
+    def _build(self) -> Heartbeat:
+        state = self.state
+        self._sequence += 1
+        return Heartbeat(
+            run_id=state.config.run_id,
+            protocol_version=self.state.config.protocol_version,
+            incarnation=state.config.incarnation,
+            sequence=self._sequence,
+            name=sentence(state.config.name)[:NAME_CHARS_MAX],
+            ready=state.ready,
+            uplink_mb_s=state.uplink_mb_s,
+            step_s=state.step_s,
+            tokens_per_s=state.tokens_per_s,
+            local_steps=tuple(state.local_steps(r) for r in state.registers),
+            heads=tuple(map(self._head, state.registers)),
+            sightings=state.membership.sightings(state.now, state.rng),
+            attempts=tuple(state.attempt(r) for r in state.registers),
+            asks_for_time=tuple(r.index for r in state.registers if r.asks_for_time),
+        )
+
+    def _head(self, register: Register) -> Head:
+        """The same object as long as it is the same head: everybody keeps everybody's last word."""
+        kept, chain = self._heads[register.index], register.chain
+        if chain and (kept.version, kept.digest) != (chain.version, chain.digest):
+            kept = Head(chain.version, chain.digest, chain.tokens_total)
+            self._heads[register.index] = kept
+        return kept

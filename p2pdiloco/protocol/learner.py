@@ -1,0 +1,57 @@
+"""Tracks the learner under any strategy: which versions it holds, and how much it has trained."""
+
+from math import isfinite
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.actions import InstallFragment
+from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.state import CoreState
+
+LEARNER_DIED = "the learner died before they were merged"
+LOSS_SMOOTHING = 0.1
+"""Of the loss by which progress since a sync is judged: single batches differ by more."""
+
+
+def steps_done(node: CoreState, event: events.StepsDone) -> None:
+    for register in node.registers:
+        if register.installed is not None:
+            register.steps += event.steps
+            node.ledger.step(register.index, event.tokens)
+
+
+def learner_started(node: CoreState) -> None:
+    node.learner_alive = True
+    for register in node.registers:
+        if register.chain and not register.pursuit:
+            hand_over(node, register)
+
+
+def hand_over(node: CoreState, register: Register) -> None:
+    """Gives the learner, if it runs, the state that we hold; not twice, which would cost it the
+    steps between.
+    """
+    assert register.chain
+    if register.distrusted:
+        return
+    if node.learner_alive and register.handed != register.chain.digest:
+        register.handed = register.chain.digest
+        node.do(InstallFragment(register.index, register.version))
+
+
+def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
+    node.step_s = event.step_s
+    node.tokens_per_s = event.tokens / (event.steps * event.step_s) if event.step_s else 0.0
+    if event.loss is not None and isfinite(event.loss):
+        before = event.loss if node.loss is None else node.loss
+        node.loss = before + LOSS_SMOOTHING * (event.loss - before)
+
+
+def mark_stopped(node: CoreState, reason: str) -> None:
+    node.learner_alive, node.step_s, node.tokens_per_s = False, 0.0, 0.0
+    node.note(f"the learner stopped: {reason}")
+
+
+def lose_pending(node: CoreState, fragment: int, installed: int | None, reason: str) -> None:
+    """Counts the tokens that were trained on version `installed` as lost."""
+    if installed is not None:
+        node.ledger.settle(fragment, installed + 1, merged=0, offered=0, kind="lost", reason=reason)

@@ -1,0 +1,108 @@
+"""Asks donors for the state of a fragment: at first, when it is behind, or after damage.
+
+Each fragment has at most one request and one catch-up under way, and a failure backs off. The
+strategy decides which of a donor's states to trust.
+"""
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.actions import FetchRecords
+from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.learner import hand_over
+from p2pdiloco.protocol.lineage import (
+    RECORDS_KEPT,
+)
+from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
+
+CATCH_UPS_MAX = 4
+"""Fragments that are caught up at once, and questions open at once: memory and downlink of a joiner
+stay bounded.
+"""
+DONORS_MAX = 8
+ANSWER_S = 20.0
+"""A question that is not answered for so long is forgotten: who announces much and answers slowly
+must not keep us from asking others.
+"""
+
+
+class StateFetcher:
+    def __init__(self, node: CoreState):
+        self.node = node
+
+    def poll(self) -> None:
+        """Now and then: forget questions without answer, and look who has something newer."""
+        node = self.node
+        for register in node.registers:
+            if register.asked and node.now > register.asked_at + ANSWER_S:
+                self.back_off(register, register.asked, "no answer to a question for records")
+            if register.newest_seen != register.version:
+                newer = (head.version for head in node.better_heads(register))
+                register.newest_seen = max(newer, default=register.version)
+            if register.distrusted:
+                self.ask(register, node.me)
+
+    def ask(self, register: Register, peer: PeerId) -> None:
+        node = self.node
+        if register.busy or self._is_full() or node.now < register.retry_at or node.gone:
+            return
+        if not node.may_ask(peer):
+            return
+        depth = RECORDS_KEPT if register.distrusted else 0
+        self._fetch(register, peer, max(0, register.version - depth))
+
+    def _is_full(self) -> bool:
+        """Nothing more is begun now; heartbeats will remind us of what is passed by."""
+        return sum(r.busy for r in self.node.registers) >= CATCH_UPS_MAX
+
+    def _fetch(self, register: Register, peer: PeerId, after: int) -> None:
+        register.asked, register.asked_after, register.asked_at = peer, after, self.node.now
+        self.node.do(FetchRecords(peer, register.index, after))
+
+    def records_failed(self, event: events.RecordsFailed) -> None:
+        register = self.node.registers[event.fragment]
+        if register.asked == event.peer:
+            self.back_off(register, event.peer, f"no records: {event.reason}")
+
+    def state_damaged(self, event: events.StateDamaged) -> None:
+        """Nothing is built upon it any more. Our own disk has what we need, and so have others."""
+        node, register = self.node, self.node.registers[event.fragment]
+        if register.distrusted or register.version != event.version:
+            return
+        register.damaged += 1
+        node.note(
+            f"fragment {register.index} v{register.version} was damaged in memory and is being "
+            f"replaced"
+        )
+        self._distrust(register)
+        self.ask(register, node.me)
+
+    def _distrust(self, register: Register) -> None:
+        """The learner may train on the same wrong values: it will receive the right ones."""
+        register.distrusted, register.handed = True, None
+
+    def catch_up_failed(self, event: events.CatchUpFailed) -> None:
+        node, register = self.node, self.node.registers[event.fragment]
+        pursuit, register.pursuit = register.pursuit, None
+        assert pursuit, f"fragment {event.fragment} was not being caught up"
+        self._failed(register, pursuit.source, event.reason)
+        if register.chain:
+            hand_over(node, register)
+
+    def _failed(self, register: Register, source: PeerId, reason: str) -> None:
+        register.failures += 1
+        pause_s = backoff_s(RETRY_S, register.failures, RETRY_MAX_S)
+        register.retry_at = self.node.now + pause_s
+        self.node.unhelpful.begin(source, self.node.now)
+        self.node.note(
+            f"fragment {register.index}: {sentence(reason)}; next try in {pause_s:.1f} s"
+        )
+
+    def back_off(self, register: Register, peer: PeerId, reason: str) -> None:
+        """Others may be asked at once."""
+        register.asked = None
+        pause_s = self.node.unhelpful.begin(peer, self.node.now)
+        self.node.note(
+            f"fragment {register.index}: {sentence(reason)}; {peer[-8:]} is not asked again for "
+            f"{pause_s:.1f} s"
+        )

@@ -1,0 +1,1 @@
+"""How learners are combined. `base.Strategy` is the interface, and `selection` picks one."""

@@ -1,0 +1,82 @@
+"""What a strategy is: it takes events and messages, has a deadline, and emits actions."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import ClassVar
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.heartbeats import Heartbeats
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.state import CoreState, Lease
+from p2pdiloco.protocol.state_fetcher import StateFetcher
+from p2pdiloco.protocol.wire import Message
+
+
+class Strategy(ABC):
+    """Decides how learners are combined. Actions go out through `state.do`.
+
+    For each event, `Node` calls `before_event`, then `handle` or `receive` if the event concerns
+    the strategy, then `after_event`. It sends a heartbeat if one is due, and ends with `poll`.
+    """
+
+    state_type: ClassVar[type[CoreState]] = CoreState
+    fetcher: StateFetcher
+
+    def __init__(self, state: CoreState):
+        self.state = state
+        self.heartbeats = Heartbeats(state, self.subscribers)
+
+    @property
+    @abstractmethod
+    def deadline(self) -> float | None:
+        """The latest time for the next `poll`."""
+
+    @abstractmethod
+    def handle(self, event: events.Event) -> None:
+        """Takes news of the learner or the machine, or the answer to one of its actions."""
+
+    @abstractmethod
+    def receive(self, sender: PeerId, message: Message) -> None:
+        """Takes a peer's message. Raises PeerError if it breaks the protocol."""
+
+    @abstractmethod
+    def poll(self, beats: bool) -> None:
+        """Advances the rounds. `beats` is true once per heartbeat period, for costlier work."""
+
+    @abstractmethod
+    def announce_due(self, register: Register) -> None:
+        """Tells the peers that wait for it that the learner has done the steps of a round."""
+
+    @abstractmethod
+    def subscribers(self) -> Sequence[PeerId]:
+        """The peers that need the next heartbeat."""
+
+    @abstractmethod
+    def describe(self, peers: str, activity: str) -> str:
+        """The status sentence, from phrases such as "2 other nodes" and "learns"."""
+
+    @abstractmethod
+    def describe_alone(self) -> str:
+        """A phrase for what happens while no peer can be reached."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a round has yet to end before the node is settled."""
+        return False
+
+    def synchronizer_of(self, register: Register) -> Lease:
+        return None, 0, 0
+
+    def leave(self) -> Sequence[PeerId]:
+        """Abandons open rounds, and returns the peers that would wait for this node."""
+        return ()
+
+    def ledger_restored(self) -> None:  # noqa: B027
+        """May correct the ledger that was loaded from disk."""
+
+    def before_event(self) -> None:  # noqa: B027
+        """May refresh what is cached."""
+
+    def after_event(self, event: events.Event) -> None:  # noqa: B027
+        """May refresh what the event made stale, before a heartbeat depends on it."""

@@ -1,0 +1,1 @@
+"""Quorum merges by a rotating synchronizer (Decoupled DiLoCo, arXiv 2604.21428)."""

@@ -1,0 +1,216 @@
+"""Routes events and messages to a node's three roles: contributor, synchronizer and follower."""
+
+from collections.abc import Sequence
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.pacing.policies import Moment
+from p2pdiloco.protocol import events, learner
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import REPORTERS_MAX
+from p2pdiloco.protocol.state import Lease
+from p2pdiloco.protocol.wire import (
+    Committed,
+    ContributionReady,
+    Heartbeat,
+    Message,
+    RoundDeclined,
+    RoundOpened,
+)
+from p2pdiloco.strategies.base import Strategy
+from p2pdiloco.strategies.quorum import contributor
+from p2pdiloco.strategies.quorum.follower import Follower
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
+
+_FREQUENT_EVENTS = (events.Woke, events.StepsDone, events.FragmentInstalled, events.MachineMeasured)
+
+
+class QuorumStrategy(Strategy):
+    state_type = QuorumState
+    state: QuorumState
+    fetcher: Follower
+
+    def __init__(self, state: QuorumState):
+        super().__init__(state)
+        self.synchronizer = Synchronizer(state)
+        self.fetcher = Follower(state, self.synchronizer)
+        self._beats = self._renewed = False
+
+    @property
+    def deadline(self) -> float | None:
+        deadlines = [r.round.deadline for r in self.state.registers if r.round]
+        return min((d for d in deadlines if d is not None), default=None)
+
+    def before_event(self) -> None:
+        self._beats = self.heartbeats.is_due
+        self._renewed = self.state.renew(self._beats)
+
+    def after_event(self, event: events.Event) -> None:
+        renewed = self.state.renew(self._beats) or self._renewed
+        if self.heartbeats.is_due:
+            self.state.review_leases()
+        if renewed or self._beats or not _keeps_leases(event):
+            self.synchronizer.update_owned()
+
+    def poll(self, beats: bool) -> None:
+        if beats:
+            self._beat()
+        self.synchronizer.poll()
+
+    def _beat(self) -> None:
+        self.synchronizer.check_timeout()
+
+    def handle(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
+        state, synchronizer = self.state, self.synchronizer
+        match event:
+            case events.StepsDone() | events.MachineMeasured():
+                self._pace()
+            case events.LearnerStopped(reason):
+                contributor.learner_stopped(state, reason)
+            case events.FragmentInstalled():
+                contributor.installed(state, event)
+            case events.ContributionPrepared():
+                self._contribution_prepared(event)
+            case events.ContributionFailed():
+                contributor.failed(state, event)
+            case events.ContributionPulled():
+                synchronizer.pulled(event)
+            case events.PullFailed():
+                synchronizer.pull_failed(event)
+            case events.RoundMerged():
+                self._round_merged(event)
+            case events.MergeFailed():
+                synchronizer.merge_failed(event)
+            case events.RecordsFetched():
+                self.fetcher.records_fetched(event)
+            case events.StateReached():
+                self.fetcher.state_reached(event)
+            case events.DispatcherIdle(reason):
+                synchronizer.skip_synchronizer(state.registers[0], reason)
+            case _:
+                raise AssertionError(f"{event} in a run with synchronizers")
+
+    def receive(self, sender: PeerId, message: Message) -> None:
+        state = self.state
+        match message:
+            case Heartbeat():
+                if self.heartbeats.receive(sender, message):
+                    self.fetcher.heartbeat(sender, message)
+                    self.synchronizer.heartbeat(sender, message)
+            case Committed(record):
+                state.check_fragment(record.fragment)
+                self.fetcher.committed(sender, record)
+            case RoundOpened(round_id):
+                state.check_fragment(round_id.fragment)
+                if report := contributor.round_opened(state, sender, message):
+                    state.send(sender, report)
+            case ContributionReady(round_id):
+                state.check_fragment(round_id.fragment)
+                self.synchronizer.report(sender, message)
+            case RoundDeclined(round_id):
+                state.check_fragment(round_id.fragment)
+                self.synchronizer.declined(sender, message)
+            case _:
+                raise PeerError("it gossips, this run has synchronizers")
+
+    def synchronizer_of(self, register: QuorumRegister) -> Lease:
+        return self.state.synchronizer_of(register)
+
+    def announce_due(self, register: QuorumRegister) -> None:
+        synchronizer = self.synchronizer_of(register)[0]
+        if synchronizer and synchronizer != self.state.me and self._reports():
+            self.heartbeats.report_to(synchronizer)
+
+    def subscribers(self) -> Sequence[PeerId]:
+        """The next synchronizers need our counters, and our deputies need to know that we live."""
+        elected = {self.synchronizer_of(r)[0] for r in self.state.registers if r.chain}
+        others = sorted(peer for peer in elected if peer and peer != self.state.me)
+        return [*(peer for peer in others if self._reports()), *self._deputies()]
+
+    def leave(self) -> Sequence[PeerId]:
+        for register in self.state.registers:
+            self.synchronizer.give_up(register, "this node leaves")
+        return [*(r.offer.synchronizer for r in self.state.registers if r.offer), *self._deputies()]
+
+    def describe(self, peers: str, activity: str) -> str:
+        state = self.state
+        if state.lacks_quorum:
+            return (
+                f"Training with {peers}; {state.config.times.quorum} nodes are needed for a merge, "
+                "so nothing is merged until more are here."
+            )
+        leads = self.synchronizer_of(state.registers[0])[0] == state.me
+        role = "is the synchronizer" if leads else "contributes its progress"
+        return f"Training with {peers}; this node {activity} and {role}."
+
+    def describe_alone(self) -> str:
+        quorum = self.state.config.times.quorum
+        return "merging only with itself" if quorum == 1 else f"{quorum} are needed for a merge"
+
+    def _contribution_prepared(self, event: events.ContributionPrepared) -> None:
+        report = contributor.prepared(self.state, event)
+        if not report:
+            return
+        offer = self.state.registers[event.round.fragment].offer
+        assert offer
+        if offer.synchronizer == self.state.me:
+            self.synchronizer.report(self.state.me, report)
+        else:
+            self.state.send(offer.synchronizer, report)
+
+    def _round_merged(self, event: events.RoundMerged) -> None:
+        register = self.state.registers[event.round.fragment]
+        before = register.version
+        self.synchronizer.merged(event)
+        if register.version > before:
+            self.state.merges += 1
+            contributor.version_reached(self.state, register)
+            learner.hand_over(self.state, register)
+
+    def _pace(self) -> None:
+        """Whether a sync would disturb what shares this machine; the synchronizer should not learn
+        a second late that it no longer does.
+        """
+        state = self.state
+        for register in state.registers if state.config.times.slack_steps else ():
+            asked, register.asks_for_time = register.asks_for_time, self._asks_for_time(register)
+            if asked and not register.asks_for_time:
+                self.announce_due(register)
+
+    def _asks_for_time(self, register: QuorumRegister) -> bool:
+        state, (opens, closes) = self.state, self.state.window(register)
+        if register.installed is None or register.installed != register.version:
+            return False
+        moment = Moment(
+            fragment=register.index,
+            version=register.version + 1,
+            steps=register.steps,
+            tokens=state.ledger.pending[register.index],
+            opens=opens,
+            closes=closes,
+            step_s=state.step_s,
+            staleness_s=state.now - register.installed_at,
+            loss_fall=max(0.0, (register.loss_then or 0.0) - (state.loss or 0.0)),
+            pressure=state.pacer.pressure,
+            forecast=state.pacer.forecast,
+        )
+        return not state.pacer.decide(moment).sync and register.steps >= opens
+
+    def _reports(self) -> bool:
+        """Whether a synchronizer is told of our counters this time. Up to `REPORTERS_MAX` members
+        all report; beyond that as many as these in each period, drawn anew: a median needs no more.
+        """
+        share = REPORTERS_MAX / max(1, len(self.state.membership.members))
+        return share >= 1 or self.state.rng.random() < share
+
+    def _deputies(self) -> list[PeerId]:
+        state = self.state
+        return [p for r in self.synchronizer.owned for p in state.deputies(r) if p != state.me]
+
+
+def _keeps_leases(event: events.Event) -> bool:
+    """Most events move neither a version nor a fence; a heartbeat that does updates the leases
+    itself. A peer that fell silent or came back is noticed at our next heartbeat."""
+    if isinstance(event, events.MessageArrived):
+        return isinstance(event.message, Heartbeat)
+    return isinstance(event, _FREQUENT_EVENTS)

@@ -1,0 +1,17 @@
+"""The task `rl`: GRPO on the episodes that the swarm rolls out (`p2pdiloco.rl`)."""
+
+from transformers import PreTrainedModel
+
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.tasks.base import Task
+from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
+
+
+class RlTask(Task):
+    """Nothing is held out: every step has new tasks, and their reward is the score."""
+
+    def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> RlLoop:
+        """It computes in float32 whatever `fit` says, as the rollouts did."""
+        self.shares = shares_of(self.spec)
+        return RlLoop(model, self.shares, self.spec, fragments_of(self.spec), device)

@@ -1,0 +1,190 @@
+"""A rollout worker that hangs is started again; one that is slow or idle is left alone."""
+
+import asyncio
+from array import array
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import cast
+
+import numpy as np
+import pytest
+from virtual_clock import CountedExecutor, run_virtual
+
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
+from p2pdiloco.tasks.rl.dispatch.turns import TurnId
+from p2pdiloco_daemon.children import keeper
+from p2pdiloco_daemon.children.channel import pack
+from p2pdiloco_daemon.children.child import Child
+from p2pdiloco_daemon.rollouts.messages import (
+    Command,
+    Installed,
+    InstallWeights,
+    Message,
+    Ready,
+    Speeds,
+    Start,
+    Stop,
+)
+from p2pdiloco_daemon.rollouts.report import RolloutReport
+from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy
+from p2pdiloco_daemon.rollouts.worker import (
+    HUNG_S,
+    Policy,
+    Question,
+    RolloutEvent,
+    RolloutOptions,
+    Rollouts,
+    running_rollouts,
+)
+
+FRAGMENTS = plan_fragments({"weight": (4,)}, 1, ())
+SPEC = RunSpec(name="hanging", seed=0, rl=RlSpec(), sync=SyncSpec(num_fragments=1))
+TURN = TurnId(3, 0, 0)
+SPEEDS = Speeds(1, 64, 1.0, array("i", [1]).tobytes(), array("f", [1.0]).tobytes())
+
+
+class Process(Child[Command]):
+    """None: it takes policies, and never comes back from a turn."""
+
+    def __init__(self) -> None:
+        self.ended = asyncio.Event()
+        super().__init__(
+            "the rollout worker",
+            cast(asyncio.subprocess.Process, SimpleNamespace(returncode=0, wait=self.ended.wait)),
+            asyncio.StreamReader(),
+            cast(asyncio.StreamWriter, SimpleNamespace(close=lambda: None)),
+        )
+
+    @property
+    def num_unsent(self) -> int:
+        return 0
+
+    def says(self, *messages: Message) -> None:
+        self.reader.feed_data(b"".join(pack(message) for message in messages))
+
+    def send(self, command: Command) -> None:
+        match command:
+            case Start():
+                self.says(Ready("cpu"))
+            case InstallWeights(version):
+                self.says(SPEEDS, Installed(version, 0.0))
+            case Stop():
+                self.kill()
+            case _:
+                pass
+
+    def kill(self) -> None:
+        if not self.ended.is_set():
+            self.reader.feed_eof()
+            self.ended.set()
+
+    async def keep_last_words(self) -> None:
+        """It has none."""
+
+
+class Stage:
+    """Workers that follow each other, and what the page says of them."""
+
+    def __init__(self) -> None:
+        self.processes: list[Process] = []
+        self.report = RolloutReport()
+        self._serves = asyncio.Event()
+
+    @property
+    def num_restarts(self) -> int:
+        return self.report.status(0.0).restarts
+
+    async def start(self, *_: object) -> Process:
+        self.processes.append(Process())
+        return self.processes[-1]
+
+    def hear(self, event: RolloutEvent) -> None:
+        self.report.take(event, asyncio.get_running_loop().time())
+        if isinstance(event, Installed):
+            self._serves.set()
+
+    async def serves(self) -> None:
+        """The next worker."""
+        await self._serves.wait()
+        self._serves.clear()
+
+
+Story = Callable[[Stage, Rollouts], Awaitable[None]]
+Tell = Callable[[Story], None]
+
+
+@pytest.fixture
+def tell(monkeypatch: pytest.MonkeyPatch) -> Tell:
+    """Has a story happen, from the first policy on."""
+
+    async def happen(story: Story) -> None:
+        stage, policy = Stage(), Policy(TURN.step, [np.zeros(4, np.float32)])
+        monkeypatch.setattr(keeper, "start_child", stage.start)
+        options = RolloutOptions(
+            spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: policy
+        )
+        with CountedExecutor(asyncio.get_running_loop()) as executor:
+            async with running_rollouts(options, stage.hear, executor) as rollouts:
+                await stage.serves()
+                await story(stage, rollouts)
+
+    return lambda story: run_virtual(happen(story))
+
+
+def test_a_worker_that_hangs_in_a_turn_is_started_again_and_the_page_says_why(tell: Tell) -> None:
+    async def story(stage: Stage, rollouts: Rollouts) -> None:
+        began = asyncio.get_running_loop().time()
+        with pytest.raises(RolloutsBusy, match="hung: it had work and said nothing for 300 s"):
+            await rollouts.play(TURN, b"")
+        assert HUNG_S <= asyncio.get_running_loop().time() - began < 1.1 * HUNG_S
+        await stage.serves()
+        assert len(stage.processes) == 2
+        assert stage.num_restarts == 1
+        assert "the rollout worker hung" in str(stage.report.status(0.0).last_error)
+
+    tell(story)
+
+
+def test_who_is_sooner_out_of_patience_does_not_save_a_worker_that_hangs(tell: Tell) -> None:
+    async def story(stage: Stage, rollouts: Rollouts) -> None:
+        for trajectory in range(10):
+            with suppress(TimeoutError, RolloutsBusy):
+                async with asyncio.timeout(HUNG_S / 5):
+                    await rollouts.play(TurnId(TURN.step, trajectory, 0), b"")
+        assert stage.num_restarts == 1
+
+    tell(story)
+
+
+def test_a_question_without_an_answer_shows_that_a_worker_hangs(tell: Tell) -> None:
+    async def story(stage: Stage, rollouts: Rollouts) -> None:
+        with rollouts.answering(Question(prompt="In")) as answer:
+            await answer.get()
+        await stage.serves()
+        assert stage.num_restarts == 1
+
+    tell(story)
+
+
+def test_an_idle_worker_may_be_silent_for_an_hour(tell: Tell) -> None:
+    async def story(stage: Stage, rollouts: Rollouts) -> None:
+        await asyncio.sleep(12 * HUNG_S)
+        assert not stage.num_restarts
+
+    tell(story)
+
+
+def test_a_worker_that_is_slow_but_speaks_is_left_alone(tell: Tell) -> None:
+    async def story(stage: Stage, rollouts: Rollouts) -> None:
+        [process] = stage.processes
+        playing = asyncio.create_task(rollouts.play(TURN, b""))
+        for _ in range(10):
+            await asyncio.sleep(0.9 * HUNG_S)
+            process.says(SPEEDS)
+        assert not stage.num_restarts
+        playing.cancel()
+        await asyncio.wait((playing,))
+
+    tell(story)

@@ -1,0 +1,139 @@
+"""A node fits a step to its machine, and the step stays the same."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from tiny_checkpoint import tiny_model
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.records import Example
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.loss import target_loss
+from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
+from p2pdiloco.models.presets import parameter_shapes
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.recipes import fine_tuning
+from p2pdiloco.spec import (
+    AdapterSpec,
+    DataSpec,
+    Footprint,
+    GenesisSpec,
+    InnerSpec,
+    Manifest,
+    TensorLayout,
+)
+
+GB = 10**9
+FOOTPRINT = Footprint(
+    num_frozen_parameters=GB,
+    num_quantizable_parameters=GB,
+    activation_bytes_per_token=GB // 1000,
+    checkpointed_bytes_per_token=GB // 10_000,
+    example_tokens_max=1000,
+)
+RUN = fine_tuning("a", "base", DataSpec(), AdapterSpec()).with_genesis(
+    GenesisSpec(
+        num_parameters=6,
+        tensors=(TensorLayout(name="a", shape=(6,)),),
+        state_digests=("0" * 64,) * 6,
+        manifest=Manifest(task="chat", files=(), footprint=FOOTPRINT, versions={}),
+    )
+)
+EXAMPLES = [
+    Example(np.random.default_rng(length).integers(300, size=length), np.arange(length) >= prompt)
+    for length, prompt in [(9, 8), (40, 3), (17, 12), (25, 0)]
+]
+
+
+@pytest.mark.parametrize(
+    ("free_gb", "expected"),
+    [
+        (10, Fit("float32", 4)),
+        (8, Fit("float32", 2)),
+        (5, Fit("float32", 1, True)),
+        (4, Fit("bf16", 1)),
+        (1, Fit("bf16", 1, True)),
+    ],
+)
+def test_the_fastest_way_that_fits_is_chosen(free_gb: int, expected: Fit) -> None:
+    assert plan_fit(RUN, Device(free_gb * GB), Preferences()) == expected
+
+
+def test_what_the_machine_s_owner_has_fixed_is_kept() -> None:
+    wanted = Preferences(precision="4bit", micro_batch_size=3)
+    assert plan_fit(RUN, Device(2 * GB), wanted) == Fit("4bit", 3, True)
+
+
+def test_each_learner_that_was_killed_makes_the_next_one_smaller() -> None:
+    fits = [plan_fit(RUN, Device(10 * GB), Preferences(), kills) for kills in (1, 3, 9)]
+    assert fits == [Fit("float32", 2), Fit("float32", 1, True), Fit("bf16", 1, True)]
+
+
+@pytest.mark.parametrize(
+    ("model_type", "options"),
+    [("llama", {}), ("gpt2", {}), ("gemma2", {"final_logit_softcapping": 0.1}), ("cohere", {})],
+)
+def test_the_loss_is_that_of_transformers(model_type: str, options: dict) -> None:
+    model, nats = tiny_model(model_type, **options).eval(), 0.0
+    for example in EXAMPLES:
+        labels = torch.tensor(np.where(example.is_target, example.tokens, -100))[None]
+        loss = model(torch.tensor(example.tokens)[None], labels=labels).loss
+        nats += loss.item() * example.num_targets
+    expected = nats / sum(example.num_targets for example in EXAMPLES)
+    assert target_loss(model, EXAMPLES).item() == pytest.approx(expected, rel=1e-5)
+
+
+@dataclass
+class OneBatch:
+    cursor: int = 0
+
+    def next_batch(self, batch_size: int) -> list[Example]:
+        self.cursor += batch_size
+        return EXAMPLES
+
+
+def loop_of(model: PreTrainedModel, fit: Fit) -> InnerLoop:
+    fragments = plan_fragments(parameter_shapes(model), 1, ())
+    return InnerLoop(model, OneBatch(), InnerSpec(), fragments, fit=fit)
+
+
+def gradient_of(loop: InnerLoop) -> torch.Tensor:
+    """Of the head in one step, before clipping."""
+    seen: list[torch.Tensor] = []
+    head = loop.model.lm_head.weight
+    head.register_post_accumulate_grad_hook(lambda weight: seen.append(weight.grad.clone()))
+    assert loop.step().tokens == sum(example.num_targets for example in EXAMPLES)
+    return seen[-1]
+
+
+@pytest.mark.parametrize("fit", [Fit("float32", 1), Fit("float32", 3), Fit("float32", 2, True)])
+def test_the_gradient_does_not_depend_on_the_micro_batches(fit: Fit) -> None:
+    whole = gradient_of(loop_of(tiny_model(), Fit("float32", 4)))
+    torch.testing.assert_close(gradient_of(loop_of(tiny_model(), fit)), whole)
+
+
+def short_of_memory(rows_max: int) -> PreTrainedModel:
+    """Its backward pass fails half way, as a real allocation does."""
+
+    def allocate(_module: object, _inputs: object, gradients: tuple[torch.Tensor]) -> None:
+        if len(gradients[0]) > rows_max:
+            torch.empty(1 << 60)
+
+    model = tiny_model()
+    model.model.norm.register_full_backward_hook(allocate)
+    return model
+
+
+def test_out_of_memory_repeats_the_same_step_in_smaller_parts() -> None:
+    whole = gradient_of(loop_of(tiny_model(), Fit("float32", 4)))
+    loop = loop_of(short_of_memory(1), Fit("float32", 4))
+    torch.testing.assert_close(gradient_of(loop), whole)
+    assert (loop.fit, loop.cursor, loop.num_steps) == (Fit("float32", 1), 4, 1)
+
+
+def test_what_never_fits_is_told() -> None:
+    with pytest.raises(UserError, match="out of memory on cpu with one sequence"):
+        loop_of(short_of_memory(0), Fit("float32", 4)).step()
