@@ -31,16 +31,14 @@ from p2pdiloco.strategies.selection import strategy_of
 EVENTS_KEPT = 200
 """The newest events, for replay in a test; each may hold a message of up to 64 KiB."""
 JOIN_PATIENCE_S = 5.0
-"""A node without state that was told of members waits so long for their heartbeats before it takes
-the genesis weights.
-"""
+"""A joiner waits this long for the heartbeats of known members before it starts from genesis."""
 FAREWELLS_MAX = 64
-"""Who leaves does not open a connection to everybody in a large swarm."""
+"""This bounds the connections that a node opens to announce that it leaves."""
 STOPPED = "the node was stopped before they were merged"
 
 
 class Node:
-    """`chains` and `saved` are what an earlier life of this node left on disk, if anything."""
+    """`chains` and `saved` are what this node left on disk before a restart, if anything."""
 
     def __init__(
         self,
@@ -108,9 +106,7 @@ class Node:
 
     @property
     def is_settled(self) -> bool:
-        """Settling was asked for, no newer version is known of or on its way, and the learner, if
-        it lives, has received what we hold: so the ledger is final as well.
-        """
+        """Whether a settling node and its learner hold the newest versions, so the ledger is final."""
         state = self.state
         return (
             state.settling
@@ -124,7 +120,7 @@ class Node:
         )
 
     def save(self) -> dict[str, Any]:
-        """What a later life needs to keep the ledger exact, as plain data."""
+        """Returns, as plain data, what keeps the ledger exact across a restart."""
         installed = [r.installed for r in self.state.registers]
         return {"ledger": self.state.ledger.save(), "installed": installed}
 
@@ -208,7 +204,7 @@ class Node:
             self.strategy.heartbeats.broadcast()
 
     def _start_from_genesis(self) -> None:
-        """Nobody who is here has anything newer: take version 0 from those who made it."""
+        """Fetches version 0 from the bootstrap peers if no member has anything newer."""
         state = self.state
         if self._genesis_at is None or state.now < self._genesis_at:
             return

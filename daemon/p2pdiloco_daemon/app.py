@@ -81,7 +81,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """What a node stands on before it knows its run."""
+    """The parts of a node that exist before it knows its run."""
 
     options: NodeOptions
     node_dir: NodeDirectory
@@ -99,7 +99,7 @@ class NodeContext:
 
 @dataclass(frozen=True, slots=True)
 class RunContext:
-    """A node's part in its run."""
+    """The parts of a node that depend on its run."""
 
     signed: SignedSpec
     storage: NodeStorage
@@ -164,7 +164,7 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
 
 
 def _host_options(options: NodeOptions, node_dir: NodeDirectory) -> HostOptions:
-    """Any free port becomes the one of the last life, where the others still look for this node."""
+    """Port 0 reuses the port from before the restart, where peers still look for this node."""
     host, port = options.listen
     if port == 0:
         port = node_dir.listen_port(host)
@@ -188,7 +188,7 @@ async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
 
 
 async def _find_spec(context: NodeContext) -> SignedSpec:
-    """From the directory, else from whoever has it; asks for ever, and says what is wrong."""
+    """Reads the spec from the directory, or else asks peers until one has it."""
     node_dir, exchange, board = context.node_dir, context.exchange, context.board
     if kept := node_dir.spec():
         return kept
@@ -231,7 +231,7 @@ async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) 
 
 
 async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
-    """From the spec to the goodbye."""
+    """Trains in the run until the node is stopped."""
     fragments = fragments_of(signed.spec)
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
@@ -244,7 +244,7 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
         if provisioner is None:
             return
         node = await _restore(context, signed, storage)
-        tasks = await stack.enter_async_context(_tasks())
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
         shell = NodeShell(node, storage, context.exchange, tasks, partial(handlers_of, signed.spec))
         files = RunFiles.in_directory(context.node_dir.directory)
         rl = RlService(signed, shell, context.traffic, files) if signed.spec.rl else None
@@ -276,7 +276,6 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
 
 
 async def _restore(context: NodeContext, signed: SignedSpec, storage: NodeStorage) -> Node:
-    """The core, as its last life left it."""
     context.board.sentence = "Reading what is on disk."
     now = asyncio.get_running_loop().time()
     return await storage.disk.run(
@@ -303,8 +302,7 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
 async def _generating(
     context: NodeContext, run: RunContext, worker: Executor
 ) -> AsyncIterator[Rollouts]:
-    """A rollout worker, which answers completions too where that is wanted, as long as the block
-    lasts."""
+    """Runs a rollout worker, which also serves completions if the options ask for that."""
     if run.signed.spec.rl:
         run.shell.tell("this run learns from rollouts: this node generates, too")
     now, report = asyncio.get_running_loop().time, RolloutReport()
@@ -405,12 +403,6 @@ async def _leave(
             stops.create_task(rollouts.stop())
     await shell.leave(GOODBYE_S)
     await owner
-
-
-@asynccontextmanager
-async def _tasks() -> AsyncIterator[asyncio.TaskGroup]:
-    async with asyncio.TaskGroup() as tasks:
-        yield tasks
 
 
 def _learner_options(

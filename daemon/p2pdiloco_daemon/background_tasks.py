@@ -1,4 +1,4 @@
-"""What a node does beside its events, for ever: finding the others, saving, measuring."""
+"""A node's background tasks: discovery, periodic saving, and progress reports."""
 
 import asyncio
 import logging
@@ -64,7 +64,7 @@ async def show_first_fetch(replica: Replica, exchange: Exchange, report: Provisi
 
 
 def tell_of_sleep(shell: NodeShell, look_again: asyncio.Event, seconds: float) -> None:
-    """For log and page; and has `discover` look for the others at once."""
+    """Reports that the machine slept, and wakes `discover`."""
     text = (
         f"this machine slept, or the process was stopped, for {seconds:.0f} s; "
         "looking for the others again"
@@ -77,9 +77,7 @@ def tell_of_sleep(shell: NodeShell, look_again: asyncio.Event, seconds: float) -
 async def discover(
     host: Host, run_id: str, shell: NodeShell, storage: NodeStorage, look_again: asyncio.Event
 ) -> None:
-    """Announces this node and finds the others, for ever, with growing pauses; `look_again` ends
-    one and makes the next ones short.
-    """
+    """Announces this node and looks up members, with a backoff that `look_again` resets."""
     discovery = Discovery(host, run_id)
     host.consult(discovery)
     remembered = await storage.disk.run(storage.load_peers)

@@ -19,7 +19,7 @@ from p2pdiloco_daemon.storage.replica import (
 )
 
 SNAPSHOTS_MAX = 8
-"""Offered for one fragment by one donor; ours offer four at most."""
+"""A donor may offer this many snapshots of a fragment; ours offer at most four."""
 
 
 class DivergedError(P2PDilocoError):
@@ -56,7 +56,6 @@ class CatchUpHandlers:
     async def _records_of(
         self, peer: PeerId, fragment: int, after_version: int
     ) -> tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]:
-        """Of a donor, or of ourselves."""
         if peer == self._shell.node.state.me:
             snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
             return self._shell.node.records_after(fragment, after_version), snapshots
@@ -77,7 +76,7 @@ class CatchUpHandlers:
     async def _fetch_state(
         self, fragment: int, info: events.SnapshotInfo, donors: Sequence[str]
     ) -> FragmentState:
-        """What an earlier try got of it is not fetched again."""
+        """Downloads a snapshot, resuming an earlier partial download."""
         size = self._storage.replica.fragments[fragment].size
         part = PartInfo(info.version, info.state_digest, packed_state_bytes(size))
         body = await self._storage.arrivals.gathering(fragment, part)
@@ -113,7 +112,7 @@ class CatchUpHandlers:
         check: Check,
         body: Gathering | None = None,
     ) -> bytearray | memoryview:
-        """From several donors; who sent wrong bytes is held to account."""
+        """Downloads from several donors, and reports those that sent invalid bytes."""
         try:
             fetched = await self._shell.exchange.fetch(
                 donors, path, num_bytes, digest, check=check, body=body

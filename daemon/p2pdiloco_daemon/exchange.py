@@ -1,4 +1,4 @@
-"""The client half of what peers say and hand to each other; `p2pdiloco_bootstrap.peer_api` serves.
+"""The client of the peer API, which `p2pdiloco_bootstrap.peer_api` serves.
 
 Every call ends: it has a limit for connecting, for silence and for size. What fails because a peer
 is dead, slow, busy or has not got it raises an `ExchangeError` (an OSError: try again or another);
@@ -42,25 +42,24 @@ CONNECT_TIMEOUT_S = 8.0
 """A relayed connection takes seconds; a hung peer never answers."""
 
 MESSAGE_TIMEOUT_S = 8.0
-"""In all, connecting included. The protocol repeats what matters."""
+"""This includes connecting. The protocol repeats what matters."""
 
 HANDED_TIMEOUT_S = 90.0
-"""Until a peer that was handed something has looked through it."""
+"""A peer has this long to check a body that we posted."""
 
 IDLE_TIMEOUT_S = 10.0
-"""Without one byte."""
+"""A transfer fails after this long without a byte."""
 
 BYTES_PER_S_MIN = 8 * 1024
-"""A whole answer may take a minute and its size at this rate; who drips slower is given up."""
+"""A response times out after a minute plus its size at this rate."""
 
 SPEC_BYTES_MAX = 1 << 20
 
 CHUNKS_IN_FLIGHT_MAX = 8
-"""Of all fetches together: four donors with two each. More would only share the downlink, until no
-chunk arrives in time on a slow one."""
+"""This bounds all fetches together. More chunks would share a slow downlink until all time out."""
 
 _ANSWER_BYTES_MAX = 200
-"""Of a peer's words that we repeat."""
+"""An error quotes at most this much of a peer's response."""
 
 _COUNTER_MAX = 2**50
 
@@ -75,9 +74,9 @@ class Chunk:
     path: str
     start: int
     total_bytes: int
-    """Of the whole body."""
+    """The size of the whole body."""
     place: memoryview
-    """Where it goes; as long as the piece."""
+    """The destination, which has the length of the piece."""
     idle_timeout_s: float
     progress: Callable[[], None]
     """To be called as bytes arrive."""
@@ -203,7 +202,7 @@ class Exchange:
     async def pull_contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int, max_bytes: int
     ) -> Contribution:
-        """The peer's outer gradient for that round, of at most `max_bytes`."""
+        """Returns the peer's outer gradient for that round, of at most `max_bytes`."""
         path = contribution_path(fragment, version, term, attempt)
         data, headers = await self._get(peer, path, max_bytes, IDLE_TIMEOUT_S)
         steps, tokens = (_counter(headers, name) for name in (STEPS_HEADER, TOKENS_HEADER))
@@ -212,9 +211,7 @@ class Exchange:
     async def pull_vector(
         self, peer: str, part: str, fragment: int, round_: int, held: int | None, max_bytes: int
     ) -> MixVector:
-        """The peer's vector of that round of gossip, of at most `max_bytes`, perhaps as a
-        difference to what we hold of it.
-        """
+        """Returns the peer's gossip vector, or its difference to that of round `held`."""
         query = {} if held is None else {"held": str(held)}
         path = mix_path(part, fragment, round_)
         data, headers = await self._get(peer, path, max_bytes, IDLE_TIMEOUT_S, query)
@@ -430,7 +427,7 @@ class _Attempt:
 
 
 def _differing_donors(suspect: Gathering, good: Gathering) -> list[str]:
-    """Who sent a chunk that is not the good one."""
+    """Returns the donors whose chunks differ from the verified body."""
     return [
         donor
         for chunk, donor in sorted(suspect.donors.items())
@@ -440,7 +437,7 @@ def _differing_donors(suspect: Gathering, good: Gathering) -> list[str]:
 
 @asynccontextmanager
 async def asking(peer: str) -> AsyncIterator[None]:
-    """What aiohttp raises about a connection, as Unreachable."""
+    """Turns aiohttp's connection errors into Unreachable."""
     try:
         yield
     except ExchangeError:

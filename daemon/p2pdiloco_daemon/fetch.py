@@ -22,20 +22,19 @@ CHUNK_BYTES = 1 << 20
 WORKERS_PER_DONOR = 2
 
 ACTIVE_DONORS_MAX = 4
-"""At once; more would only divide the same downlink. The rest are in reserve."""
+"""More concurrent donors would only divide the same downlink. The rest are in reserve."""
 
 FAILURES_MAX = 3
-"""In a row, after which a donor is given up for this fetch."""
+"""A donor is dropped from a fetch after this many consecutive failures."""
 
 RETRY_PAUSE_S = 0.25
 
 STALLED_S = 2.0
-"""Without a byte: a donor that waits for work asks for that chunk too."""
+"""After this long without a byte, an idle donor is asked for the same chunk."""
 
 SILENT_SHARE = 1 / 3
-"""Of the time that a chunk is under way; a shorter silence is no stall. On a slow line full of
-other bytes a connection may rest for some seconds, and to ask again costs the line a chunk.
-"""
+"""A silence is a stall only if it is this share of the chunk's time. On a slow, busy link a
+connection may pause for seconds, and a second request would waste a chunk."""
 
 PATIENCE_S = 1.0
 """A chunk younger than this is never asked for twice, however fast the waiting donor is."""
@@ -46,7 +45,7 @@ another try, PeerError where this donor is of no use."""
 
 
 KEPT = ""
-"""In place of a donor: the chunk was here before."""
+"""This stands for the donor of a chunk that was already on disk."""
 
 
 class Gathering:

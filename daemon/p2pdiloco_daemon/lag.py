@@ -15,14 +15,13 @@ from collections.abc import Callable
 from typing import Self
 
 TICK_S = 0.05
-"""Each tick wakes the daemon; at 20 ms measuring took much of a daemon's processor time with a
-small model."""
+"""Each tick wakes the daemon; at 20 ms they would be much of its CPU time with a small model."""
 WINDOW_TICKS = 1200
 """One minute."""
 STALL_S = 0.25
-"""A loop that stands for longer has something on it that does not belong there."""
+"""A loop that is blocked for longer is running work that belongs in a thread."""
 SLEEP_S = 3.0
-"""From so much on it is worth a word, and others have begun to suspect this node."""
+"""A sleep this long is reported, because peers have begun to suspect this node."""
 SLEEP_BUSY_MAX = 0.1
 """Share of that time that the process may have been running."""
 WATCH_S = 1.0

@@ -1,10 +1,9 @@
-"""What shares this machine with the node, measured once a second for the core's pacer.
+"""Measures the machine's load once a second, for the pacer.
 
-Other programs' use of the processors, the link, writes that wait for the disk, the learner's among
-them, and what is served here. The node's own rollout worker counts by the requests that it has in
-work. Any other program on this machine that answers requests may say so (`POST /api/served`), and
-the node learns what its own transfers and merges do to those answers. From the worker's it does not
-learn: how long they take depends on the tokens asked for, and there is no target for them.
+It covers other programs' CPU use, the uplink, queued disk writes, and served requests. A local
+server may report its latencies (`POST /api/served`), from which the node learns the cost of a sync.
+The rollout worker counts only by its active requests: its latencies depend on the tokens asked for,
+and have no target.
 """
 
 import asyncio
@@ -27,15 +26,15 @@ from p2pdiloco_daemon.node import NodeShell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 LOOK_S = 0.25
-"""Between looks at whether bodies move or the worker computes."""
+"""Transfers and the worker thread are sampled at this interval."""
 LOOKS = 4
-"""In a second, after which the pacer is told."""
+"""The pacer is updated after this many samples."""
 SPANS_KEPT = 240
-"""A minute of looks: answers that are told of later count as undisturbed."""
+"""This is one minute of samples; answers that are reported later count as undisturbed."""
 SILENT_S = 10.0
-"""Who serves here and tells nothing for so long has gone."""
+"""A local server that reports nothing for this long counts as gone."""
 ANSWERS_MAX = 1000
-"""In one report; more than this a machine hardly answers in a second."""
+"""One report holds at most this many answers, more than a machine gives in a second."""
 _NOT_BODIES = ("message", "records", "spec")
 """Kinds of traffic that go on all the time."""
 
@@ -158,8 +157,7 @@ class Processors:
         return min(1.0, max(0.0, (total_s - idle_s - own_s) / total_s))
 
     def _read(self) -> tuple[float, float, float]:
-        """Seconds of all processors: in all, idle, and used by this daemon and what it started, of
-        that also what has ended."""
+        """Returns CPU seconds: total, idle, and of this daemon with its live and ended children."""
         times = psutil.cpu_times()
         own_s = 0.0
         for process in (self._own, *self._own.children(recursive=True)):
@@ -172,13 +170,13 @@ class Processors:
 
 
 class Saves(Protocol):
-    """Of a `p2pdiloco_daemon.report.LearnerReport`: whether the learner writes its checkpoint."""
+    """Tells whether the learner is writing its checkpoint."""
 
     saving: bool
 
 
 class Serves(Protocol):
-    """Of a `p2pdiloco_daemon.rollouts.report.RolloutReport`: the requests in work."""
+    """Tells how many requests the rollout worker has in progress."""
 
     running: int
     waiting: int
@@ -192,8 +190,8 @@ async def measure_machine(
     learner: Saves,
     rollouts: Serves | None = None,
 ) -> None:
-    """Tells the core, for ever. Requests in work on average are, as `ServedLog.busy` is, seconds of
-    answers per second, so both add up."""
+    """Posts measurements until cancelled. The mean number of active requests has the unit of
+    `ServedLog.busy`, so the two add up."""
     loop, spans, processors = asyncio.get_running_loop(), SyncSpans(), Processors()
     told_at = loop.time()
     while True:
@@ -223,7 +221,7 @@ def _bodies(traffic: Traffic) -> int:
 
 
 def _link(traffic: Traffic, now: float) -> float:
-    """How full the uplink is: by what leaves, or by what messages suffer from others' traffic."""
+    """Returns the uplink's utilization, from our throughput or from the delay of messages."""
     uplink = traffic.uplink
     used = uplink.sent_per_s(now) / uplink.carried if uplink.carried else 0.0
     return min(1.0, max(used, uplink.delay_s(now) / DELAY_S))

@@ -1,8 +1,7 @@
-"""The node's place on the network: a host, and another one whenever its p2pd has ended.
+"""Keeps the node on the network, by starting a new host whenever its p2pd exits.
 
-Learner, replica and core go on meanwhile. To the others the node is one that was cut off for some
-seconds: requests fail as they do when a peer cannot be reached, and the protocol repeats what
-matters. Not here: what runs on a host (`app.py` gives it as `work`).
+Training continues meanwhile. To its peers the node looks partitioned for a few seconds, and the
+protocol repeats what matters. `app.py` supplies the `work` that runs on each host.
 """
 
 import asyncio
@@ -18,11 +17,10 @@ from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.streams import new_session
 
 HEALTHY_S = 60.0
-"""A p2pd that ran for so long was sound: the next one is started at once, whatever came before."""
+"""A p2pd that ran for this long resets the restart backoff."""
 
 DEATHS_MAX = 8
-"""In a row, each after less than `HEALTHY_S`: then a person has to look. Starts that all fail at
-once are given half a minute."""
+"""The node gives up after this many consecutive early exits, which take at least half a minute."""
 
 RESTART_DELAY_MAX_S = 8.0
 """Restarts wait 0, 1, 2, 4, ... seconds, at most this."""
@@ -57,7 +55,7 @@ def reason_of(error: UserError | OSError) -> str:
 
 
 def first_start_failed(error: UserError | OSError) -> UserError | NetworkError:
-    """What to raise for an `error` before there ever was a host: nobody waits for another try."""
+    """Returns the error to raise if the first host fails to start, which is not retried."""
     if isinstance(error, UserError):
         return error
     return NetworkError(
@@ -67,8 +65,8 @@ def first_start_failed(error: UserError | OSError) -> UserError | NetworkError:
 
 
 @dataclass(slots=True)
-class _Life:
-    """Of one host."""
+class _HostSession:
+    """The lifetime of one host."""
 
     host: Host
     tasks: asyncio.TaskGroup
@@ -79,7 +77,7 @@ class _Life:
     working: asyncio.Task[None] | None = None
 
     def run(self, call: Awaitable[object], name: str) -> asyncio.Task[None]:
-        """What the network does to `call` ends this life; anything else that it raises, all."""
+        """Runs `call`. A network error ends this host, and any other error ends the node."""
 
         async def until_ended() -> None:
             try:
@@ -101,40 +99,40 @@ class Network:
         """Why there is no host just now."""
         self.last_error: str | None = None
         self._options = options
-        self._life: _Life | None = None
+        self._current: _HostSession | None = None
         self._work: Work | None = None
         self._opened = asyncio.Event()
 
     @property
     def host(self) -> Host | None:
         """None while p2pd is started again."""
-        return self._life.host if self._life else None
+        return self._current.host if self._current else None
 
     def loneliness(self) -> str | None:
         """Why no bootstrap peer is connected; None when one is, or there is none to reach."""
-        bootstraps = self._life.host.bootstraps() if self._life else ()
+        bootstraps = self._current.host.bootstraps() if self._current else ()
         if not bootstraps or any(status.connected for status in bootstraps):
             return None
         return "; ".join(status.sentence() for status in bootstraps)
 
     def reach(self) -> str | None:
         """How other nodes reach this one, in a sentence; None where there is nothing to say."""
-        return self._life.host.reach() if self._life else None
+        return self._current.host.reach() if self._current else None
 
     @asynccontextmanager
     async def working(self, work: Work) -> AsyncIterator[None]:
         """While this is open, `work` runs on the host, and anew on each that takes its place."""
         assert self._work is None, "one work at a time"
         self._work = work
-        if self._life:
-            self._start_work(self._life)
+        if self._current:
+            self._start_work(self._current)
         try:
             yield
         finally:
             self._work = None
-            if self._life and self._life.working:
-                self._life.working.cancel()
-                await asyncio.wait((self._life.working,))
+            if self._current and self._current.working:
+                self._current.working.cancel()
+                await asyncio.wait((self._current.working,))
 
     async def keep(self) -> None:
         """Never returns; NetworkError when p2pd does not stay or did not come up, UserError where a
@@ -163,34 +161,34 @@ class Network:
 
     async def _serve(self, host: Host) -> str:
         async with asyncio.TaskGroup() as tasks:
-            self._life = life = _Life(host, tasks)
-            watching = life.run(host.watch(), "p2pd")
+            self._current = current = _HostSession(host, tasks)
+            watching = current.run(host.watch(), "p2pd")
             if self._work:
-                self._start_work(life)
+                self._start_work(current)
             if self.problem:
                 logger.info("the network is there again")
             self.problem = None
             self._opened.set()
             try:
-                return await life.ended
+                return await current.ended
             finally:
-                self._life = None
-                for task in (watching, life.working):
+                self._current = None
+                for task in (watching, current.working):
                     if task:
                         task.cancel()
 
-    def _start_work(self, life: _Life) -> None:
+    def _start_work(self, current: _HostSession) -> None:
         assert self._work
-        life.working = life.run(self._work(life.host), "on the network")
+        current.working = current.run(self._work(current.host), "on the network")
 
     async def _open_stream(self, peer: str) -> Stream:
-        if self._life is None:
+        if self._current is None:
             raise ConnectionError("the network process p2pd is being started again")
-        return await self._life.host.open_stream(peer)
+        return await self._current.host.open_stream(peer)
 
     def _on_silence(self, peer: str) -> None:
-        if self._life:
-            self._life.host.seek(peer)
+        if self._current:
+            self._current.host.seek(peer)
 
 
 @asynccontextmanager

@@ -27,8 +27,7 @@ INBOX_MAX = 512
 """Messages of peers that may wait; more are answered with 503. Our own events always find room:
 there is at most one for each action, and the learner's steps come one at a time."""
 SENDS_PER_PEER_MAX = 16
-"""Messages on their way to one peer; a peer that takes none misses news that the next heartbeat
-repeats, and holds nobody up."""
+"""Further messages to a slow peer are dropped; the next heartbeat repeats what matters."""
 NOTES_KEPT = 200
 
 
@@ -40,9 +39,7 @@ SAVED_NODE = "node"
 
 
 class NodeShell:
-    """Owns the core; made by the composition root, which runs `run` and `carry_out` in one task
-    group.
-    """
+    """Owns the core. `run` and all handlers run in the task group `tasks`."""
 
     def __init__(
         self,
@@ -70,7 +67,7 @@ class NodeShell:
         self.strategy = strategy(self)
 
     async def run(self) -> None:
-        """Until the node has left."""
+        """Feeds events to the core until the node has left."""
         loop = asyncio.get_running_loop()
         while (deadline := self.node.deadline) is not None:
             event: events.Event = events.Woke()
@@ -87,9 +84,7 @@ class NodeShell:
         self._gone.set()
 
     async def leave(self, timeout_s: float) -> None:
-        """Says goodbye and waits until the messages are out, at most so long; then no handler is
-        left.
-        """
+        """Tells the peers, waits up to `timeout_s` for the messages, and cancels all handlers."""
         self.post(events.LeaveAsked())
         try:
             async with asyncio.timeout(timeout_s):
@@ -102,16 +97,14 @@ class NodeShell:
                 task.cancel()
 
     def save(self) -> None:
-        """Keeps, in the background, what a later life of this node needs."""
+        """Saves, in the background, what this node needs after a restart."""
         self.storage.save_json(SAVED_NODE, saved(self.node))
 
     def post(self, event: events.Event) -> None:
         self._inbox.put_nowait(event)
 
     def take_message(self, peer: str, body: bytes) -> bool:
-        """For the server: False when the inbox is full. Raises PeerError for a malformed
-        message.
-        """
+        """Queues a peer's message unless the inbox is full. Raises PeerError if it is malformed."""
         if self._inbox.qsize() >= INBOX_MAX:
             return False
         self.post(events.MessageArrived(PeerId(peer), wire.unpack(body)))
@@ -167,7 +160,7 @@ class NodeShell:
             self.learner.install(fragment, state.version, state.anchor)
 
     def tell(self, text: str) -> None:
-        """For log and page."""
+        """Adds a line to the log and the status page."""
         self.notes.append((asyncio.get_running_loop().time(), text))
         logger.info("%s", text)
 
@@ -176,7 +169,7 @@ class NodeShell:
             self.first_merge_at = asyncio.get_running_loop().time()
 
     def report_damage(self, error: BaseException) -> None:
-        """Only of a state that we hold still: what was replaced meanwhile harms nobody."""
+        """Tells the core of a corrupt state, unless that state has been replaced meanwhile."""
         if isinstance(error, StateDamagedError):
             damaged = error.state
             logger.warning("%s", error)

@@ -1,4 +1,4 @@
-"""From a verified spec and a directory to a core that stands where its last life ended."""
+"""Restores the core of a node from its verified spec and its directory."""
 
 import logging
 import random
@@ -27,11 +27,11 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import Replica
 
 RL_GRACE_S = 2.0
-"""What a round of an rl run waits for learners that are on their way: they all wait for its merge,
-and the next step's rollouts take longer than this."""
+"""An rl round waits at least this long for stragglers: learners are idle, and rollouts take longer.
+"""
 
 INCARNATION_MAX = 1 << 53
-"""No clock and no number of lives comes near; what a file says beyond it is damage."""
+"""No clock or restart count comes near this, so a larger saved value is corrupt."""
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ def restore_node(
     node_dir: NodeDirectory,
     now: float,
 ) -> Node:
-    """The core with what an earlier life left on disk. Blocks."""
+    """Builds the core from what is on disk. This blocks."""
     spec, signer = signed.spec, _Signer(identity)
     assert spec.genesis
     plan = gossip_plan(spec, signed.run_id)
@@ -114,10 +114,8 @@ def restore_node(
 
 
 def next_incarnation(before: object, now: float) -> int:
-    """Above the last life's; `before` is what a file says of it, `now` is a clock's.
-
-    The clock helps where the file was lost: peers ignore a life that seems older than the last.
-    """
+    """Returns a number above the saved one, `before`. The wall clock `now` covers a lost file,
+    since peers ignore an incarnation older than the last that they saw."""
     match before:
         case int(last) if 0 <= last < INCARNATION_MAX:
             return max(last + 1, int(now))
@@ -132,7 +130,7 @@ def _restore_ledger(
     chains: Sequence[Chain | None],
     core: Mapping[str, Any] | None,
 ) -> Node:
-    """With the ledger that was kept, or with a new one where that cannot be read."""
+    """Builds the core with the saved ledger, or with a new one if that cannot be read."""
     try:
         return Node(config, signer, random.Random(), now, chains, core)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:

@@ -1,7 +1,4 @@
-"""Ctrl-C, SIGTERM and the end of the terminal: the first asks to stop, the second does not wait.
-
-The end of whoever started this process asks to stop, too, where it wants that.
-"""
+"""Stop signals: Ctrl-C, SIGTERM, hangup, or the supervisor's exit. A second one does not wait."""
 
 import argparse
 import asyncio
@@ -14,16 +11,15 @@ logger = logging.getLogger(__name__)
 
 
 def add_supervisor_option(parser: argparse.ArgumentParser) -> None:
-    """For whoever starts daemons by the dozen, as the demo does; no person needs it."""
+    """Adds the flag by which a supervisor, such as the demo, ties a daemon to itself."""
     parser.add_argument("--supervisor-fd", type=int, help=argparse.SUPPRESS)
 
 
 @contextmanager
 def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
-    """Set by the first of these signals; the second one cancels the running task at once.
+    """Yields an event that the first signal sets; the second cancels the running task.
 
-    `supervisor_fd` is the reading end of a pipe that nobody writes to: whoever holds the other end
-    has ended, however that came, when it can be read.
+    `supervisor_fd` is the read end of an unused pipe, which gets EOF however the supervisor exits.
     """
     stop, loop, task = asyncio.Event(), asyncio.get_running_loop(), asyncio.current_task()
     assert task

@@ -1,4 +1,4 @@
-"""What a sync costs whatever answers requests on this machine, learnt on the machine itself.
+"""Learns how much a sync delays the requests that this machine serves.
 
 From served answers (latency, load when the request came, whether a transfer or merge was in flight)
 the model gives, for a load, the latency that an answer will not exceed, with a sync and without
@@ -19,34 +19,33 @@ MISSES_WANTED = 0.05
 ADAPTATION_RATE = 0.01
 """Some hundred answers move the level by its own size: spells of a few seconds do not."""
 ANSWERS_KEPT = 256
-"""Of each load level with and without a sync: a quantile of 95 % rests on 13 of them."""
+"""This many samples are kept per load level, with and without a sync; 13 lie above the bound."""
 ANSWERS_MIN = 20
 """Below so many a level borrows from its neighbours."""
 LEVELS = 16
 LEVELS_PER_DOUBLING = 2
-"""Load and one, that is: the first levels end at 0.4, 1, 1.8, 3, 4.7, 7, the last begins at 180."""
+"""Levels are logarithmic in load + 1. They end at 0.4, 1, 1.8, 3, ..., and the last starts at 180.
+"""
 EXTRA_GUESSED = 0.1
 GUESS_ANSWERS = 100
-"""Before anything is known a sync is taken to make a tenth of the answers late, as firmly as if so
-many had been seen, which is some ten syncs: then it is best where few are answered.
-"""
+"""The prior is that a sync makes a tenth of the answers late, with the weight of this many samples
+(about ten syncs). Under it, the best moment is the one with the fewest requests."""
 EXTRA_MIN = 0.01
-"""No sync counts as harmless: of moments that seem so the quietest is best."""
+"""No sync counts as free, so the quietest of several safe moments wins."""
 OUTCOMES_KEPT = 500
 CHANGE_ANSWERS = 100
 """The newest answers without a sync: about half should be above the median of their level."""
 CHANGE_SHARE = 0.85
-"""If more than this share is above, or below, the machine is another one than it was."""
+"""If more than this share is on one side, the machine has changed and the model is reset."""
 _ALL_LEVELS = frozenset(range(LEVELS))
 
 
 @dataclass(frozen=True, slots=True)
 class LatencySample:
-    """A request that was answered: in `latency_s`, under the `load` when it came, and whether a
-    sync was in flight meanwhile.
+    """A served request: its latency, the load on arrival, and whether a sync overlapped it.
 
-    Load is what is asked of whoever answers, best as requests per second over some seconds: what
-    happens to be queued says less of the next seconds, and is itself longer during a sync.
+    The best measure of load is requests per second over a few seconds. Queue length predicts less
+    well, and itself grows during a sync.
     """
 
     latency_s: float
@@ -56,11 +55,9 @@ class LatencySample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Forecast:
-    """Of a sync that would begin now. `bound_s` is exceeded by 5 % of the answers during it,
-    `quiet_bound_s` by as many without it; infinite if nothing is known. Of the answers `quiet_late`
-    is the share that is late anyhow, `extra_late` the share that a sync would make late; `rate` is
-    answers per second.
-    """
+    """The effect of a sync that would start now. 5 % of answers exceed `bound_s` during it, and
+    `quiet_bound_s` without it; both are infinite if unknown. `quiet_late` is the share that is late
+    anyway, `extra_late` the share that the sync adds, and `rate` the answers per second."""
 
     target_s: float
     bound_s: float
@@ -88,7 +85,7 @@ class Coverage:
 
     @property
     def share(self) -> float | None:
-        """Of the newest answers, those that kept the bound; wanted are 95 %."""
+        """The share of recent answers that kept the bound; the target is 95 %."""
         return sum(self.outcomes) / len(self.outcomes) if self.outcomes else None
 
 
@@ -113,9 +110,7 @@ class _Cell:
         return 1.0 - bisect_right(self.ordered, target_s) / len(self.ordered)
 
     def side_of_median(self, latency_s: float) -> float:
-        """1 above it, 0 below. What equals it counts for both sides: where a clock is coarse, most
-        answers may.
-        """
+        """Returns 1 above and 0 below. Ties count for both sides: a coarse clock makes many."""
         median_s = self.ordered[len(self.ordered) // 2]
         return 0.5 if latency_s == median_s else float(latency_s > median_s)
 
@@ -185,11 +180,8 @@ class LatencyModel:
         )
 
     def extra_late(self, load: float, target_s: float) -> float:
-        """The share of answers that a sync makes late at this load.
-
-        Few answers come during syncs: what they say at one level is drawn towards what they say at
-        all, and that towards a guess.
-        """
+        """Returns the share of answers that a sync makes late at this load. Samples are few, so
+        each level's estimate is shrunk towards the overall one, and that towards the prior."""
         nums, extras = [], []
         for level in range(LEVELS):
             quiet, syncing = self._cells[level, False], self._cells[level, True]
@@ -200,9 +192,7 @@ class LatencyModel:
         return max(EXTRA_MIN, _drawn(nums[level] * extras[level], nums[level], overall))
 
     def _near(self, load: float, syncing: bool) -> list[float]:
-        """Latencies at this level of load in order of size; while those are too few, with those of
-        the nearest levels that make them enough.
-        """
+        """Returns the sorted latencies at this load, with the nearest levels' if too few."""
         level, found = level_of(load), list[float]()
         for distance in range(LEVELS):
             for near in sorted({level - distance, level + distance} & _ALL_LEVELS):

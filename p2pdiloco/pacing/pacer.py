@@ -1,8 +1,7 @@
-"""This machine's word on when a sync is safe: what presses on it, what it has learnt, its policy.
+"""Decides whether a sync is safe on this machine, from its load, latency model and policy.
 
-The daemon measures once a second (`measured`); for each fragment that waits for a round the core
-asks for a decision, which is kept for the page. A node that says "wait" asks the others for time;
-`pacing.is_put_off` says whether it gets any.
+The daemon calls `measured` once a second, and the core asks for a decision per fragment. A node
+that decides to wait asks the others for time; `schedule.is_put_off` says whether it gets any.
 """
 
 import random
@@ -28,11 +27,8 @@ from p2pdiloco.pacing.policies import (
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """What was answered on this machine in the last second, by whatever serves here.
-
-    `load` is that of now (see `LatencySample`), `rate` answers were given per second; one should take at
-    most `target_s`.
-    """
+    """The requests that a local server answered in the last second, with its current `load`, its
+    `rate` of answers per second and its latency target."""
 
     target_s: float
     load: float
@@ -41,7 +37,7 @@ class Served:
 
 
 def policy_called(name: str, rng: random.Random, tokens: int = TOKENS_FULL) -> Policy:
-    """By its name in the run spec; `tokens` are for the policy of that name."""
+    """Returns the policy that a run spec names. Only the policy "tokens" uses `tokens`."""
     match name:
         case "tokens":
             return Tokens(tokens)
@@ -61,19 +57,17 @@ def policy_called(name: str, rng: random.Random, tokens: int = TOKENS_FULL) -> P
 
 
 class Pacer:
-    """One per node."""
-
     def __init__(self, policy: Policy) -> None:
         self.policy = policy
         self.model = LatencyModel()
         self.pressure = Pressure()
         self.served: Served | None = None
         self.decisions: dict[int, Decision] = {}
-        """Fragment -> the newest."""
+        """The newest decision for each fragment."""
 
     @property
     def forecast(self) -> Forecast | None:
-        """Of a sync that begins now; None while nothing serves here, or too little is known."""
+        """The effect of a sync now; None without a local server or enough samples."""
         if (served := self.served) is None:
             return None
         return self.model.forecast(served.load, served.rate, served.target_s)

@@ -1,8 +1,8 @@
-"""When, within the window that a period leaves, a sync should come: the policies.
+"""Policies that choose the moment of a sync within its window.
 
 A policy looks at one moment and says "sync" or "wait", with its reason; `decide` keeps every one of
 them within the window. Fixed steps, tokens, load, pressure gate and workload-aware are those of
-WA-DiLoCo (Maincode, 2026; sync-papers 3.2), which chooses when an outer sync may disturb serving on
+WA-DiLoCo (Maincode, 2026), which chooses when an outer sync may disturb serving on
 shared machines. `Calibrated` is ours: it compares what a sync would cost now, as measured on this
 machine, with what may be expected of waiting. `RandomMoment` is what any of them must beat.
 """
@@ -28,7 +28,7 @@ COSTS_KEPT = 600
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pressure:
-    """What shares this machine, each from 0, idle, to 1, full."""
+    """The utilization of each shared resource, from 0 (idle) to 1 (saturated)."""
 
     link: float = 0.0
     serving: float = 0.0
@@ -37,7 +37,7 @@ class Pressure:
 
     @property
     def highest(self) -> tuple[float, str]:
-        """The strongest, and its name for people."""
+        """The highest utilization, with a name for users."""
         named = (
             (self.link, "the link"),
             (self.serving, "serving"),
@@ -84,7 +84,7 @@ class Decision(NamedTuple):
 
 class Policy(Protocol):
     def judge(self, moment: Moment) -> tuple[bool, str]:
-        """(sync now, why or why not), for a moment inside its window."""
+        """Returns whether to sync at a moment inside the window, and why."""
         ...
 
 
@@ -104,7 +104,7 @@ def decide(policy: Policy, moment: Moment) -> Decision:
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """As soon as the window opens: H steps, whatever else the machine does."""
+    """Syncs as soon as the window opens, after H steps."""
 
     def judge(self, moment: Moment) -> tuple[bool, str]:
         return True, f"{moment.steps} steps are done"
@@ -112,7 +112,7 @@ class Fixed:
 
 @dataclass(frozen=True, slots=True)
 class Tokens:
-    """After so many tokens."""
+    """Syncs after a fixed number of tokens."""
 
     tokens: int = TOKENS_FULL
 
@@ -130,7 +130,7 @@ def _weighted(pressure: Pressure, weights: Pressure = _LOAD_WEIGHTS) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Not while the weighted load is above the limit; weights and limit as published."""
+    """Waits while the weighted load is above the limit. Weights and limit are as published."""
 
     limit: float = 0.6
 
@@ -141,7 +141,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class PressureGate:
-    """Not while anything presses harder than the limit."""
+    """Waits while any utilization is above the limit."""
 
     limit: float = 0.6
 
@@ -187,10 +187,10 @@ def _capped(value: float, full: float) -> float:
 
 @dataclass
 class CostHistory:
-    """Costs of a sync at moments a second apart: what waiting may bring.
+    """The cost of a sync at each second, to estimate what waiting would gain.
 
-    What uses a machine comes in spells. A moment is *dear* if it costs more than the mean, else
-    *cheap*; how long spells of dear ones last, and what both cost on average, is what is known.
+    Load comes in bursts. A moment is *dear* if it costs more than the mean, else *cheap*. The model
+    is the mean cost of each kind and the mean length of a burst of dear moments.
     """
 
     costs: deque[float] = field(default_factory=lambda: deque(maxlen=COSTS_KEPT))

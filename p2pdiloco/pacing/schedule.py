@@ -31,15 +31,12 @@ class SyncTimes:
     slack_steps: int = 0
     """By how many steps a round may be put off; less than H."""
     grace_least_s: float = 0.0
-    """Of every grace window: where learners have nothing else to do until the merge, waiting for
-    more of them costs little."""
+    """The minimum grace window, for runs whose learners are idle until the merge anyway."""
 
 
 @dataclass
 class Average:
-    """Exponential moving average, seeded with the first sample (1.3); None before it. `weight` is
-    that of a new sample.
-    """
+    """An exponential moving average that gives a new sample `weight`; None before the first."""
 
     value: float | None = None
     weight: float = 0.5
@@ -79,9 +76,7 @@ def window(times: SyncTimes, fragment: int, version: int, offset: int) -> Window
 def next_offset(
     times: SyncTimes, fragment: int, version: int, offset: int, period_steps: int
 ) -> int:
-    """How many steps after its appointment the merge of `version` came, whose period had so many;
-    `offset` is that of the merge before it.
-    """
+    """Returns by how many steps `version` was behind schedule, given the previous `offset`."""
     late = period_steps - steps_due(times, fragment, version - 1) + offset
     return min(max(late, 0), times.slack_steps)
 
@@ -89,9 +84,7 @@ def next_offset(
 def is_due(
     times: SyncTimes, fragment: int, version: int, steps: Sequence[int], offset: int = 0
 ) -> bool:
-    """`steps` since receipt of this version, of every ready learner (0 for one that has not
-    received it).
-    """
+    """`steps` has each ready learner's steps on this version, or 0 if it has not received it."""
     due = window(times, fragment, version, offset).opens
     behind = sum(num < due for num in steps)
     return behind <= (len(steps) - 1) // 2 if steps else False
@@ -104,7 +97,7 @@ eight, if anybody does. No vote holds a round beyond its window.
 
 
 def is_put_off(window: Window, steps: Sequence[int], defers: Sequence[bool]) -> bool:
-    """Of every ready learner, its steps since receipt and whether it asks for time."""
+    """Whether the round waits, given each ready learner's steps and request for time."""
     asking = sum(asks and num < window.closes for num, asks in zip(steps, defers, strict=True))
     return asking > DEFERRING_SHARE * len(steps)
 
@@ -115,7 +108,7 @@ def launch_floor_s(times: SyncTimes, step_s: float, num_owned: int) -> float:
 
 
 GRACE_UNKNOWN_S = 1.0
-"""Grace before xi_sync was ever measured, at most; the hard cap of [C]."""
+"""This caps the grace window until xi_sync has been measured."""
 
 GRACE_UNKNOWN_STEPS = 2
 """Where steps are slow the cap is so many of them: a learner reports only between two steps."""

@@ -41,16 +41,14 @@ class PrepareContribution:
 
 @dataclass(frozen=True, slots=True)
 class DropContribution:
-    """Nobody will pull it any more."""
+    """Free a contribution that no synchronizer will pull any more."""
 
     fragment: int
 
 
 @dataclass(frozen=True, slots=True)
 class PullContribution:
-    """Fetch and check a contribution (possibly our own). Answer: ContributionPulled or
-    PullFailed.
-    """
+    """Fetch and check a contribution, or take our own. Answer: ContributionPulled or PullFailed."""
 
     round: RoundId
     peer: PeerId
@@ -135,9 +133,8 @@ class FetchMix:
 
 @dataclass(frozen=True, slots=True)
 class CutRound:
-    """Have the learner stand still after the step in hand, and serve its outer gradient of this
-    round to these partners. Answer: RoundCut or RoundUnfinished.
-    """
+    """Block the learner after its current step, and serve its outer gradient of this round to these
+    partners. Answer: RoundCut or RoundUnfinished."""
 
     fragment: int
     round: int

@@ -1,11 +1,11 @@
-"""Peers that are left alone for a while after they were of no use, longer each time."""
+"""Exponential backoff for each peer."""
 
 from p2pdiloco.protocol.ids import PeerId
 
 PAUSES_MAX = 1024
-"""Peers remembered; of more, the one whose pause ends first is forgotten."""
+"""Beyond this many peers, the one whose backoff ends first is forgotten."""
 FORGIVEN_AFTER_S = 3600.0
-"""A peer that was left in peace for so long after its pause begins anew."""
+"""A peer's failure count is reset this long after its backoff has ended."""
 
 
 class Backoff:
@@ -20,7 +20,7 @@ class Backoff:
         return len(self._pauses)
 
     def begin(self, peer: PeerId, now: float) -> float:
-        """Returns how long. A pause under way is not made longer."""
+        """Starts a pause and returns its length. A running pause is not extended."""
         count, until = self._pauses.pop(peer, (0, now))
         if until > now:
             self._pauses[peer] = (count, until)
@@ -36,7 +36,7 @@ class Backoff:
         return self._pauses.get(peer, (0, now))[1] <= now
 
     def count(self, peer: PeerId) -> int:
-        """Pauses in a row."""
+        """Returns the number of consecutive pauses."""
         return self._pauses.get(peer, (0, 0.0))[0]
 
     def forgive(self, peer: PeerId) -> None:

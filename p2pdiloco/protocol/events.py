@@ -29,9 +29,8 @@ class PeersFound:
 
 @dataclass(frozen=True, slots=True)
 class StepsDone:
-    """The learner took inner steps; `tokens` of all of them, `step_s` seconds each; `loss` of the
-    last one in nats per token, if it is known. It is no number if that step went wrong.
-    """
+    """The learner took inner steps of `step_s` seconds each, with `tokens` in total. `loss` is that
+    of the last step in nats per token, and is not finite if that step diverged."""
 
     steps: int
     tokens: int
@@ -41,9 +40,7 @@ class StepsDone:
 
 @dataclass(frozen=True, slots=True)
 class MachineMeasured:
-    """What shares this machine, every second; `served` is None while nothing here tells of requests
-    that it answers.
-    """
+    """The machine's load was measured. `served` is None unless a local server reports to us."""
 
     pressure: Pressure
     served: Served | None = None
@@ -63,9 +60,7 @@ class LearnerStopped:
 
 @dataclass(frozen=True, slots=True)
 class FragmentInstalled:
-    """The learner overwrote a fragment at a step boundary; `tokens` it had counted on the version
-    before.
-    """
+    """The learner overwrote a fragment, after training `tokens` on the previous version."""
 
     fragment: int
     version: int
@@ -74,9 +69,7 @@ class FragmentInstalled:
 
 @dataclass(frozen=True, slots=True)
 class ContributionPrepared:
-    """Answers PrepareContribution: the encoded outer gradient lies ready, made after `steps` inner
-    steps.
-    """
+    """Answers PrepareContribution: the outer gradient of `steps` inner steps is encoded."""
 
     round: RoundId
     steps: int
@@ -114,9 +107,7 @@ class PullFailed:
 
 @dataclass(frozen=True, slots=True)
 class RoundMerged:
-    """Answers MergeRound: the payload lies ready to be served; applying it here gave
-    `state_digest`.
-    """
+    """Answers MergeRound: the payload can be served, and applying it gave `state_digest`."""
 
     round: RoundId
     payload_digest: str
@@ -134,9 +125,7 @@ class MergeFailed:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """A whole state that a donor can serve: at version 0 the genesis weights, which have no
-    record.
-    """
+    """A whole state that a donor can serve. Version 0 is the genesis, which has no record."""
 
     version: int
     state_digest: str
@@ -144,11 +133,8 @@ class SnapshotInfo:
 
 @dataclass(frozen=True, slots=True)
 class RecordsFetched:
-    """Answers FetchRecords: the donor's newest records, ascending and contiguous, and the states it
-    can serve.
-
-    Of the state `begun` something is here already: an earlier catch-up did not get all of it.
-    """
+    """Answers FetchRecords with the donor's newest records, ascending and contiguous, and the
+    snapshots that it serves. `begun` is a snapshot that we have partly downloaded."""
 
     peer: PeerId
     fragment: int
@@ -168,9 +154,7 @@ class RecordsFailed:
 
 @dataclass(frozen=True, slots=True)
 class StateReached:
-    """Progress of a CatchUp: the replica now holds `version`, by loading a snapshot or applying
-    `record`.
-    """
+    """A CatchUp has reached `version`, by loading a snapshot or by applying `record`."""
 
     fragment: int
     version: int
@@ -189,9 +173,7 @@ class CatchUpFailed:
 
 @dataclass(frozen=True, slots=True)
 class StateDamaged:
-    """The state that we hold of this version is no longer what it was: memory went wrong. Comes
-    beside the failure of the action that was to build on it.
-    """
+    """Our state of this version is corrupt in memory. The action that found it fails as well."""
 
     fragment: int
     version: int
@@ -217,7 +199,7 @@ class MixFailed:
 
 @dataclass(frozen=True, slots=True)
 class RoundCut:
-    """Answers CutRound: the learner stands still and its outer gradient lies ready."""
+    """Answers CutRound: the learner is blocked, and its outer gradient is ready."""
 
     fragment: int
     round: int

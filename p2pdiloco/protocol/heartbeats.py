@@ -67,19 +67,15 @@ class Heartbeats:
         return is_new
 
     def _is_newcomer(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
-        """Whether we hear for the first time, and from itself, of a node that holds no state. It is
-        answered at once: in a large swarm it could wait long for the heartbeat of anybody, and
-        would take the genesis weights meanwhile.
-        """
+        """Whether this is the first heartbeat of a node without state. It is answered at once: in a
+        large swarm it might otherwise hear from nobody in time, and start from genesis."""
         member = self.state.membership.members.get(sender)
         known = member.heartbeat if member else None
         empty = any(head.version < 0 for head in heartbeat.heads)
         return empty and (known is None or known.incarnation < heartbeat.incarnation)
 
     def _without_sightings(self, message: Heartbeat) -> Heartbeat:
-        """For those who want to hear of this node alone, in a swarm where gossip is most of a
-        heartbeat.
-        """
+        """Drops the sightings in a large swarm, where they are most of a heartbeat's size."""
         return replace(message, sightings=()) if self.state.membership.slowness > 1 else message
 
     def _build(self) -> Heartbeat:
@@ -103,7 +99,7 @@ class Heartbeats:
         )
 
     def _head(self, register: Register) -> Head:
-        """The same object as long as it is the same head: everybody keeps everybody's last word."""
+        """Reuses the object while the head is unchanged, since receivers keep heartbeats."""
         kept, chain = self._heads[register.index], register.chain
         if chain and (kept.version, kept.digest) != (chain.version, chain.digest):
             kept = Head(chain.version, chain.digest, chain.tokens_total)

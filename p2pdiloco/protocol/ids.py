@@ -1,4 +1,4 @@
-"""The names that every message, event and action speaks of."""
+"""Identifiers and bounded field types of messages, events and actions."""
 
 from dataclasses import dataclass
 from typing import Annotated, Literal, NewType
@@ -21,9 +21,7 @@ FragmentIndex = Annotated[int, Field(ge=0, lt=4096)]
 
 @dataclass(frozen=True, slots=True, order=True)
 class RoundId:
-    """One try at one merge: `version` of `fragment` is to be made under the fencing token (term,
-    attempt).
-    """
+    """Identifies one try to make `version` of `fragment`, fenced by (term, attempt)."""
 
     fragment: FragmentIndex
     version: Annotated[int, Field(ge=1, lt=2**53)]
@@ -46,7 +44,7 @@ in a swarm below its quorum.
 
 @dataclass(frozen=True, slots=True, order=True)
 class MixId:
-    """One exchange of vectors among partners that gossip: in `round` of a fragment its `part`."""
+    """Identifies one exchange of vectors among gossip partners."""
 
     fragment: int
     round: int

@@ -9,7 +9,7 @@ from p2pdiloco.protocol.state import CoreState
 
 LEARNER_DIED = "the learner died before they were merged"
 LOSS_SMOOTHING = 0.1
-"""Of the loss by which progress since a sync is judged: single batches differ by more."""
+"""Pacing judges progress by a smoothed loss, because single batches are too noisy."""
 
 
 def steps_done(node: CoreState, event: events.StepsDone) -> None:
@@ -27,9 +27,7 @@ def learner_started(node: CoreState) -> None:
 
 
 def hand_over(node: CoreState, register: Register) -> None:
-    """Gives the learner, if it runs, the state that we hold; not twice, which would cost it the
-    steps between.
-    """
+    """Installs our state in a running learner, once only: a repeat would discard its steps."""
     assert register.chain
     if register.distrusted:
         return

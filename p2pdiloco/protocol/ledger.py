@@ -25,12 +25,10 @@ from p2pdiloco.protocol.lineage import RECORDS_KEPT
 OVERLAP = "trained between snapshot and receipt, then overwritten"
 NOT_ASKED = "not in any round before the fragment was overwritten"
 CARRIED_MAX = RECORDS_KEPT
-"""Versions of a fragment in which tokens are carried; those of the oldest are counted together."""
+"""Beyond this many versions per fragment, the oldest carried tokens are counted together."""
 BRANCH = "merged on a lineage that lost"
 REASONS_KEPT = 64
-"""Of old settlements, that are counted one by one: most come from records, so each merge may bring
-a new one. The rarest are counted together.
-"""
+"""Each merge may bring a new reason, so beyond this many the rarest are counted together."""
 OTHER_REASONS = "other reasons"
 
 
@@ -104,7 +102,7 @@ class Ledger:
     def __init__(self, num_fragments: int):
         self.pending = [0] * num_fragments
         self.carried: list[dict[int, int]] = [{} for _ in range(num_fragments)]
-        """For each fragment, by the version that was made of them."""
+        """The carried tokens of each fragment, by the version that contains them."""
         self._processed = 0
         self._merged = 0
         self._fates: Counter[tuple[str, str]] = Counter()
@@ -113,7 +111,7 @@ class Ledger:
         """`_recent` as plain data."""
         self._old = Settlement()
         self._forgotten = [0] * num_fragments
-        """Newest version of each fragment whose settlement is only a part of `_old` any more."""
+        """For each fragment, the newest version whose settlement has been folded into `_old`."""
 
     def step(self, fragment: int, tokens: int) -> None:
         self.pending[fragment] += tokens
@@ -122,7 +120,7 @@ class Ledger:
     def settle(
         self, fragment: int, version: int, *, merged: int, offered: int, kind: str, reason: str
     ) -> None:
-        """Everything pending was trained on `version - 1` and is pending no more."""
+        """Settles all pending tokens, which were trained on `version - 1`."""
         tokens, self.pending[fragment] = self.pending[fragment], 0
         settlement = self._withdraw(fragment, version)
         already = settlement.merged
@@ -131,11 +129,8 @@ class Ledger:
         self._deposit(fragment, version, settlement)
 
     def revise(self, fragment: int, version: int, merged: int, reason: str = BRANCH) -> None:
-        """The lineage says now that `merged` of our tokens are in this version, for which nothing
-        is pending.
-
-        Those that were never settled were processed in an earlier life, after its last save.
-        """
+        """Records that the lineage credits `merged` of our tokens to a version with none pending.
+        Tokens that were never settled were processed between the last save and a crash."""
         known = self._recent[fragment].get(version)
         if known is None and (not merged or version <= self._forgotten[fragment]):
             return
@@ -163,15 +158,13 @@ class Ledger:
             self._deposit(fragment, made, settlement)
 
     def lose_after(self, fragment: int, version: int, reason: str) -> None:
-        """What was merged into or is carried in later versions is lost: this node does not hold
-        them any more.
-        """
+        """Counts the tokens that were merged into or carried in later versions as lost."""
         for later in [v for v in self._recent[fragment] if v > version]:
             self.revise(fragment, later, 0, reason)
         self.lose_carried(fragment, version, reason)
 
     def lose_carried(self, fragment: int, version: int, reason: str) -> None:
-        """The same for what is carried alone."""
+        """Counts the tokens that are carried in later versions as lost."""
         for later in [v for v in self.carried[fragment] if v > version]:
             tokens = self.carried[fragment].pop(later)
             settlement = self._withdraw(fragment, later)
@@ -229,9 +222,7 @@ class Ledger:
 
     @classmethod
     def load(cls, saved: Mapping[str, Any]) -> "Ledger":
-        """What `save` returned. Raises KeyError, TypeError, ValueError or OverflowError for
-        anything else.
-        """
+        """Inverts `save`. Bad data raises KeyError, TypeError, ValueError or OverflowError."""
         ledger = cls(len(saved["pending"]))
         ledger._processed = int(saved["processed"])
         ledger.pending = [int(tokens) for tokens in saved["pending"]]

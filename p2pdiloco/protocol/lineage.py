@@ -3,7 +3,7 @@
 A merge record is the signed statement that one version of a fragment was made. Each names the
 digest of the record before it, so the records of a fragment form a chain down to the genesis
 weights, whose digest is part of the run spec. After a partition there can be two chains; everybody
-adopts the one with more merged tokens, then the one with the smaller digest (DESIGN 4). Nothing
+adopts the one with more merged tokens, then the one with the smaller digest. Nothing
 here fetches or applies anything.
 """
 
@@ -23,14 +23,12 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import Count, Digest, FragmentIndex, PeerId, PeerText, Sentence
 
 RECORDS_KEPT = 256
-"""Records of a fragment that stay in memory: a node that slept through fewer merges sees what
-became of its tokens.
-"""
+"""A node that missed fewer merges of a fragment than this can still account for its tokens."""
 CONTRIBUTORS_MAX = 64
 """Contributors of one merge; the synchronizer pulls from each, so its downlink bounds them."""
 RECORD_BYTES_MAX = 32 * 1024
 REFUSAL_BYTES_MAX = 320
-"""Of a reason in a record: one that names as many as it may is still no longer than is read."""
+"""This bounds each reason, so that a record with the most refusals is within the size limit."""
 TOKENS_MAX = 2**50
 """More tokens than this in one contribution are a lie or a bug."""
 
@@ -44,7 +42,7 @@ class Signer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Contributor:
-    """Who was merged, with what: inner steps and tokens since it last received the fragment."""
+    """A merged peer, with its inner steps and tokens since it last received the fragment."""
 
     peer: PeerText
     tokens: Annotated[int, Field(ge=1, le=TOKENS_MAX)]
@@ -53,14 +51,14 @@ class Contributor:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Who had something ready and was not merged, and why."""
+    """A peer whose contribution was ready but not merged, and the reason."""
 
     peer: PeerText
     reason: Sentence
 
 
 def refusal(peer: PeerId, reason: str) -> Refused:
-    """With as much of the reason as fits into a record."""
+    """Truncates the reason so that it fits into a record."""
     return Refused(peer, reason.encode()[:REFUSAL_BYTES_MAX].decode(errors="ignore"))
 
 
@@ -166,7 +164,7 @@ def describe(record: Record) -> str:
 
 
 class Verdict(enum.Enum):
-    """What a record is to a chain."""
+    """How a record relates to a chain."""
 
     KNOWN = "known"
     EXTENDS = "extends the head"

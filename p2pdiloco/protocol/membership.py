@@ -1,10 +1,8 @@
-"""Who is here: a view from heartbeats, direct or passed on as gossip.
+"""Membership and failure detection, from direct heartbeats and gossiped sightings.
 
-Liveness is judged per member from the intervals at which news of it came (mean plus four mean
-deviations, as TCP times its retransmissions: RFC 6298), and heartbeats slow down as the swarm
-grows, so a swarm of three and one of a thousand need no setting. What is asked at every event costs
-the same in both: who was heard of lately stands at the end of a dictionary, and of many members a
-sample is looked at.
+A member's timeout is the mean interval of its news plus four mean deviations, as for TCP's
+retransmissions (RFC 6298). Heartbeats slow down as the swarm grows, so no size needs a setting.
+Work per event is constant: dictionaries are ordered by recency, and large swarms are sampled.
 """
 
 import math
@@ -22,32 +20,26 @@ SUSPECT_MIN_S = 3.0
 """Three lost heartbeats in a row are bad luck on a home link, not a death."""
 SUSPECT_MAX_S = 15.0
 UNHURRIED_MEMBERS = 16
-"""From so many members on, heartbeats and suspicion slow down with the square root of their number:
-of 1,000, each speaks every 8 s. So both halves of the price of a growing swarm are shared out: news
-of a death takes longer, and a home link carries more names. Merges take minutes there, and nobody
-but a synchronizer is waited for.
-"""
+"""From this size on, heartbeat periods and timeouts grow with the square root of the size (8 s at
+1,000). That splits the cost of growth between slower failure detection and more traffic. Merges
+take minutes in such a swarm, and only a synchronizer is ever waited for."""
 SIGHTINGS_MIN = 16
-"""Up to so many members a heartbeat names all; of more a quarter, within the bound: what `FANOUT`
-others send in one period then names everybody once, in a swarm of 256 and less.
-"""
+"""A heartbeat names all members up to this many, and a quarter of them beyond. Up to 256 members,
+the `FANOUT` heartbeats that a node receives in a period then name each member once."""
 FORGET_S = 600.0
 """A member that was silent for so long is no longer probed; discovery may bring it back."""
 MEMBERS_MAX = 4096
 HEARSAY_MAX = MEMBERS_MAX // 2
-"""A view so full takes in newcomers from themselves only: somebody may be making names up."""
+"""Beyond this size a view admits newcomers only by direct contact: sightings may be forged."""
 FANOUT = 4
-"""Members that a heartbeat goes to, beside the synchronizers: news reaches n members in about
-log4(n) heartbeats.
-"""
+"""With this many recipients beside the synchronizers, news reaches n members in log4(n) hops."""
 ALL_TO_ALL_MAX = 8
-"""Up to so many members everybody tells everybody."""
+"""Up to this many members, heartbeats go to every member."""
 LOOK_MAX = 32
-"""Members that are looked at for those to tell, drawn anew each time."""
+"""Recipients are chosen from a fresh sample of this many members."""
 VOICES_MAX = 64
-"""Members whose own word is asked for the pace of the swarm: the median of so many is within a
-tenth of the ranks of the median of all, nine times in ten.
-"""
+"""The swarm's pace is estimated from the direct heartbeats of this many members. Their median is
+within a tenth of the ranks of the true median, nine times in ten."""
 REPORTERS_MAX = 32
 """Members that report to a synchronizer in one period; a home link takes no more beside a merge."""
 
@@ -56,8 +48,8 @@ REPORTERS_MAX = 32
 class Member:
     """What is known of another node; `last_news` is -inf until it was heard of.
 
-    `ready` and `uplink_mb_s` are of the newest news, its own or others'; `heartbeat` is its own
-    last word. Without further news it counts as alive until `alive_until`.
+    `ready` and `uplink_mb_s` come from the newest heartbeat or sighting, and `heartbeat` is the
+    last direct one. Without further news the member counts as alive until `alive_until`.
     """
 
     peer: PeerId
@@ -77,7 +69,7 @@ class Member:
         return now <= self.alive_until and not self.left
 
     def news(self, news: Heartbeat | Sighting, known: int, now: float, slowness: float) -> None:
-        """`known` is the incarnation that we went by until now: one that left may be back since."""
+        """`known` is the incarnation seen so far; a member that left may have restarted since."""
         if self.last_news > float("-inf") and news.incarnation == self.incarnation:
             # where a new life begins, the gap says how long it was away, not how often it speaks
             gap = min(now - self.last_news, SUSPECT_MAX_S * slowness)
@@ -96,27 +88,22 @@ class Member:
 
 @dataclass
 class Membership:
-    """The members other than this node. Nothing depends on hashing: both dictionaries are in the
-    order of the news.
-
-    `revision` grows whenever other candidates may follow, and those of whom it is so are `changed`.
-    """
+    """The members other than this node, in an order that does not depend on hashing. `revision`
+    grows whenever the election's candidates may have changed, and `changed` names them."""
 
     me: PeerId
     members: dict[PeerId, Member] = field(default_factory=dict)
-    """Whom there was news of last comes last."""
+    """The member with the newest news comes last."""
     revision: int = 0
     changed: dict[PeerId, None] = field(default_factory=dict)
-    """Whoever keeps the candidates in order empties it."""
+    """The strategy clears it."""
     _voices: dict[PeerId, Member] = field(default_factory=dict)
-    """Those with a word of their own; who spoke last comes last."""
+    """The members that sent a direct heartbeat; the newest comes last."""
 
     # ---------------------------------------------------------------- news
 
     def meet(self, peer: PeerId, now: float) -> Member | None:
-        """The member, made if need be; None for ourselves or when the view is full of living
-        members.
-        """
+        """Finds or adds a member. Returns None for this node, or if live members fill the view."""
         member = self.members.get(peer)
         if member or peer == self.me:
             return member
@@ -126,9 +113,7 @@ class Membership:
         return member
 
     def heard(self, peer: PeerId, heartbeat: Heartbeat, now: float) -> bool:
-        """Takes in a direct heartbeat; False when it is old news. A member's own word overrides all
-        gossip about it.
-        """
+        """Takes a direct heartbeat, which overrides all sightings. Returns False if it is stale."""
         member = self.meet(peer, now)
         last = member.heartbeat if member else None
         if not member or (last and heartbeat.number <= last.number):
@@ -173,9 +158,8 @@ class Membership:
             member.left = True
 
     def forget(self, now: float) -> None:
-        """Drops who was silent for `FORGET_S`. Who is dead by anybody's measure is no candidate
-        until it is heard of: newcomers never knew it, and would wait for others than we do.
-        """
+        """Drops members that were silent for `FORGET_S`. One that is past every timeout stops being
+        a candidate earlier, or we would elect differently from newcomers that never knew it."""
         for member in list(self._silent_for(SUSPECT_MAX_S * self.slowness, now)):
             if member.ready:
                 member.ready = False
@@ -187,7 +171,7 @@ class Membership:
         return takewhile(lambda m: now - max(m.since, m.last_news) > seconds, self.members.values())
 
     def _forget_one(self, now: float) -> bool:
-        """Makes room: first the dead go, then those who never said anything themselves."""
+        """Evicts a dead member, or else one that is known only from sightings."""
         idle = [m for m in self.members.values() if not m.alive(now) or not m.heartbeat]
         if idle:
             oldest = min(idle, key=lambda m: (m.alive(now), max(m.since, m.last_news), m.peer))
@@ -216,19 +200,19 @@ class Membership:
         return HEARTBEAT_S * self.slowness
 
     def alive(self, now: float) -> list[Member]:
-        """All living members, by name. Costs a look at every member."""
+        """Returns all live members, sorted. This scans the whole view."""
         return sorted((m for m in self.members.values() if m.alive(now)), key=lambda m: m.peer)
 
     def is_alive(self, peer: PeerId, now: float) -> bool:
         return peer == self.me or (peer in self.members and self.members[peer].alive(now))
 
     def tells_all(self, now: float) -> bool:
-        """Whether the swarm is small enough that everybody tells everybody."""
+        """Whether the swarm is small enough for all-to-all messages."""
         alive = (m for m in reversed(self.members.values()) if m.alive(now))
         return next(islice(alive, ALL_TO_ALL_MAX, None), None) is None
 
     def voices(self, now: float, at_most: int = VOICES_MAX) -> list[tuple[Member, Heartbeat]]:
-        """Living members with their own last word, whoever spoke last first."""
+        """Returns live members with their last direct heartbeat, the newest first."""
         voices: list[tuple[Member, Heartbeat]] = []
         for member in reversed(self._voices.values()):
             if member.heartbeat and member.alive_until >= now and not member.left:
@@ -238,18 +222,16 @@ class Membership:
         return voices
 
     def ready(self, now: float, at_most: int = VOICES_MAX) -> list[tuple[Member, Heartbeat]]:
-        """Those of the voices that can contribute."""
+        """Returns those of `voices` that can contribute."""
         return [(m, h) for m, h in self.voices(now, at_most) if h.ready]
 
     def candidate(self, peer: PeerId) -> float | None:
-        """The uplink of one that could synchronize; None for all others."""
+        """Returns the peer's uplink if it could synchronize, else None."""
         member = self.members.get(peer)
         return member.uplink_mb_s if member and member.ready and not member.left else None
 
     def audience(self, now: float, rng: random.Random) -> list[PeerId]:
-        """Whom to tell the next news: everybody in a small swarm, else some; and one or two that
-        seem dead, to find out.
-        """
+        """Picks the next recipients: all or a few live members, and one or two suspects to probe."""
         members = self._some(LOOK_MAX, rng)
         alive = [m.peer for m in members if m.alive(now)]
         silent = [
@@ -261,12 +243,12 @@ class Membership:
         return chosen + rng.sample(silent, min(2, len(silent)))
 
     def _some(self, num: int, rng: random.Random) -> list[Member]:
-        """All members, or of many a sample, by name."""
+        """Returns all members, or a sample in a large swarm, sorted."""
         names = list(self.members)
         return [self.members[peer] for peer in sorted(_drawn(names, num, rng))]
 
     def sightings(self, now: float, rng: random.Random) -> tuple[Sighting, ...]:
-        """The living of few members; of many the freshest, and as many drawn of all."""
+        """Returns all live members; in a large swarm, the freshest and as many at random."""
         members, num = self.members, len(self.members)
         drawn: list[PeerId] = []
         if num > SIGHTINGS_MIN:

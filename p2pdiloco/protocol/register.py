@@ -1,6 +1,4 @@
-"""What a node knows of one fragment. Fragments are independent registers: nothing here looks at
-another fragment.
-"""
+"""What a node knows of one fragment. Each fragment is an independent register."""
 
 from dataclasses import dataclass
 from typing import Any, Generic
@@ -18,7 +16,7 @@ RoundT = TypeVar("RoundT", default=Any)
 
 @dataclass(slots=True)
 class Offer:
-    """Our part in somebody's round. `report` is None until the outer gradient lies ready."""
+    """Our contribution to a round. `report` is None until the outer gradient is ready."""
 
     round: RoundId
     synchronizer: PeerId
@@ -69,9 +67,9 @@ class Register(Generic[RoundT]):
     offer: Offer | None = None
     round: RoundT | None = None
     opened_at: float = float("-inf")
-    """When we opened a round of it last: one whose rounds fail must not keep the others waiting."""
+    """When we last opened a round, so that a failing fragment does not starve the others."""
     reopen_at: float = float("-inf")
-    """Not before this do we open another round of it, after one that failed."""
+    """The earliest time for another round after a failed one."""
     pursuit: PendingCatchUp | None = None
     asked: PeerId | None = None
     asked_after: int = 0
@@ -79,7 +77,7 @@ class Register(Generic[RoundT]):
     retry_at: float = 0.0
     failures: int = 0
     distrusted: bool = False
-    """Our own state was damaged, or led to another digest than a record's: a snapshot mends it."""
+    """Whether our state is corrupt or differs from a record's digest, and needs a snapshot."""
     damaged: int = 0
     """How often our own state was found damaged in memory."""
     mended_at: float | None = None
@@ -95,9 +93,9 @@ class Register(Generic[RoundT]):
     """Whether a sync of it would disturb what shares this machine just now."""
     installed_at: float = 0.0
     loss_then: float | None = None
-    """Of the learner's step before it received `installed`."""
+    """The learner's loss when it received `installed`."""
     paced: tuple[str, int] = ("", 0)
-    """Of the head with this digest, how many steps after its appointment it came."""
+    """A cache: the digest of a head, and by how many steps it was behind schedule."""
     news_of: int = -1
     news_at: float = 0.0
     """When a heartbeat first spoke of the version `news_of`."""

@@ -1,6 +1,4 @@
-"""What the roles of a node share: its registers, its view of the others, its ledger, and the
-actions it is collecting.
-"""
+"""The state that all parts of a node share: registers, membership, ledger, and pending actions."""
 
 import random
 import statistics
@@ -26,7 +24,7 @@ from p2pdiloco.protocol.wire import PROTOCOL_VERSION, Head, Message
 ROUNDS_KEPT = 20
 """Ended rounds that the page shows."""
 STRIKE_S = 30.0
-"""A peer whose bytes were wrong is left alone for this long, doubled with each further strike."""
+"""A peer that sent invalid data is ignored for this long, doubled with each further strike."""
 STRIKE_MAX_S = 3600.0
 RETRY_S = 0.5
 """A peer that did not give what it announced is not asked again for this long, doubled with each
@@ -34,23 +32,18 @@ failure in a row up to `RETRY_MAX_S`; a fragment waits as long after a failed ca
 """
 RETRY_MAX_S = 15.0
 IDLE_S = 60.0
-"""A synchronizer that was passed over for want of merges is passed over at once for this long,
-doubled each time: a deaf peer must not cost the patience for each term that it leads.
-"""
+"""A synchronizer that timed out is skipped at once for this long, doubled each time, so that an
+unresponsive peer does not cost a timeout in every term that it leads."""
 IDLE_MAX_S = 3600.0
 UNBELIEVED_AFTER = 3
-"""Failures in a row after which nothing waits any more for what a peer announces."""
+"""After this many consecutive failures, the heads that a peer announces are ignored."""
 REFUSALS_KEPT = 64
-"""Reasons that are counted one by one: they may hold text of peers, who must not fill our memory.
-The rarest are counted together.
-"""
+"""Reasons may contain peers' text, so beyond this many the rarest are counted together."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NodeConfig:
-    """`genesis_digests`: state digest of version 0 of each fragment. `incarnation` must grow with
-    each start.
-    """
+    """`genesis_digests` identify version 0 of each fragment. `incarnation` grows at each start."""
 
     run_id: str
     me: PeerId
@@ -64,12 +57,11 @@ class NodeConfig:
     pacing_tokens: int = TOKENS_FULL
     contributors_max: int = CONTRIBUTORS_MAX
     gossip: GossipPlan | None = None
-    """Without a synchronizer."""
+    """If this is set, the node gossips and there is no synchronizer."""
     mixes_below_quorum: bool = False
-    """See `fallback.py`."""
+    """Whether learners gossip while the swarm is too small to merge."""
     blocks: bool = False
-    """Synchronous DiLoCo: learners stand still from their snapshot to the merge, which waits for
-    all of them."""
+    """Whether learners block from snapshot to merge, which waits for all (synchronous DiLoCo)."""
 
     rolls_out: bool = False
     """Learners make the steps of a share of rollouts and then wait for the merge: so a round is
@@ -89,9 +81,7 @@ class Condition(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RoundOutcome:
-    """For the page: how a round ended, seen from here. `duration_s` is known to its synchronizer
-    only.
-    """
+    """How a round ended, for the status page. Only its synchronizer knows `duration_s`."""
 
     fragment: int
     version: int
@@ -106,12 +96,12 @@ class RoundOutcome:
 
 
 Lease = tuple[PeerId | None, int, int]
-"""(synchronizer, term, attempt) of the next version of a fragment; nobody when none can do it."""
+"""The (synchronizer, term, attempt) of a fragment's next version; None if there is no candidate."""
 
 
 @dataclass
 class CoreState:
-    """Data, and the few words that every role uses. All times are monotonic seconds."""
+    """All times are monotonic seconds."""
 
     config: NodeConfig
     signer: Signer
@@ -134,11 +124,11 @@ class CoreState:
     gone: bool = False
     strikes: Backoff = field(default_factory=lambda: Backoff(STRIKE_S, STRIKE_MAX_S))
     idle: Backoff = field(default_factory=lambda: Backoff(IDLE_S, IDLE_MAX_S))
-    """Synchronizers that lived and merged nothing."""
+    """The synchronizers that timed out although they were alive."""
     unhelpful: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_MAX_S))
     out: list[Action] = field(default_factory=list)
     _whole: bool = False
-    """Whether there was a state of every fragment already; it may be replaced, but not lost."""
+    """Whether we have held every fragment; a state may be replaced, but is never dropped."""
 
     @property
     def me(self) -> PeerId:
@@ -155,7 +145,7 @@ class CoreState:
         self.do(Note(text))
 
     def refuse(self, reason: str, peer: PeerId | None = None) -> None:
-        """Counts a refusal; with `peer`, holds it against that peer, which is then left alone."""
+        """Counts a refusal. If `peer` is given, it gets a strike and is ignored for a while."""
         reason = sentence(reason)
         if reason not in self.refusals and len(self.refusals) >= REFUSALS_KEPT:
             rarest = min(
@@ -174,16 +164,14 @@ class CoreState:
             raise PeerError(f"fragment {fragment}; the run has {len(self.registers)}")
 
     def cooled_down(self, peer: PeerId) -> bool:
-        """Whether the peer is not being left alone for something wrong that it sent."""
+        """Whether the peer has no strike in force."""
         return self.strikes.over(peer, self.now)
 
     def may_ask(self, peer: PeerId) -> bool:
         return self.cooled_down(peer) and self.unhelpful.over(peer, self.now)
 
     def better_heads(self, register: Register) -> list[Head]:
-        """What living members hold that is newer than ours, or heavier, if they are to be
-        believed.
-        """
+        """Returns the heads of live, trusted members that are newer or heavier than ours."""
         p = register.index
         return [
             heartbeat.heads[p]
@@ -202,21 +190,19 @@ class CoreState:
 
     @property
     def ready_peers(self) -> list[PeerId]:
-        """The living others that hold every fragment, by name. Costs a look at every member."""
+        """The other live members that hold every fragment, sorted. This scans the whole view."""
         return [m.peer for m in self.membership.alive(self.now) if m.ready]
 
     @property
     def lacks_quorum(self) -> bool:
-        """Whether fewer are here than a merge needs. Costs a look at every member."""
+        """Whether fewer members are ready than a merge needs. This scans the whole view."""
         return len(self.ready_peers) + 1 < self.config.times.quorum
 
     def is_alive(self, peer: PeerId) -> bool:
         return self.membership.is_alive(peer, self.now)
 
     def swarm_step_s(self) -> float:
-        """Inner-step time of the median ready learner, this one included (of a sample of them in a
-        large swarm).
-        """
+        """Returns the median step time of this learner and (a sample of) the other ready ones."""
         steps = [h.step_s for _, h in self.membership.ready(self.now) if h.step_s > 0]
         if self.step_s > 0:
             steps.append(self.step_s)
@@ -230,7 +216,7 @@ class CoreState:
         return register.steps if register.installed == register.version else 0
 
     def offset(self, register: Register) -> int:
-        """By how many steps the newest merge missed its appointment (see `pacing`)."""
+        """Returns by how many steps the newest merge was behind schedule."""
         times, chain = self.config.times, register.chain
         if chain is None or not times.slack_steps:
             return 0
@@ -243,6 +229,6 @@ class CoreState:
         return register.paced[1]
 
     def window(self, register: Register) -> schedule.Window:
-        """Of the next round."""
+        """Returns the range of steps in which the next round should open."""
         times, p = self.config.times, register.index
         return schedule.window(times, p, register.version, self.offset(register))

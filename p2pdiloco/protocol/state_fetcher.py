@@ -16,14 +16,10 @@ from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
 
 CATCH_UPS_MAX = 4
-"""Fragments that are caught up at once, and questions open at once: memory and downlink of a joiner
-stay bounded.
-"""
+"""This bounds concurrent requests and catch-ups, and so a joiner's memory and downlink."""
 DONORS_MAX = 8
 ANSWER_S = 20.0
-"""A question that is not answered for so long is forgotten: who announces much and answers slowly
-must not keep us from asking others.
-"""
+"""A request times out after this, so that a slow donor does not keep us from asking others."""
 
 
 class StateFetcher:
@@ -31,7 +27,7 @@ class StateFetcher:
         self.node = node
 
     def poll(self) -> None:
-        """Now and then: forget questions without answer, and look who has something newer."""
+        """Times out requests, and notes the newest versions that members hold."""
         node = self.node
         for register in node.registers:
             if register.asked and node.now > register.asked_at + ANSWER_S:
@@ -52,7 +48,7 @@ class StateFetcher:
         self._fetch(register, peer, max(0, register.version - depth))
 
     def _is_full(self) -> bool:
-        """Nothing more is begun now; heartbeats will remind us of what is passed by."""
+        """What is skipped for lack of room is announced again by later heartbeats."""
         return sum(r.busy for r in self.node.registers) >= CATCH_UPS_MAX
 
     def _fetch(self, register: Register, peer: PeerId, after: int) -> None:
@@ -65,7 +61,7 @@ class StateFetcher:
             self.back_off(register, event.peer, f"no records: {event.reason}")
 
     def state_damaged(self, event: events.StateDamaged) -> None:
-        """Nothing is built upon it any more. Our own disk has what we need, and so have others."""
+        """Stops using the state, and reloads it from our own disk or from a peer."""
         node, register = self.node, self.node.registers[event.fragment]
         if register.distrusted or register.version != event.version:
             return
@@ -78,7 +74,7 @@ class StateFetcher:
         self.ask(register, node.me)
 
     def _distrust(self, register: Register) -> None:
-        """The learner may train on the same wrong values: it will receive the right ones."""
+        """The learner may hold the same corrupt values, so the state will be installed again."""
         register.distrusted, register.handed = True, None
 
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:
@@ -99,7 +95,7 @@ class StateFetcher:
         )
 
     def back_off(self, register: Register, peer: PeerId, reason: str) -> None:
-        """Others may be asked at once."""
+        """Stops asking this peer for a while. Others may be asked at once."""
         register.asked = None
         pause_s = self.node.unhelpful.begin(peer, self.node.now)
         self.node.note(

@@ -1,12 +1,11 @@
-"""How fast bodies may leave this machine, so that messages are never stuck behind them.
+"""A token bucket for HTTP bodies, so that control messages are never stuck behind them.
 
-A token bucket. Nobody tells a program what its uplink carries, so the rate follows from what the
-node's own messages suffer: as long as their round trips stay within `DELAY_S` of the best, nothing
-queues anywhere and the bucket opens wider and wider; once they do not, the link is full, so what
-left during the last seconds is what it carries, and the bucket is set below that. So does LEDBAT
-(RFC 6817), by one-way delays; a round trip will do here, since bodies are what fills this link.
+The uplink's capacity is unknown, so the rate follows the round trips of our own messages. While
+they stay within `DELAY_S` of the best, the rate grows. Once they do not, the link is saturated, and
+the rate is set below the recent throughput. LEDBAT (RFC 6817) does the same with one-way delays;
+round trips suffice here, because our own bodies fill the link.
 
-Not here: clocks and sockets. `bootstrap` waits as long as `wait_s` says before it writes.
+The caller owns clock and sockets, and waits for `wait_s` before it writes.
 """
 
 from collections import deque
@@ -14,34 +13,29 @@ from dataclasses import dataclass, field
 from math import inf
 
 DELAY_S = 0.15
-"""More than a busy machine's own hiccups, far less than the three seconds after which a silent node
-counts as dead."""
+"""This is above a busy machine's jitter, and far below the 3 s timeout of a member."""
 HEADROOM = 0.75
-"""Of what the link was seen to carry: the rest is for messages, and for what queues already."""
+"""Bodies get this share of the measured capacity; the rest is for messages and the backlog."""
 GROWTH_MIN, GROWTH_MAX, GROWTH_S = 0.005, 0.05, 30.0
-"""By this part the rate grows in a second in which the bucket held something back and nothing
-queued: slowly at first, since the link was full at little more, and quickly after so long.
-"""
+"""The rate's relative growth per second while the bucket limits and nothing queues. It starts
+slowly, since the link was saturated at little more, and speeds up over `GROWTH_S`."""
 RATE_MIN = 16 * 1024.0
 """Bytes per second; slower than this a peer would give up (`exchange.BYTES_PER_S_MIN`)."""
 BURST_S = 0.25
 """The bucket holds what leaves in so much time."""
 WRITE_S = 0.1
-"""And one write takes no more than this: a hundred bodies at once still get a byte each within the
-ten seconds in which a receiver wants one.
+"""With writes this short, each of 100 concurrent bodies moves within the receiver's 10 s timeout.
 """
 MEASURED_S = 3.0
-"""What left in the last seconds is what the link carries when it is full; a new rate is given as
-long to show what it does.
-"""
+"""Throughput is measured over this long, and a new rate gets as long to take effect."""
 TRIPS = 3
-"""The newest round trips; one delayed message may be the other side's hiccup."""
+"""Several round trips are judged together, because one delay may be the peer's."""
 TRIPS_KEPT_S = 5.0
 """Older ones say nothing of the link as it is now."""
 BEST_KEPT_S = 300.0
 """The best round trip to a peer is looked for among those of five minutes: routes change."""
 BEST_MAX_S = 0.5
-"""And what takes longer than this is no best one: the link was full from the start."""
+"""A longer round trip is no baseline: the link was saturated from the start."""
 PEERS_MAX = 256
 
 
@@ -59,7 +53,7 @@ class Uplink:
 
     rate: float | None = None
     carried: float | None = None
-    """What left per second when the link was last full."""
+    """The throughput in bytes per second when the link was last saturated."""
     _tokens: float = 0.0
     _filled_at: float = 0.0
     _held_back: bool = False
@@ -67,7 +61,7 @@ class Uplink:
     _lowered_at: float = -inf
     _sent: deque[tuple[float, int]] = field(default_factory=deque)
     _best: dict[str, _Best] = field(default_factory=dict)
-    """By peer; who was heard of last comes last."""
+    """The peer that answered last comes last."""
     _delays: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=TRIPS))
     """When a message was answered, and how much later than the best one to that peer."""
 
@@ -109,14 +103,12 @@ class Uplink:
             self._looked_at = now
 
     def delay_s(self, now: float) -> float:
-        """What the link adds to a round trip: the least that any of the newest shows, since a peer
-        may be slow by itself.
-        """
+        """Returns the queueing delay: the least of the newest, since a peer may itself be slow."""
         delays = [delay_s for at, delay_s in self._delays if at > now - TRIPS_KEPT_S]
         return min(delays) if len(delays) == TRIPS else 0.0
 
     def sent_per_s(self, now: float) -> float:
-        """Bytes of bodies that left lately."""
+        """Returns the recent throughput of bodies in bytes per second."""
         self._forget(now)
         return sum(num for _, num in self._sent) / MEASURED_S
 

@@ -32,9 +32,7 @@ PROTOCOL_VERSION_MAX = 2
 MESSAGE_BYTES_MAX = 64 * 1024
 """A heartbeat of a run with `FRAGMENTS_MAX` fragments and `SIGHTINGS_MAX` sightings fits."""
 SIGHTINGS_MAX = 64
-"""Liveness news that one heartbeat passes on: in a swarm of 1,000 each member is named by some
-heartbeat within seconds.
-"""
+"""With this many sightings per heartbeat, each of 1,000 members is named within seconds."""
 FRAGMENTS_MAX = 400
 """Their heads and counters must fit into a heartbeat."""
 HELD_MAX = 4096
@@ -59,12 +57,9 @@ class Head(NamedTuple):
 
 
 class Sighting(NamedTuple):
-    """`peer` was heard of at its heartbeat number `sequence`; passed on as gossip, without names of
-    fields on the wire: most of what a node of a large swarm sends is this.
-
-    What it said then of its part in rounds goes along: in a swarm where few hear it themselves, all
-    must still reach the same order of candidates.
-    """
+    """Gossip that `peer` was alive at heartbeat `sequence`. It is a bare tuple on the wire, being
+    most of the traffic of a large swarm. Readiness and uplink are included so that members that
+    never hear the peer directly still elect the same candidates."""
 
     peer: PeerText
     incarnation: Count
@@ -110,8 +105,8 @@ class Heartbeat:
 class RoundOpened:
     """The synchronizer asks for outer gradients against the version with digest `parent`.
 
-    A round that failed is opened again under the same id and another `opening`: who is asked again
-    in one opening answers the same, in a new one with what it has learnt since.
+    A failed round is reopened with the same id and another `opening`. A member repeats its answer
+    within one opening, and takes a new snapshot for a new one.
     """
 
     round: RoundId
@@ -135,9 +130,7 @@ class ContributionReady:
 
 @dataclass(frozen=True, slots=True)
 class RoundDeclined:
-    """A member will not contribute to this round, and why; `attempt` is the highest that it has
-    seen in this term.
-    """
+    """A member will not contribute. `attempt` is the highest that it has seen in this term."""
 
     round: RoundId
     reason: Sentence
@@ -161,9 +154,8 @@ class Left:
 
 
 LinkStage = Literal["open", "half", "whole", "void"]
-"""The sender's vector lies ready; it has the receiver's, too; it knows that the receiver has its
-own, and counts the exchange; it does not count the exchange.
-"""
+"""open: the sender's vector is ready. half: it also has the receiver's. whole: it knows that both
+have both, and counts the exchange. void: it does not count the exchange."""
 
 
 class Link(NamedTuple):

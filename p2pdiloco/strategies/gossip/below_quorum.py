@@ -1,4 +1,4 @@
-"""What a swarm does that has too few members to merge: its learners' values are mixed by gossip.
+"""Mixes the learners' values by gossip while the swarm has too few members to merge.
 
 Nothing is committed below the quorum, and nothing is made up: anchors, momenta and lineage stay as
 they are, counters go on, and every token stays pending. Only the learners' own values move towards
@@ -8,9 +8,8 @@ each other, a fragment after each H steps, so that members do not drift apart wh
     SWAPPING    partners swap these copies
     BLENDING    the learner adds the weighted differences to what it has by then
 
-When the quorum is back, contributions are made as always, of what has become of the values since
-the last merge: one lineage, and every token in it, if it is merged. A partner must stand on the
-same anchor. Rounds are numbered by whoever begins one; others join in its number.
+When the quorum returns, contributions are made as usual from the blended values, so there is still
+one lineage. Partners must have the same anchor. A round takes its number from its initiator.
 """
 
 from collections.abc import Sequence
@@ -28,11 +27,10 @@ from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.topology import PAIRS
 
 LOST_S = 10.0
-"""A swarm counts as below its quorum after this: members that restart are back before it."""
+"""Gossip starts after this long without a quorum, which outlasts a member's restart."""
 ROUNDS_LEAP_MAX = 2**20
-"""A swarm below its quorum takes months to count so far, a round with each H steps, and who is
-started anew begins at 0; larger leaps would use the numbers up.
-"""
+"""A restarted node counts rounds from 0, so it must accept large jumps. A swarm would take months
+to count this far, and larger jumps could exhaust the number range."""
 
 
 class BlendStage(Enum):
@@ -48,7 +46,7 @@ class LocalRound:
 
 
 class BelowQuorum:
-    """Of one node; `active` says whether its swarm is below the quorum."""
+    """Runs this node's blending rounds. `active` says whether the swarm is below the quorum."""
 
     def __init__(self, node: CoreState):
         self.node = node
@@ -63,17 +61,17 @@ class BelowQuorum:
         """Steps since receipt when the fragment was mixed last."""
 
     def beat(self) -> None:
-        """With every heartbeat."""
-        self._judge()
+        """Starts due rounds and repeats open exchanges, once per heartbeat."""
+        self._update_active()
         for register in self.node.registers:
             if round_ := self.rounds[register.index]:
-                self._give_up_the_late(register, round_)
+                self._time_out_partners(register, round_)
                 for peer in round_.links.waiting_for():
                     self._tell(peer, [round_.links.link(peer)], round_)
             elif self._is_due(register):
                 self._begin(register, self._next_round[register.index])
 
-    def _judge(self) -> None:
+    def _update_active(self) -> None:
         node, quorum = self.node, self.node.config.times.quorum
         if not (node.ready and node.lacks_quorum):
             self._short_since = None
@@ -99,7 +97,7 @@ class BelowQuorum:
         node, p = self.node, register.index
         members = [
             node.me,
-            *(peer for peer in self.node.ready_peers if self._stands_with(register, peer)),
+            *(peer for peer in self.node.ready_peers if self._has_same_anchor(register, peer)),
         ]
         row = PAIRS(node.me, members, number, f"{node.config.run_id}/{p}")
         self._next_round[p], self._mixed_at[p] = number + 1, register.steps
@@ -108,7 +106,7 @@ class BelowQuorum:
             self.rounds[p] = LocalRound(links)
             node.do(TakeValues(p, number, register.version, links.partners))
 
-    def _stands_with(self, register: Register, peer: PeerId) -> bool:
+    def _has_same_anchor(self, register: Register, peer: PeerId) -> bool:
         member = self.node.membership.members.get(peer)
         heartbeat = member.heartbeat if member else None
         digest = register.chain.digest if register.chain else None
@@ -132,7 +130,7 @@ class BelowQuorum:
                 raise AssertionError(f"{event} in a run with synchronizers")
 
     def mixing(self, sender: PeerId, message: Mixing) -> None:
-        """What a partner says. Raises PeerError for what no run with synchronizers has."""
+        """Takes a partner's message. Raises PeerError for parts that only pure gossip has."""
         if any(told.part != "local" for told in message.links):
             raise PeerError("it speaks of rounds of gossip, this run has synchronizers")
         answers = [link for told in message.links for link in self._link(sender, told)]
@@ -150,7 +148,7 @@ class BelowQuorum:
         if round_ and round_.links.mix.round == told.round and sender in round_.links.partners:
             answer = round_.links.heard(sender, told)
             self._fetch(round_, sender)
-            self._look_at(round_)
+            self._advance(round_)
             return (
                 [round_.links.link(sender)]
                 if answer and round_.stage is not BlendStage.TAKING
@@ -168,7 +166,7 @@ class BelowQuorum:
             and near
             and here
             and register.steps > self._mixed_at[told.fragment]
-            and self._stands_with(register, sender)
+            and self._has_same_anchor(register, sender)
         )
 
     def _fetch(self, round_: LocalRound, peer: PeerId) -> None:
@@ -188,30 +186,30 @@ class BelowQuorum:
         if round_ := self._round_of(event.mix):
             round_.links.fetched(event.peer, self.node.now)
             self._tell(event.peer, [round_.links.link(event.peer)], round_)
-            self._look_at(round_)
+            self._advance(round_)
 
     def _failed(self, event: events.MixFailed) -> None:
         if event.hostile:
             self.node.refuse(event.reason, event.peer)
         if round_ := self._round_of(event.mix):
             round_.links.failed(event.peer, sentence(event.reason), event.hostile)
-            self._look_at(round_)
+            self._advance(round_)
 
     def _round_of(self, mix: MixId) -> LocalRound | None:
         round_ = self.rounds[mix.fragment]
         return round_ if round_ and round_.links.mix == mix else None
 
-    def _give_up_the_late(self, register: Register, round_: LocalRound) -> None:
-        """By the time the next round is due."""
+    def _time_out_partners(self, register: Register, round_: LocalRound) -> None:
+        """Gives up partners that are dead, or still silent when the next round is due."""
         node, links = self.node, round_.links
         steps = register.steps - self._mixed_at[register.index]
         late = steps >= node.config.times.inner_steps
         for peer in links.waiting_for():
             if not node.is_alive(peer) or (late and not links.is_arriving(peer)):
                 links.give_up(peer, "it did not come in time")
-        self._look_at(round_)
+        self._advance(round_)
 
-    def _look_at(self, round_: LocalRound) -> None:
+    def _advance(self, round_: LocalRound) -> None:
         if round_.stage is not BlendStage.SWAPPING or round_.links.waiting_for():
             return
         mix, row = round_.links.mix, round_.links.whole()

@@ -1,4 +1,4 @@
-"""The exchanges of one mix: with each partner a vector is swapped, and both know that it was.
+"""The pairwise exchanges of one mix, and the handshake by which both ends agree on each.
 
 An exchange counts only if both ends have the other's vector; else both keep the identity in its
 place, so that the mixing matrix stays symmetric and doubly stochastic (`topology.py`). Each end
@@ -6,7 +6,7 @@ tells the other how far it got, again and again until both say that the link is 
 
     open --> half (we have theirs) --> whole (and they have ours)          void: does not count
 
-The last word can be lost, as always; then one end waits, asks, and is told what the other did.
+If the last message is lost, the waiting end repeats its own and is told the outcome.
 """
 
 from collections.abc import Sequence
@@ -38,7 +38,7 @@ class _End:
 
 
 class PairExchanges:
-    """Of this node with the partners of `row`, since the time `begun`."""
+    """This node's exchanges with the partners of `row`, which started at time `begun`."""
 
     def __init__(self, mix: MixId, row: Row, begun: float):
         self.mix = mix
@@ -80,7 +80,7 @@ class PairExchanges:
         end.asked, end.have, self.arrived = False, True, now
 
     def failed(self, peer: PeerId, reason: str, for_good: bool) -> None:
-        """It is asked again when it next says that its vector lies ready, unless `for_good`."""
+        """Notes a failed fetch. It is retried at the partner's next message, unless `for_good`."""
         end = self._ends[peer]
         end.asked = False
         if for_good:
@@ -104,7 +104,7 @@ class PairExchanges:
         return [peer for peer, end in self._ends.items() if end.stage in ("open", "half")]
 
     def whole(self) -> Row:
-        """The row of what counts."""
+        """Returns the row of the completed exchanges."""
         counted = {p: end.weight for p, end in self._ends.items() if end.stage == "whole"}
         return Row(1.0 - sum(counted.values()), counted)
 

@@ -1,4 +1,4 @@
-"""The node without a synchronizer: it mixes with partners, and makes its own outer step.
+"""The rounds of gossip: a node mixes with partners, and takes its own outer step.
 
 Factored Gossip DiLoCo (arXiv 2606.22768), per fragment:
 
@@ -7,21 +7,15 @@ Factored Gossip DiLoCo (arXiv 2606.22768), per fragment:
     MIXING      partners swap outer gradients, until all have or the wait is over
     FINISHING   the outer step is made; the learner goes on from there with the next round
 
-Rounds are counted alike by all: `Head.version` is the round of a fragment, and a node whose median
-companion is in a later round jumps there when its own ends. A round ends when the median learner
-has done H steps in it, as under a synchronizer. There is no lineage and nothing to agree on: whom a
-node mixes with follows from the members that it knows (`topology.py`), and an exchange counts only
-if both ends have it (`links.py`). Where the paper waits for a late Mix1, we go on stepping until it
-is settled: the round becomes longer, the learner waits for nobody.
+`Head.version` is a fragment's round. A round ends when the median learner has done H steps in it,
+and a node behind the median jumps ahead. Partners follow from the membership (`topology.py`), and
+an exchange counts only if both ends complete it (`pair_exchange.py`). The paper waits for a late
+Mix1; we keep training until it is settled, which lengthens the round.
 
-A blocking mix is of a group, for each of whom the learner waits, half a period at most (a whole one
-if its vector is on its way); or, where the run says so (`factored`), of a quorum: of everybody,
-where the learner waits for K outer gradients, its own among them, and then for the grace window of
-a synchronizer's round (`pacing.grace_s`); who is not there by then is the identity. Each member
-closes its window by itself, and the links see to it that both ends count the same. A merge of a
-quorum with records, as under a synchronizer, would not do: a record vouches for the state that its
-merge leads to, and one that was mixed with partners is like nobody else's. The paper's Mix2 is of
-all or of a fixed group, and says nothing of partners that are late.
+Mix2 waits for its whole group, for at most half a period (a whole one for a vector in transit).
+With `factored` it waits for K outer gradients, ours included, and then for the grace window. A late
+partner counts as the identity at both ends; the paper does not treat that case. Mix2 cannot be a
+quorum merge, because a record vouches for a state, and here every node's state differs.
 """
 
 import statistics
@@ -44,26 +38,18 @@ from p2pdiloco.protocol.wire import Heartbeat, Link, Mixing
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 
 OWN_PACE = 2
-"""A round ends when we have done so many times H steps, and the median learner has had the time for
-as many, whatever the others have done: those that announce a learner and take no steps must not
-hold us for ever, and who is much faster than the others must not run away from them.
-"""
+"""A round ends regardless of the others once we have done this many times H steps, and the median
+learner has had time for as many. Stalled peers cannot block us, and a fast node cannot run away."""
 PATIENCE_S = 20.0
-"""A partner that has our start of a due round, or fetches it, and does not say so is given up after
-this; or after the time that its own start took to get here three times over, if that is longer.
-"""
+"""A partner that does not confirm our vector in a due round times out after this, or after three
+times the transfer time of its own vector if that is longer."""
 BLOCKED_MIN_S = 2.0
-"""A partner that hands out no outer gradient, while our learner stands still, is given up after
-half a period, at least this: two heartbeats. One whose outer gradient is being fetched has twice as
-long.
-"""
+"""The minimum timeout of Mix2 is two heartbeats; it doubles for a vector in transit."""
 LAST_WORD_S = 1.5
-"""Beyond the grace window, for the word of a partner whose outer gradient we have: it may count the
-exchange already. The word is repeated with each heartbeat: each second in a small swarm, too late
-for this in one of more than some thirty members.
-"""
+"""A partner whose outer gradient we have gets this long beyond the grace window to confirm, as it
+may already count the exchange. That covers one repeat by heartbeat, up to about 30 members."""
 LEAP_MAX = 1000
-"""Rounds that a node jumps forward at most: nobody uses the numbers up by announcing a high one."""
+"""A node jumps at most this many rounds, so that a false claim cannot exhaust the number range."""
 
 
 REPLACED = "in a state that was damaged, before anybody else had it"
@@ -103,7 +89,7 @@ class Gossiper:
         self.plan = plan
         self.rounds: list[GossipRound | None] = [None for _ in node.registers]
         self._before: list[GossipRound | None] = [None for _ in node.registers]
-        """The rounds that ended last: a partner may have missed the last word."""
+        """The previous rounds, kept for partners that missed the final confirmation."""
 
     @property
     def is_busy(self) -> bool:
@@ -122,7 +108,7 @@ class Gossiper:
         limits = (
             self._limit(round_, peer)
             for register, round_ in zip(self.node.registers, self.rounds, strict=True)
-            if round_ and round_.stage is GossipStage.MIXING and _goes_on(register)
+            if round_ and round_.stage is GossipStage.MIXING and _has_valid_state(register)
             if round_.outers and round_.grace_until is not None
             for peer in round_.outers.waiting_for()
         )
@@ -131,15 +117,13 @@ class Gossiper:
     # ---------------------------------------------------------------- getting a first state
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Who holds nothing takes the state of any member, and starts in its round."""
+        """Asks the sender for each fragment that we lack; we then start in its round."""
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
             if head.version >= 0 and (register.chain is None or register.distrusted):
                 self.follower.ask(register, sender)
 
     def records_fetched(self, event: events.RecordsFetched) -> None:
-        """There are no records; a donor's word is all that vouches for its state, but for the
-        genesis weights.
-        """
+        """Picks a snapshot. Without records only genesis can be verified; a donor is trusted."""
         node, register = self.node, self.node.registers[event.fragment]
         if register.asked != event.peer:
             return
@@ -164,9 +148,8 @@ class Gossiper:
         node.do(catch_up)
 
     def _is_near(self, register: Register, version: int) -> bool:
-        """Whether the median member could come to this round: who starts in one far ahead of all
-        mixes with nobody, and its own next round may be more than a message can say.
-        """
+        """Whether the median member could jump to this round. A node far ahead mixes with nobody,
+        and its round number might overflow the wire format."""
         voices = self.node.membership.voices(self.node.now)
         heads = [register.version, *(h.heads[register.index].version for _, h in voices)]
         held = [head for head in heads if head >= 0]
@@ -216,7 +199,7 @@ class Gossiper:
         return [told._replace(stage="whole" if counted else "void")]
 
     def _fetch(self, links: PairExchanges, peer: PeerId) -> None:
-        """An outer gradient only once our own lies ready: before, nothing would keep it."""
+        """Fetches a partner's vector; an outer gradient can be stored only once ours is ready."""
         round_ = self.rounds[links.mix.fragment]
         early = links.mix.part == "outer" and round_ and round_.stage is GossipStage.CUTTING
         if links.wants(peer) and self.node.may_ask(peer) and not early:
@@ -259,7 +242,7 @@ class Gossiper:
         return links if links and links.mix == mix else None
 
     def beat(self) -> None:
-        """With every heartbeat: tell partners where we stand, until the exchange is settled."""
+        """Repeats the state of each open exchange to its partner, once per heartbeat."""
         told: dict[PeerId, list[Link]] = {}
         for round_ in self.rounds:
             for links in (round_.starts, round_.outers) if round_ else ():
@@ -274,41 +257,41 @@ class Gossiper:
     def poll(self, beats: bool) -> None:
         """Called after every event."""
         for register in self.node.registers:
-            if _goes_on(register):
-                self._look_at(register, beats)
+            if _has_valid_state(register):
+                self._advance(register, beats)
 
-    def _look_at(self, register: Register, beats: bool) -> None:
+    def _advance(self, register: Register, beats: bool) -> None:
         round_ = self.rounds[register.index]
         if not self.node.ready and not (round_ and round_.stage is GossipStage.MIXING):
             return
-        if round_ is None or (beats and self._is_lonely(round_)):
+        if round_ is None or (beats and self._has_no_partners(round_)):
             round_ = self._begin(register, round_)
         match round_.stage:
             case GossipStage.TRAINING if self._is_due(register, round_):
-                self._give_up_the_late(round_)
+                self._time_out_partners(round_)
                 if not round_.starts.waiting_for():
                     self._end(register, round_)
             case GossipStage.MIXING:
                 assert round_.outers
-                self._give_up_the_silent(round_)
+                self._time_out_mix2(round_)
                 if not round_.outers.waiting_for():
                     self._finish(register, round_)
             case _:
                 pass
 
     @staticmethod
-    def _is_lonely(round_: GossipRound) -> bool:
-        """Nobody was known when it began."""
+    def _has_no_partners(round_: GossipRound) -> bool:
+        """Whether the round began without any partner."""
         return round_.stage is GossipStage.TRAINING and not round_.starts.partners
 
-    def _begin(self, register: Register, lonely: GossipRound | None) -> GossipRound:
+    def _begin(self, register: Register, unpartnered: GossipRound | None) -> GossipRound:
         node = self.node
         mix = MixId(register.index, register.version, "start")
         row = self._row(self.plan.mix1, register.version)
         links = PairExchanges(mix, row, node.now)
-        round_ = lonely or GossipRound(register.version, links)
+        round_ = unpartnered or GossipRound(register.version, links)
         round_.starts, self.rounds[register.index] = links, round_
-        if links.partners or lonely is None:
+        if links.partners or unpartnered is None:
             node.do(OpenMix(mix, links.partners))
         for peer in links.partners:
             self._tell(peer, [links.link(peer)])
@@ -350,37 +333,35 @@ class Gossiper:
         node, most = self.node, OWN_PACE * due
         return mine >= most and mine * node.step_s >= most * node.swarm_step_s()
 
-    def _give_up_the_late(self, round_: GossipRound) -> None:
-        """A partner that has not begun the round by its end is left out; one whose start is on its
-        way is waited for.
-        """
+    def _time_out_partners(self, round_: GossipRound) -> None:
+        """Gives up partners that have not begun a due round; a vector in transit is awaited."""
         node, links = self.node, round_.starts
         assert round_.due_since is not None
-        patience_s = max(PATIENCE_S, 3 * (links.arrived - links.begun))
+        timeout_s = max(PATIENCE_S, 3 * (links.arrived - links.begun))
         for peer in links.waiting_for():
             if not node.is_alive(peer):
                 links.give_up(peer, "it is gone")
             elif not links.has_offered(peer):
                 links.give_up(peer, "it had not begun the round at its end")
-            elif not links.is_arriving(peer) and node.now > round_.due_since + patience_s:
+            elif not links.is_arriving(peer) and node.now > round_.due_since + timeout_s:
                 links.give_up(peer, "it did not say in time that it has ours")
 
-    def _give_up_the_silent(self, round_: GossipRound) -> None:
+    def _time_out_mix2(self, round_: GossipRound) -> None:
         node, links = self.node, round_.outers
         assert links
         half_period_s = node.config.times.inner_steps * node.swarm_step_s() / 2
-        patience_s = max(BLOCKED_MIN_S, half_period_s)
+        timeout_s = max(BLOCKED_MIN_S, half_period_s)
         for peer in links.waiting_for():
             if not node.is_alive(peer):
                 links.give_up(peer, "it is gone")
                 continue
-            limit_s = patience_s * (2 if links.is_arriving(peer) else 1)
+            limit_s = timeout_s * (2 if links.is_arriving(peer) else 1)
             if node.now > round_.cut_at + limit_s:
                 links.give_up(peer, "its outer gradient did not come in time")
         if self.plan.by_quorum:
-            self._keep_to_the_grace_window(round_, links)
+            self._enforce_grace_window(round_, links)
 
-    def _keep_to_the_grace_window(self, round_: GossipRound, links: PairExchanges) -> None:
+    def _enforce_grace_window(self, round_: GossipRound, links: PairExchanges) -> None:
         node, times = self.node, self.node.config.times
         if round_.grace_until is None and len(links.whole().partners) + 1 >= times.quorum:
             quorum_s = node.now - round_.cut_at
@@ -510,7 +491,7 @@ class Gossiper:
     def _outcome(self, round_: GossipRound) -> RoundOutcome:
         node, links = self.node, round_.starts
         counted = links.whole().partners
-        blocked = _blocked(round_.outers) if round_.outers else ""
+        blocked = _describe_mix2(round_.outers) if round_.outers else ""
         outers = round_.outers.whole().partners if round_.outers else {}
         others = {*counted, *outers}
         missing = "; ".join(f"{p[-8:]}: {why}" for p, why in sorted(links.failures().items()))
@@ -530,13 +511,13 @@ class Gossiper:
         )
 
 
-def _goes_on(register: Register) -> bool:
-    """Else its round stands until a state is there."""
+def _has_valid_state(register: Register) -> bool:
+    """Whether the fragment has a valid state, without which its round is suspended."""
     return register.chain is not None and not (register.busy or register.distrusted)
 
 
-def _blocked(outers: PairExchanges) -> str:
-    """What came of the mix that the learner stood still for."""
+def _describe_mix2(outers: PairExchanges) -> str:
+    """Describes the outcome of Mix2."""
     missing = "; ".join(f"{p[-8:]}: {why}" for p, why in sorted(outers.failures().items()))
     told = f", then {len(outers.whole().partners)} of {len(outers.partners)}"
     return f"{told} ({missing})" if missing else told

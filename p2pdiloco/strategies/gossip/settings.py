@@ -7,9 +7,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.topology import PAIRS, Groups, exponential, hypercube, ring
 
 GLOBAL_MEMBERS_MAX = 16
-"""With so many a node mixes at most where a run says everybody; of more, groups as large as this
-mix, drawn anew in each round: what a node holds and sends stays bounded.
-"""
+"""A global mix of more members uses random groups of this size, to bound memory and traffic."""
 PARTNERS = {
     "GlobalM1": GLOBAL_MEMBERS_MAX - 1,
     "GlobalM1LocalM2": GLOBAL_MEMBERS_MAX - 1,
@@ -18,7 +16,7 @@ PARTNERS = {
     "exponential": 2,
     "ring": 2,
 }
-"""In a round, at most."""
+"""The most partners that a node has in one round, by topology."""
 RETURNING_MAX = 4
 """Partners per fragment to whom differences are sent: 48 bytes per parameter for all of them."""
 SWAP_BYTES_PER_PARAMETER = 8
@@ -58,7 +56,7 @@ def _blocking_mix(spec: RunSpec) -> Topology | None:
 
 
 def outer_parts(spec: RunSpec) -> tuple[Part, ...]:
-    """Of each fragment, the tensors that a blocking mix is for; there may be none."""
+    """Returns the tensors of each fragment that Mix2 covers; there may be none."""
     fragments = fragments_of(spec)
     slots = [slot for fragment in fragments for slot in fragment.slots]
     everything = frozenset(slot.name for slot in slots)

@@ -62,18 +62,14 @@ PAIRS = Groups(2)
 
 
 def hypercube(me: PeerId, members: Collection[PeerId], round_number: int, seed: str) -> Row:
-    """In turn for each bit of a member's place: it averages with the member at the place that
-    differs in this bit, and is alone where there is no such place.
-    """
+    """In round r, averages with the member whose rank differs in bit r, if there is one."""
     order = _order(frozenset(members), seed)
     partner = order.index(me) ^ 1 << round_number % sweep_rounds(len(order))
     return _shared(me, [me, order[partner]]) if partner < len(order) else ALONE
 
 
 def exponential(me: PeerId, members: Collection[PeerId], round_number: int, seed: str) -> Row:
-    """In turn for each hop 1, 2, 4, ... below M: a quarter from each member so far away on the
-    circle of all.
-    """
+    """Takes a quarter from each member at distance 1, 2, 4, ... on the ring, one hop per round."""
     order = _order(frozenset(members), seed)
     hop = 1 << round_number % sweep_rounds(len(order))
     return _from_both_sides(me, order, hop, 0.25)
@@ -97,7 +93,7 @@ def _shared(me: PeerId, group: Collection[PeerId]) -> Row:
 
 
 def _from_both_sides(me: PeerId, order: Sequence[PeerId], hop: int, weight: float) -> Row:
-    """Two partners may be one and the same, or in a small swarm I myself."""
+    """The two partners may coincide, or in a small swarm be this node."""
     place, weights = order.index(me), dict[PeerId, float]()
     for partner in sorted(order[(place + step) % len(order)] for step in (-hop, hop)):
         weights[partner] = weights.get(partner, 0.0) + weight
@@ -107,7 +103,7 @@ def _from_both_sides(me: PeerId, order: Sequence[PeerId], hop: int, weight: floa
 
 @lru_cache(maxsize=64)
 def _order(members: frozenset[PeerId], key: str) -> tuple[PeerId, ...]:
-    """The members by a hash with `key`: the same everywhere, another one for another key."""
+    """Shuffles the members by a keyed hash, in the same way on every node."""
     return tuple(sorted(members, key=lambda peer: (_digest(key, peer), peer)))
 
 

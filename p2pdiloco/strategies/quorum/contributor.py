@@ -1,5 +1,4 @@
-"""The node as contributor: it answers open rounds with outer gradients, and keeps the ledger of its
-tokens.
+"""The contributor role: answers rounds with outer gradients, and accounts for its tokens.
 
 A fragment has at most one offer, for the newest round that asked:
 
@@ -22,9 +21,8 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 NOT_IN_TIME = "ready, but not before the round closed"
 OLD_FENCE = "an old term or attempt"
 ATTEMPT_LEAP_MAX = 2**24
-"""A swarm that waits for a quorum takes years to count so far, an attempt with each patience that
-it loses, and who is started anew begins at 0; larger leaps would use the numbers up.
-"""
+"""A restarted node counts attempts from 0, so it must accept large jumps. Timeouts would take years
+to count this far, and larger jumps could exhaust the number range."""
 
 
 def round_opened(
@@ -36,7 +34,7 @@ def round_opened(
         raise PeerError("it opened a round under a term that its version does not belong to")
     if round_id.attempt > register.attempt_in(round_id.term) + ATTEMPT_LEAP_MAX:
         raise PeerError("it opened a round under an attempt far ahead of any seen")
-    reason = _why_not(node, register, sender, message)
+    reason = _reason_to_decline(node, register, sender, message)
     offer = register.offer
     if reason:
         decline(node, sender, round_id, reason)
@@ -54,7 +52,7 @@ def round_opened(
     return None
 
 
-def _why_not(
+def _reason_to_decline(
     node: QuorumState, register: QuorumRegister, sender: PeerId, message: RoundOpened
 ) -> str | None:
     round_id, chain = message.round, register.chain
@@ -84,9 +82,8 @@ def _why_not(
 
 
 def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) -> bool:
-    """Whether our offer to another synchronizer stands: nobody takes it over out of turn. In turn
-    also the very same round: while members still find each other, two may open it.
-    """
+    """Whether our offer to another synchronizer stands. Only the elected peer may take it over,
+    even in the same round: two peers may open it while their views still differ."""
     due = offer.round.version == round_id.version and node.is_alive(offer.synchronizer)
     return due and not node.is_turn_of(sender, round_id)
 
@@ -163,9 +160,7 @@ def version_reached(node: QuorumState, register: QuorumRegister) -> None:
 
 
 def lineage_changed(node: QuorumState, register: QuorumRegister) -> None:
-    """After a fork: what was merged on the losing branch is lost, and the page says so. An outer
-    gradient that lies ready there is of no use here.
-    """
+    """Revises the ledger after a fork, and drops a contribution made on the losing branch."""
     chain, offer = register.chain, register.offer
     assert chain
     if offer:
@@ -179,7 +174,7 @@ def lineage_changed(node: QuorumState, register: QuorumRegister) -> None:
 
 
 def _revise(node: QuorumState, register: QuorumRegister, record: Record) -> None:
-    """What the record says of us; tokens that are still pending are settled on receipt."""
+    """Applies a record to the ledger. Tokens that are still pending are settled on receipt."""
     if register.installed is None or record.version != register.installed + 1:
         node.ledger.revise(register.index, record.version, record.tokens_of(node.me))
 

@@ -1,13 +1,11 @@
-"""Who synchronizes: a weighted rendezvous hash for each attempt at a term.
+"""Elects the synchronizer by a weighted rendezvous hash for each attempt of a term.
 
-A term is a lease of `term_merges` versions of a fragment, so it follows from the fragment's version
-and needs no agreement. Whose turn an attempt is, is the same on every node with the same view.
-Since each attempt is drawn anew over all members, views that differ in one (one node has not heard
-of it yet, or still lists the dead) differ only in the attempts that this one wins: two members who
-know each other never take one attempt for theirs. Nodes with different views follow different
-synchronizers only until gossip converges, and fencing and lineage make that harmless (DESIGN 4).
-Weighted rendezvous hashing: Schindelhauer and Schomaker 2005, the logarithmic method; weights are
-powers of two of the uplink, so that measuring noise does not reshuffle.
+A term is a lease of `term_merges` versions of a fragment, so it follows from the version and needs
+no agreement. Each attempt is hashed independently, so views that differ in one member differ only
+in the attempts that this member wins, and two members that know each other never claim the same
+attempt. Different views elect differently until gossip converges; fencing and lineage make that
+harmless. The hash is the logarithmic method of Schindelhauer and Schomaker (2005). Weights are the
+uplink rounded to a power of two, so that measurement noise does not reshuffle the order.
 """
 
 import hashlib
@@ -20,12 +18,10 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import weight
 
 SHARE_MEMBERS = 8
-"""One more synchronizer works beside the others for every so many members, so that no home uplink
-carries a large swarm.
-"""
+"""There is one more concurrent synchronizer per this many members, to spread the uplink load."""
 
 SCORES_KEPT = 2**15
-"""Eight terms of a view as full as can be: who comes or goes costs one new score, not all."""
+"""The cache holds eight terms of a full view, so a membership change costs one new score."""
 BELOW_ONE = 1.0 - 2.0**-53
 """The largest float of a share; a hash near 2**64 would be rounded to one, which has no score."""
 
@@ -36,9 +32,7 @@ def term_of(version: int, term_merges: int) -> int:
 
 
 class Turn(NamedTuple):
-    """What is drawn for: an attempt at a term. `slot` tells apart those of a large swarm who
-    synchronize side by side.
-    """
+    """What is elected: an attempt of a term, for one `slot` of concurrent synchronizers."""
 
     term: int
     attempt: int
@@ -51,11 +45,10 @@ def slot_of(fragment: int, num_candidates: int) -> int:
 
 
 class Drawing:
-    """Who drew best in a turn. Deterministic in the set of `members`, an uplink in MB/s by peer,
-    which the caller keeps up to date and tells of with `changed`.
+    """The result of an election among `members`, which maps peers to uplinks in MB/s.
 
-    In a large swarm somebody always comes or goes; to draw for everybody anew would be most of a
-    node's work, and only the best of all matters.
+    The caller keeps `members` current and calls `changed`. The winner is updated incrementally,
+    because rehashing everybody under constant churn would be most of a node's work.
     """
 
     def __init__(self, run_id: str, turn: Turn, members: Mapping[PeerId, float]):
@@ -64,7 +57,7 @@ class Drawing:
 
     @property
     def first(self) -> PeerId | None:
-        """Who is to act; None where there are no members."""
+        """The winner, or None if there are no members."""
         return self._best[1] if self._best else None
 
     def in_order(self) -> list[PeerId]:
@@ -72,7 +65,7 @@ class Drawing:
         return [peer for _, peer in sorted(map(self._key, self._members))]
 
     def changed(self, peer: PeerId) -> None:
-        """It is a member since, or none any more, or has another uplink."""
+        """Notes that the peer has joined, has left or has another uplink."""
         if self._best is None or peer == self._best[1]:
             self._best = self._draw()
         elif peer in self._members:
@@ -93,6 +86,6 @@ def _key(run_id: str, turn: Turn, peer: PeerId, weight: float) -> tuple[float, P
 
 
 def score(digest: bytes, weight: float) -> float:
-    """Of 8 bytes that are uniformly distributed; below zero."""
+    """Turns 8 uniformly distributed bytes into a negative score."""
     uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64
     return weight / math.log(min(uniform, BELOW_ONE))

@@ -28,11 +28,9 @@ from p2pdiloco.strategies.quorum.synchronizer import Synchronizer, line_of, reme
 from p2pdiloco.strategies.quorum.transfer import adopted_chain, plan_catch_up
 
 NEWS_S = 1.0
-"""In a large swarm, a member that hears of the next version from a heartbeat asks for it when it
-was not told within this."""
+"""In a large swarm, a node waits this long for an announced record before it asks for it."""
 MAKER_NEWS_S = 8.0
-"""The same, if the heartbeat is of the synchronizer: its uplink serves the first few, they the
-others."""
+"""It waits longer if the synchronizer announced it, whose uplink should serve only a few."""
 
 
 class Follower(StateFetcher):
@@ -45,9 +43,7 @@ class Follower(StateFetcher):
     # ---------------------------------------------------------------- learning of newer versions
 
     def committed(self, sender: PeerId, record: Record) -> None:
-        """A record came in: the next one is followed at once, anything else heavier is looked
-        into.
-        """
+        """Applies the next record at once, and asks for the lineage of any other heavier one."""
         node, register = self.node, self.node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
             return  # gossip brings each record several times: its signature is looked at once
@@ -79,12 +75,10 @@ class Follower(StateFetcher):
             raise PeerError(f"tokens_total of {record.version} does not add up")
         self.synchronizer.give_up(register, f"{record.synchronizer[-8:]} committed it first")
         if register.busy or not self._is_full():
-            self._pursue(register, None, (record,), sender)
+            self._start_catch_up(register, None, (record,), sender)
 
     def _forward(self, record: Record, source: PeerId) -> None:
-        """In a swarm too large for the synchronizer to tell everybody, news spreads by gossip; and
-        since it comes from those that have the payload by then, so does the payload.
-        """
+        """In a large swarm, gossips a record once it is applied, so the payload spreads with it."""
         node = self.node
         if self._is_small():
             return
@@ -105,9 +99,7 @@ class Follower(StateFetcher):
                 self.ask(register, sender)
 
     def _will_be_told(self, register: QuorumRegister, sender: PeerId, version: int) -> bool:
-        """Whether to wait for the next record rather than to ask for it: if everybody asked as soon
-        as a heartbeat boasts of it, the synchronizer would serve everybody.
-        """
+        """Whether to wait for the next record, so that not everybody asks the synchronizer."""
         node = self.node
         if version != register.version + 1 or self._is_small():
             return False
@@ -153,11 +145,11 @@ class Follower(StateFetcher):
             self.back_off(register, event.peer, str(error))
             return
         if plan is None:
-            self._disappointed(register, event.peer)
+            self._had_nothing_newer(register, event.peer)
         elif any(record.digest == register.disbelieved for record in plan[1]):
             self.back_off(register, event.peer, "its lineage has a record that is wrong")
         else:
-            self._pursue(register, plan[0], plan[1], event.peer, event.records)
+            self._start_catch_up(register, plan[0], plan[1], event.peer, event.records)
 
     @staticmethod
     def _forked(register: QuorumRegister, records: Sequence[Record]) -> bool:
@@ -167,16 +159,14 @@ class Follower(StateFetcher):
             return False
         return chain.common_version(records) is None
 
-    def _disappointed(self, register: QuorumRegister, peer: PeerId) -> None:
-        """It had nothing newer. Either we have caught up meanwhile, or it announces what it does
-        not have.
-        """
+    def _had_nothing_newer(self, register: QuorumRegister, peer: PeerId) -> None:
+        """Backs off from a donor that had nothing newer, unless we have caught up meanwhile."""
         member = self.node.membership.members.get(peer)
         announced = member.heartbeat.heads[register.index] if member and member.heartbeat else None
         if announced and register.gains_from(announced.weight):
             self.back_off(register, peer, "it does not have the records that it announced")
 
-    def _pursue(
+    def _start_catch_up(
         self,
         register: QuorumRegister,
         snapshot: events.SnapshotInfo | None,
@@ -201,10 +191,8 @@ class Follower(StateFetcher):
     def _donors(
         self, register: QuorumRegister, source: PeerId, target: Record | None
     ) -> tuple[PeerId, ...]:
-        """Who should have the bytes, best first: the one who told us, then all that stand there, in
-        any order, so that they share the work. The synchronizer, which everybody knows to have
-        them, is spared in a large swarm.
-        """
+        """Ranks the donors: the source, then the holders in random order to spread the load. In a
+        large swarm the synchronizer comes after them."""
         node, p = self.node, register.index
         version = target.version if target else 0
         holders = [
@@ -238,7 +226,7 @@ class Follower(StateFetcher):
         register.failures = 0
         if event.version == pursuit.target:
             register.pursuit = None
-            node.note(_arrival(register, pursuit))
+            node.note(_describe_catch_up(register, pursuit))
             node.unhelpful.forgive(pursuit.source)
             register.due_since = None
             hand_over(node, register)
@@ -269,9 +257,8 @@ class Follower(StateFetcher):
         self.synchronizer.give_up(register, "this node's own state is being replaced")
 
     def _diverged(self, register: QuorumRegister, pursuit: PendingCatchUp) -> None:
-        """A merge led to another state here than its record says. At first our own state is at
-        fault; if one that others vouch for leads elsewhere too, the record is.
-        """
+        """Handles a digest mismatch. Our own state is suspected first; if a verified state gives a
+        mismatch too, the record is invalid."""
         node, version = self.node, register.version + 1
         record = next(r for r in pursuit.catch_up.records if r.version == version)
         if record.digest == register.doubted and not register.distrusted:
@@ -291,8 +278,8 @@ def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
     return max(chain.base + 1, lineage[0].version if common is None else common + 1)
 
 
-def _arrival(register: QuorumRegister, pursuit: PendingCatchUp) -> str:
-    """How a pursuit ended, in one line for the log."""
+def _describe_catch_up(register: QuorumRegister, pursuit: PendingCatchUp) -> str:
+    """Describes a finished catch-up for the log."""
     records, snapshot = pursuit.catch_up.records, pursuit.catch_up.snapshot
     if snapshot is None and len(records) == 1:
         return line_of(records[0])

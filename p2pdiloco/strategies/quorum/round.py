@@ -15,13 +15,9 @@ from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.wire import ContributionReady
 
 GATHER_MIN_S = 20.0
-"""A round without quorum is given up after this, or after four times what tau steps take if that is
-more.
-"""
+"""A round without a quorum times out after this, or after 4 tau steps if that is longer."""
 PULL_MIN_S = 10.0
-"""A pull is given up after this, or after eight times what a sync usually takes: the shell sees to
-stalls sooner.
-"""
+"""A pull times out after this, or after 8 usual sync times; the shell detects stalls sooner."""
 
 
 class RoundStage(enum.Enum):
@@ -38,16 +34,14 @@ class Pulled:
 
 @dataclass
 class Round:
-    """`invited` are the ready members at opening, this node included. All times are seconds of the
-    monotonic clock.
-    """
+    """`invited` are the members that were ready at opening, this node included."""
 
     id: RoundId
     parent: str
     invited: tuple[PeerId, ...]
     quorum: int
     opening: int
-    """Drawn anew each time that the same id is opened."""
+    """A random number that tells apart openings with the same id."""
     opened: float
     gather_deadline: float
     stage: RoundStage = RoundStage.GATHERING
@@ -94,9 +88,7 @@ class Round:
                 self.quorum_at = self.grace_until = None
 
     def decide(self, now: float) -> tuple[Sequence[PeerId] | None, str]:
-        """(whom to merge, why), or (None, what the round waits for). An empty sequence gives the
-        round up.
-        """
+        """Returns whom to merge and why. None means to wait, and an empty sequence to give up."""
         num, waiting = len(self.reports), self.waiting_for
         if num >= self.quorum and not waiting:
             return (

@@ -13,19 +13,17 @@ from p2pdiloco.strategies.quorum import election
 from p2pdiloco.strategies.quorum.round import Round
 
 REST_MAX_S = 300.0
-"""What slower learners of an rl run get beyond the median one, at most."""
+"""In an rl run, stragglers get at most this long after the median learner is done."""
 AT_ONCE_MAX = 250
-"""Members up to which it counts before the next heartbeat who came or left as a candidate."""
+"""Up to this many members, a membership change affects the election at once."""
 DRAWINGS_KEPT = 4
-"""For each fragment: of the present attempt, and of those of its deputies."""
+"""This many are cached per fragment: those of the current attempt and of its deputies."""
 DEAD_ENDS_MAX = 8
-"""Attempts in a row that fall to nobody of use before the next best of the last one acts: where
-nearly all have died, most attempts would fall to the dead.
-"""
+"""After this many attempts with ineligible winners, the best eligible peer of the last one acts.
+Otherwise a swarm that has lost most members would elect mostly dead ones."""
 NUM_DEPUTIES = 2
-"""Candidates that a synchronizer tells of itself with each heartbeat, since they act when it is
-silent; hearsay about it would be late in a large swarm, and two would act at once.
-"""
+"""The next candidates get the synchronizer's heartbeats directly. Sightings would be late in a
+large swarm, and a deputy would take over from a live synchronizer."""
 
 QuorumRegister = Register[Round]
 
@@ -36,26 +34,24 @@ class QuorumState(CoreState):
 
     registers: list[QuorumRegister]
     _standing: tuple[int, float | None] | None = None
-    """What the drawings follow from: see `renew`."""
+    """The membership revision and our own weight, for which the caches are valid."""
     _candidates: dict[PeerId, float] = field(default_factory=dict)
-    """Who could synchronize, and its uplink in MB/s."""
+    """The uplink in MB/s of each peer that could synchronize."""
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
     _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
-    """By fragment: the version and the fence of our register that the post follows from, and it."""
+    """By fragment: a version, a fence, and the lease that follows from them."""
 
     def is_eligible(self, peer: PeerId) -> bool:
-        """As a synchronizer: it lives, was not passed over lately, and is not being left alone."""
+        """Whether the peer is alive, has not timed out lately, and has no strike in force."""
         if peer == self.me:
             return True
         return self.is_alive(peer) and self.idle.over(peer, self.now) and self.cooled_down(peer)
 
     def renew(self, beats: bool) -> bool:
-        """Brings the drawings up to date, and forgets the posts, if others follow by
-        now; says whether it did.
+        """Applies membership changes to the election, and returns whether there were any.
 
-        `Node.handle` calls it before and after it dispatches an event: within either half all look
-        at the same drawings. In a large swarm, in which somebody always comes or goes, they change
-        only when this node `beats`.
+        It runs before and after an event, so that all roles see the same election in between. A
+        large swarm has constant churn, so there it acts only when this node `beats`.
         """
         if len(self.membership.members) > AT_ONCE_MAX and not beats:
             return False
@@ -72,7 +68,7 @@ class QuorumState(CoreState):
         return True
 
     def _put(self, peer: PeerId) -> None:
-        """Somebody came, left, or has another uplink."""
+        """Updates one candidate."""
         mine = self.uplink_mb_s if self.ready else None
         uplink_mb_s = mine if peer == self.me else self.membership.candidate(peer)
         self._candidates.pop(peer, None)
@@ -82,14 +78,14 @@ class QuorumState(CoreState):
             drawing.changed(peer)
 
     def review_leases(self) -> None:
-        """Who was passed over because it seemed dead or idle may be of use again."""
+        """Drops leases that skipped a peer, which may be eligible again."""
         for register in self.registers:
             kept = self._posts.get(register.index)
             if kept and kept[2][2] > register.attempt_in(kept[2][1]):
                 del self._posts[register.index]
 
     def drawing(self, fragment: int, term: int, attempt: int) -> election.Drawing:
-        """Who is to synchronize in this attempt, and who comes next if it falls to none of use."""
+        """Returns the election for this attempt."""
         slot = election.slot_of(fragment, len(self._candidates))
         turn = election.Turn(term, attempt, slot)
         if turn not in self._drawings:
@@ -104,11 +100,10 @@ class QuorumState(CoreState):
         return register.attempt_in(self._next_term(register))
 
     def _next_term(self, register: QuorumRegister) -> int:
-        """Under which its next version is made."""
         return election.term_of(register.version + 1, self.config.term_merges)
 
     def synchronizer_of(self, register: QuorumRegister) -> Lease:
-        """Who is to make the next version of a fragment, as seen from here."""
+        """Returns the lease for the fragment's next version, according to our view."""
         if kept := self._posts.get(register.index):
             version, fence, lease = kept
             same = version == register.version and fence == register.fence
@@ -132,7 +127,7 @@ class QuorumState(CoreState):
         return next(filter(self.is_eligible, order), order[0]), term, last
 
     def deputies(self, register: QuorumRegister) -> list[PeerId]:
-        """Who comes next when the synchronizer of the next version falls silent."""
+        """Returns the peers that take over if the synchronizer fails."""
         _, term, attempt = self.synchronizer_of(register)
         attempts = range(attempt + 1, attempt + 1 + NUM_DEPUTIES)
         return [*filter(None, (self.drawing(register.index, term, k).first for k in attempts))]
@@ -142,9 +137,7 @@ class QuorumState(CoreState):
         return peer == self.drawing(round_id.fragment, *round_id.fence).first
 
     def is_due(self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]) -> bool:
-        """Whether the next round should be opened: the period is over, and nobody asks for more
-        time who has any. `ready` is what the membership says.
-        """
+        """Whether the period is over, and no request for time defers the round."""
         learners, times = self.learners(register, ready), self.config.times
         steps, p, version = [num for num, _ in learners], register.index, register.version
         if not schedule.is_due(times, p, version, steps, self.offset(register)):
@@ -167,11 +160,11 @@ class QuorumState(CoreState):
     def learners(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> Sequence[tuple[int, bool]]:
-        """Of every learner that steps (of a sample of them in a large swarm), this one first: its
-        steps since receipt of our version, and whether it asks for time.
+        """Returns the steps on our version, and any request for time, of this learner and then of
+        each active one in `ready`.
 
-        Members that stand elsewhere have done none, but for those of no use to ask: one that
-        announces what it never hands out must not keep the others from merging.
+        A member on another version counts with 0 steps, unless we have backed off from it: a peer
+        that announces versions that it never serves must not block merges.
         """
         p, version = register.index, register.version
         others = (

@@ -168,9 +168,7 @@ class QuorumStrategy(Strategy):
             learner.hand_over(self.state, register)
 
     def _pace(self) -> None:
-        """Whether a sync would disturb what shares this machine; the synchronizer should not learn
-        a second late that it no longer does.
-        """
+        """Updates our requests for time, and tells the synchronizer at once when one ends."""
         state = self.state
         for register in state.registers if state.config.times.slack_steps else ():
             asked, register.asks_for_time = register.asks_for_time, self._asks_for_time(register)
@@ -197,9 +195,7 @@ class QuorumStrategy(Strategy):
         return not state.pacer.decide(moment).sync and register.steps >= opens
 
     def _reports(self) -> bool:
-        """Whether a synchronizer is told of our counters this time. Up to `REPORTERS_MAX` members
-        all report; beyond that as many as these in each period, drawn anew: a median needs no more.
-        """
+        """Whether to report our counters this time; a random `REPORTERS_MAX` give the median."""
         share = REPORTERS_MAX / max(1, len(self.state.membership.members))
         return share >= 1 or self.state.rng.random() < share
 

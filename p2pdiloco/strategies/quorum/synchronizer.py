@@ -1,5 +1,4 @@
-"""The node as synchronizer: for the fragments that are its turn it opens rounds, closes them,
-and commits.
+"""The synchronizer role: opens, closes and commits rounds of the fragments that it leads.
 
 It holds no state of its own that another could not make anew: a round that dies with its
 synchronizer is opened again by the next attempt, and contributors still have their tokens.
@@ -26,36 +25,26 @@ from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, PULL_MIN_S, Pulled, 
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 IMPATIENT_MIN_S = 20.0
-"""A fragment that is due for so long without a merge moves to the next attempt, although its
-synchronizer lives.
-"""
+"""A live synchronizer is skipped if a fragment has been due for this long without a merge."""
 INVITED_FROM = 4
-"""Of a large swarm, those are invited who spoke last, so many times more than there is room for:
-they speak in random order, and what they said of their heads still holds.
-"""
+"""Invitees are drawn from this multiple of the room, taking the members heard from last. Their
+order is random, and their heads are current."""
 
 
 WITNESSES_MAX = 16
-"""Members whose steps tell that a fragment is due for the patience with its synchronizer, which is
-long enough for a rough median.
-"""
+"""The timeout is long, so a rough median of this many members' steps is enough to start it."""
 REPEAT_S = 2.0
 """A member that has not answered a round for so long is asked again with each of its heartbeats."""
 REOPEN_S = 1.0
-"""From one round that failed to the next: where all decline at once, as learners do that have
-nothing to contribute, or one is ready and hands out nothing, rounds would follow each other as fast
-as messages travel.
-"""
+"""The minimum interval after a failed round. Without it, rounds that fail at once, as when every
+learner declines, would repeat as fast as messages travel."""
 LATE_S = 3.0
-"""A fragment that is due for so long, while nobody asks for our outer gradient, is waited for by
-members who disagree about the attempt: the highest that anybody has seen counts.
-"""
+"""If a fragment has been due for this long and no round has reached us, members probably disagree
+about the attempt, and we adopt the highest that any has seen."""
 
 
 class Synchronizer:
-    """Opens and drives this node's rounds. `explanation` says in a sentence why no round is being
-    opened.
-    """
+    """Opens and drives this node's rounds. `explanation` says why none is being opened."""
 
     def __init__(self, node: QuorumState):
         self.node = node
@@ -67,7 +56,7 @@ class Synchronizer:
     # ---------------------------------------------------------------- when to open
 
     def update_owned(self) -> None:
-        """Called when it may have become another's turn to make some fragment's next version."""
+        """Must be called whenever a lease may have changed."""
         self.owned = [
             r for r in self.node.registers if self.node.synchronizer_of(r)[0] == self.node.me
         ]
@@ -82,40 +71,36 @@ class Synchronizer:
             return
         for register in node.registers:
             if register.round:
-                self._look_at(register, register.round)
+                self._advance(register, register.round)
         self._open_what_is_due()
 
     def check_timeout(self) -> None:
-        """Called with every heartbeat, not after every event, since it takes the steps of all
-        learners in all fragments: a synchronizer that does not act is passed over. Below the quorum
-        none can act.
-        """
+        """Skips a synchronizer that does not act although there is a quorum. This reads all
+        learners' steps for all fragments, so it runs only once per heartbeat."""
         node = self.node
-        patience_s = max(IMPATIENT_MIN_S, 2 * node.config.times.inner_steps * node.swarm_step_s())
+        timeout_s = max(IMPATIENT_MIN_S, 2 * node.config.times.inner_steps * node.swarm_step_s())
         ready = node.membership.ready(node.now, WITNESSES_MAX)
         may_merge = node.ready and not node.lacks_quorum
         for register in node.registers if node.ready else ():
-            self._check_timeout(register, may_merge and node.is_due(register, ready), patience_s)
+            self._check_timeout(register, may_merge and node.is_due(register, ready), timeout_s)
         self.update_owned()
 
-    def _check_timeout(self, register: QuorumRegister, due: bool, patience_s: float) -> None:
+    def _check_timeout(self, register: QuorumRegister, due: bool, timeout_s: float) -> None:
         node = self.node
         if not due:
             register.due_since = None
             return
         if register.due_since is None:
             register.due_since = node.now
-        if node.now - register.due_since >= patience_s:
+        if node.now - register.due_since >= timeout_s:
             register.due_since = node.now
             self.skip_synchronizer(
-                register, f"fragment {register.index} has been due for {patience_s:.0f} s"
+                register, f"fragment {register.index} has been due for {timeout_s:.0f} s"
             )
             self.give_up(register, "it took too long")
 
     def skip_synchronizer(self, register: QuorumRegister, why: str) -> None:
-        """The next version falls to the next attempt, and whose turn it is now is of no use for a
-        while.
-        """
+        """Moves on to the next attempt, and makes the synchronizer ineligible for a while."""
         node = self.node
         silent, term, attempt = node.synchronizer_of(register)
         register.fence = max(register.fence, (term, attempt + 1))
@@ -133,13 +118,13 @@ class Synchronizer:
                 self._agree(register, attempt)
 
     def _ask_again(self, round_: Round, peer: PeerId) -> None:
-        """It beats, so it may have an answer, or never have had the question."""
+        """Repeats the invitation to a live peer, since it or the answer may have been lost."""
         silent = round_.stage is RoundStage.GATHERING and peer in round_.waiting_for
         if silent and self.node.now > round_.opened + REPEAT_S:
             self.node.send(peer, RoundOpened(round_.id, round_.parent, round_.opening))
 
     def _agree(self, register: QuorumRegister, attempt: int) -> None:
-        """Members that lost patience at different moments agree again on whose turn it is."""
+        """Adopts a higher attempt, so that members that timed out at different times agree."""
         node, since = self.node, register.due_since
         late = since is not None and node.now > since + LATE_S
         if not late or register.offer or register.round:
@@ -256,7 +241,7 @@ class Synchronizer:
             if message.attempt <= round_.id.attempt + contributor.ATTEMPT_LEAP_MAX:
                 register.fence = max(register.fence, (round_.id.term, message.attempt))
 
-    def _look_at(self, register: QuorumRegister, round_: Round) -> None:
+    def _advance(self, register: QuorumRegister, round_: Round) -> None:
         if round_.stage is RoundStage.GATHERING:
             for peer in round_.waiting_for:
                 if not self.node.is_alive(peer):
@@ -361,7 +346,7 @@ class Synchronizer:
             self._fails(register, register.round, event.reason)
 
     def _fails(self, register: QuorumRegister, round_: Round, reason: str) -> None:
-        """By itself: the next would fare no better at once."""
+        """Gives up a round and delays the next, which would fail in the same way."""
         register.reopen_at = round_.opened + REOPEN_S
         self.give_up(register, reason)
 

@@ -1,6 +1,4 @@
-"""How to get from the state that a node holds to a donor's newest: one plan for joiners, sleepers,
-forks and healing.
-"""
+"""Plans the way from our state to a donor's newest, after a join, a sleep, a fork or damage."""
 
 from collections.abc import Sequence
 

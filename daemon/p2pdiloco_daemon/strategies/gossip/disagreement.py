@@ -18,7 +18,7 @@ from p2pdiloco_daemon.strategies.gossip.vectors import Vectors
 
 COMPARE_S = 20.0
 COMPARED_MAX = 4
-"""Partners that are asked for 32 KiB of predictions, each time."""
+"""At most this many partners are asked for their 32 KiB of predictions at a time."""
 logger = logging.getLogger(__name__)
 
 
@@ -48,8 +48,7 @@ class DisagreementMonitor:
         )
 
     async def compare(self, partners: Callable[[], Sequence[PeerId]]) -> None:
-        """For ever: how far partners are from us in what they predict. It is compared anew when one
-        of us has been evaluated since."""
+        """Compares predictions periodically, and adds a point whenever any have changed."""
         compared: list[bytes] = []
         while True:
             await asyncio.sleep(COMPARE_S)
@@ -79,7 +78,7 @@ class DisagreementMonitor:
 
 
 def _sound(predictions: bytes) -> bytes | None:
-    """None for those of a model that has diverged: nobody could compare with them."""
+    """Returns None for the predictions of a diverged model, which cannot be compared."""
     with suppress(PeerError):
         unpack_predictions(predictions)
         return predictions

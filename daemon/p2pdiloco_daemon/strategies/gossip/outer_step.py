@@ -58,9 +58,7 @@ class GossipOuterStep:
         return make_finite_state(action.fragment, action.version, after.start, after.momentum)
 
     def cut(self, mix: MixId, local: Vector, partners: tuple[PeerId, ...]) -> Swap:
-        """All of a group mix the same vectors: ours is what the others decode. What is not mixed
-        stays as it was.
-        """
+        """Encodes the outer gradient. We mix it as decoded, so that the whole group agrees."""
         start = self._vectors.offered(MixId(mix.fragment, mix.round, "start")).own
         wire = self._settings.outer_wire
         part = self._settings.outer_parts[mix.fragment]

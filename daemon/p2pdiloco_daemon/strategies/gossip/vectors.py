@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MixSettings:
-    """Of the run spec, what the arithmetic needs."""
+    """The settings of the run spec that mixing needs."""
 
     me: PeerId
     learning_rate: float
@@ -53,7 +53,7 @@ class MixSettings:
     outer_wire: WireFormat
     merge_rule: MergeRule
     outer_parts: tuple[Part, ...]
-    """Of each fragment, the tensors that Mix2 is for."""
+    """The tensors of each fragment that Mix2 covers."""
     partners_return: bool
     """Whether the topology names the same partners again and again."""
 
@@ -70,15 +70,13 @@ class Swap:
     own: Vector
     partners: tuple[PeerId, ...]
     coded: dict[PeerId, tuple[int | None, Coded]] = field(default_factory=dict)
-    """What it said it held when it asked last, and what it got for that."""
+    """By partner: the round that it last said it held, and what it was sent for that."""
     arrived: dict[PeerId, Vector] = field(default_factory=dict)
-    """Ours as each partner has it."""
+    """Our vector as each partner decoded it."""
     theirs: dict[PeerId, Vector] = field(default_factory=dict)
 
     def exchanged(self) -> dict[PeerId, Exchanged]:
-        """A partner may have ours from before this process was started: then, but for what the
-        codec lost, it has what we hold.
-        """
+        """A partner may have fetched ours before our restart; `own` then stands in for that."""
         return {
             peer: Exchanged(theirs, self.arrived.get(peer, self.own))
             for peer, theirs in self.theirs.items()
