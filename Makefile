@@ -14,11 +14,12 @@ export GOMP_SPINCOUNT ?= 0
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install demo test check style types imports format clean
+.PHONY: help install demo test test-all check style types imports format clean
 
 help:
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat NODES=3 MINUTES=5)"
-	@echo "make test     all tests (TESTS=tests/unit for some)"
+	@echo "make test     the tests, with a sample of the seeds (TESTS=tests/library for some)"
+	@echo "make test-all the tests with every seed and case"
 	@echo "make check    style, types, import rules"
 	@echo "make format   rewrite the sources as 'make style' wants them"
 	@echo "make install  the command $(BIN)/p2pdiloco"
@@ -42,6 +43,9 @@ demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
 test: $(VENV)/installed-dev
+	$(BIN)/python -m pytest -m "not exhaustive" $(or $(TESTS),$(AT_ONCE))
+
+test-all: $(VENV)/installed-dev
 	$(BIN)/python -m pytest $(or $(TESTS),$(AT_ONCE))
 
 check: style types imports

@@ -16,6 +16,7 @@ from typing import IO, Any
 
 import pytest
 from memory_swarm import BOOT, RUN, A, B, C, MemoryExchange, Swarm, play_swarm
+from seeds import seeds
 
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.ids import PeerId
@@ -158,7 +159,7 @@ def keeps(chain: Chain | None, head: wire.Head) -> bool:
     return bool(found or (chain and chain.weight > head.weight))
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", seeds(SEEDS, quick=8))
 def test_what_a_node_told_others_of_is_on_its_disk(
     tmp_path: Path, fuse: Fuse, told: Told, seed: int
 ) -> None:

@@ -1,8 +1,8 @@
 """Twenty episodes of chaos for one swarm of real daemons; see `benchmarks.faults.chaos`.
 
 Each seed kills, stops, cuts off and starves nodes, then waits until all is well again. A seed that
-fails says what it did; `python -m benchmarks.faults.chaos --seed N` does the same again. Faults that the
-machine does not allow are left out, never in CI.
+fails says what it did; `python -m benchmarks.faults.chaos --seed N` does the same again. Faults
+that the machine does not allow are left out, never in CI.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import pytest
 from forked import shared_forkserver
+from seeds import seeds
 
 from benchmarks.faults.chaos import NUM_NODES, START_S, play, settle_and_leave
 from benchmarks.faults.chaos_faults import FAULTS_MAX, RESTARTS, Kind, draw
@@ -91,7 +92,7 @@ def living() -> Iterator[Living]:
         yield swarm
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(len(SEEDS), quick=3))
 def test_the_swarm_survives(living: Living, seed: int) -> None:
     episode = living.call(lambda swarm, watch: play(swarm, watch, seed))
     assert [*episode.faults, *episode.left_out]

@@ -1,0 +1,8 @@
+"""Seeds of which `make test` runs the first few, and `make test-all` every one."""
+
+import pytest
+
+
+def seeds(total: int, quick: int) -> list[object]:
+    rest = (pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(quick, total))
+    return [*range(quick), *rest]
