@@ -13,7 +13,7 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 
 class StatusBoard:
-    """What the page reads: a few words while the node starts, then the reporter's."""
+    """Serves a minimal status while the node starts, and the reporter's afterwards."""
 
     def __init__(
         self, node_dir: NodeDirectory, peer_id: str, started: float, traffic: Traffic

@@ -1,4 +1,4 @@
-"""Puts together what the page, the JSON and the metrics say, from the parts that know it."""
+"""Builds the status of a running node from its components."""
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -23,7 +23,7 @@ DIGEST_SHOWN = 12
 
 
 class NetworkReport(Protocol):
-    """Of a `p2pdiloco_daemon.network.Network`, what is told about it."""
+    """The part of `p2pdiloco_daemon.network.Network` that the status reads."""
 
     problem: str | None
     restarts: int
@@ -50,7 +50,7 @@ class Reporter:
     network: NetworkReport
     rollouts: RolloutReport | None = None
     dispatched: Callable[[], view.Dispatching] | None = None
-    """In an rl run."""
+    """Set only in an rl run."""
     page_url: str | None = None
     stopping: bool = False
 
@@ -71,9 +71,9 @@ class Reporter:
             loss_curve=self.learner.losses.points(),
             held_out_curve=self.learner.held_out.points(),
             held_out_per_token_curve=self.learner.held_out_per_token.points(),
-            reward_curve=self.learner.lessons.rewards.points(),
-            tokens=self._tokens(),
-            learning=self.learner.lessons.status() if self.spec.rl else None,
+            reward_curve=self.learner.shares.rewards.points(),
+            tokens=view.snapshot(view.TokenLedger, state.ledger.totals(), unit="token-fragments"),
+            learning=self.learner.shares.status() if self.spec.rl else None,
             rollouts=self.rollouts.status(self.now()) if self.rollouts else None,
             dispatching=self.dispatched() if self.dispatched else None,
             merges_total=state.merges,
@@ -84,7 +84,10 @@ class Reporter:
             if synchronizer
             else None,
             disagreement=self.shell.strategy.disagreement(),
-            rounds=self._rounds(),
+            rounds=[
+                view.snapshot(view.Round, r, seconds_ago=self.now() - r.at)
+                for r in reversed(state.rounds)
+            ],
             pacing=self._pacing() if state.config.times.slack_steps else None,
             fragments=[self._fragment(register) for register in state.registers],
             members=self._members(),
@@ -101,14 +104,18 @@ class Reporter:
                 max_ms=self.lag.percentile_ms(1.0),
             ),
             refusals=dict(state.refusals),
-            checkpoint=self._checkpoint(),
+            checkpoint=view.Checkpoint(
+                last_saved_s_ago=self._seconds_since(self.storage.disk.saved_at),
+                error=self.storage.disk.error,
+                bytes_on_disk=self.storage.bytes_on_disk,
+            ),
             events=[
                 view.Event(seconds_ago=self.now() - at, text=text)
                 for at, text in reversed(self.shell.notes)
             ],
         )
 
-    # ---------------------------------------------------------------- in one word, in one sentence
+    # ---------------------------------------------------------------- state and sentence
 
     def _state(self) -> view.NodeState:
         if self.stopping:
@@ -125,7 +132,7 @@ class Reporter:
         return by_condition[self.node.condition]
 
     def _sentence(self) -> str:
-        what = self._what()
+        what = self._activity()
         cut_off = self._state() in (view.NodeState.FETCHING, view.NodeState.ISOLATED)
         problem = self.network.problem or (self.network.loneliness() if cut_off else None)
         if problem:
@@ -137,7 +144,7 @@ class Reporter:
             what += " The rollout worker ended and is started again."
         return what
 
-    def _what(self) -> str:
+    def _activity(self) -> str:
         state = self.node.state
         held = sum(r.chain is not None for r in state.registers)
         others = len(state.membership.ready(state.now))
@@ -186,61 +193,24 @@ class Reporter:
     def _stands_still(self) -> bool:
         return self.learner.stands_still(self.now(), self.node.state.step_s)
 
-    # ---------------------------------------------------------------- the parts
+    # ---------------------------------------------------------------- sections
 
     def _learner(self) -> view.Learner:
         state, learner = self.node.state, self.learner
-        return view.Learner(
+        return view.snapshot(
+            view.Learner,
+            learner,
             state=view.LearnerState.PAUSED if learner.paused else learner.state,
-            step=learner.step,
             tokens_per_s=(not self._stands_still() and state.tokens_per_s) or None,
             step_s=state.step_s or None,
-            loss=learner.loss,
-            held_out_loss=learner.held_out_loss,
-            held_out_loss_per_token=learner.held_out_loss_per_token,
-            fit=learner.fit,
-            device=learner.device,
-            num_parameters=learner.num_parameters,
-            stall_share=learner.stall_share,
-            compute_s=learner.compute_s,
-            compute_queued_s=learner.compute_queued_s,
-            stall_s=learner.stall_s,
-            stall_queued_s=learner.stall_queued_s,
-            evaluation_s=learner.evaluation_s,
-            restarts=learner.restarts,
-            last_error=learner.last_error,
         )
 
-    def _tokens(self) -> view.TokenLedger:
-        totals = self.node.state.ledger.totals()
-        return view.TokenLedger(
-            processed=totals.processed,
-            merged=totals.merged,
-            pending=totals.pending,
-            rejected=totals.rejected,
-            lost=totals.lost,
-        )
+    def _seconds_since(self, at: float | None) -> float | None:
+        return None if at is None else self.now() - at
 
     def _first_merge_s(self) -> float | None:
         at = self.shell.first_merge_at
         return at - self.started if at is not None else None
-
-    def _rounds(self) -> list[view.Round]:
-        return [
-            view.Round(
-                fragment=r.fragment,
-                version=r.version,
-                term=r.term,
-                attempt=r.attempt,
-                synchronizer=r.synchronizer,
-                contributors=list(r.contributors),
-                outcome=r.outcome,
-                reason=r.reason,
-                seconds_ago=self.now() - r.at,
-                duration_s=r.duration_s,
-            )
-            for r in reversed(self.node.state.rounds)
-        ]
 
     def _pacing(self) -> view.Pacing:
         state, pacer = self.node.state, self.node.state.pacer
@@ -249,7 +219,7 @@ class Reporter:
         quiet, syncing = (self._bound(pacer, in_flight) for in_flight in (False, True))
         return view.Pacing(
             policy=state.config.pacing,
-            sentence=_sentence_of(nearest),
+            sentence=_describe_sync(nearest),
             pressure=asdict(pacer.pressure),
             fragments=fragments,
             target_s=served.target_s if served else None,
@@ -297,9 +267,7 @@ class Reporter:
             local_steps=register.steps,
             merged_tokens=head.tokens_total if head else 0,
             damaged_times=register.damaged,
-            mended_s_ago=self.now() - register.mended_at
-            if register.mended_at is not None
-            else None,
+            mended_s_ago=self._seconds_since(register.mended_at),
         )
 
     def _members(self) -> list[view.Member]:
@@ -344,14 +312,6 @@ class Reporter:
             is_synchronizer=is_synchronizer,
         )
 
-    def _checkpoint(self) -> view.Checkpoint:
-        saved_at = self.storage.disk.saved_at
-        return view.Checkpoint(
-            last_saved_s_ago=self.now() - saved_at if saved_at is not None else None,
-            error=self.storage.disk.error,
-            bytes_on_disk=self.storage.bytes_on_disk,
-        )
-
 
 def traffic_status(traffic: Traffic) -> view.Traffic:
     up, down = traffic.up, traffic.down
@@ -366,8 +326,8 @@ def traffic_status(traffic: Traffic) -> view.Traffic:
     )
 
 
-def _sentence_of(sync: view.NextSync) -> str:
-    """For people: which sync comes next, and why it does or waits."""
+def _describe_sync(sync: view.NextSync) -> str:
+    """Says which sync comes next, and why it is ready or deferred."""
     what = f"sync of fragment {sync.fragment} at step {sync.steps}"
     if sync.steps < sync.opens:
         return f"{what} of {sync.opens}"

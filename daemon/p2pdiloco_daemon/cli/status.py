@@ -6,9 +6,12 @@ import urllib.error
 import urllib.request
 from http.client import HTTPException
 
+from rich.filesize import decimal
+
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
-from p2pdiloco_daemon.status.view import JsonObject, LearnerState
+from p2pdiloco_daemon.status import figures
+from p2pdiloco_daemon.status.view import JsonObject, LearnerState, Status
 
 _TIMEOUT_S = 5.0
 """A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
@@ -69,101 +72,48 @@ def read_status(port: int) -> JsonObject:
 
 
 def summary(status: JsonObject) -> list[str]:
-    """A dozen lines for a person."""
-    learner, tokens = status["learner"], status["tokens"]
-    others = [member for member in status["members"] if member["alive"] and not member["is_self"]]
-    ledger = (
-        f"{tokens['processed']} processed = {tokens['merged']} merged + {tokens['pending']} "
-        f"pending + {tokens['rejected_total']} rejected + {tokens['lost_total']} lost "
-        f"({tokens['unit']})"
-    )
-    sent, received = (in_bytes(status["traffic"][f"{way}_bytes"]) for way in ("sent", "received"))
-    lines = [
-        status["sentence"],
-        f"run           {status['run']['name']} ({status['run']['id']})",
-        f"node          {status['node_name']} ({status['peer_id']})",
-        f"state         {status['state']}, learner {learner['state']}",
-        f"device        {learner['device'] or 'not known yet'}",
-        f"step          {learner['step']}, {_rate(learner['tokens_per_s'])}",
-        _progress(status),
-        f"merges        {status['merges_total']}, {_newest_round(status)}",
-        f"others        {len(others)} alive",
-        _leads(status),
-        f"tokens        {ledger}",
-        f"traffic       {sent} sent, {received} received",
-        *_setup(status),
-    ]
-    if learner["last_error"] and learner["state"] == LearnerState.RESTARTING:
-        lines.append(f"problem       {learner['last_error']}")
-    if status["checkpoint"]["error"]:
-        lines.append(f"checkpoint    {status['checkpoint']['error']}")
-    if status["page_url"]:
-        lines.append(f"page          {status['page_url']}")
+    """Returns an overview, then the figures of each card of the page, the headline first."""
+    lines = [status["sentence"], *(f"{name:<14}{text}" for name, text in _overview(status) if text)]
+    cards = figures.render(Status, status)
+    for card in (cards.pop("headline"), *cards.values()):
+        lines.append("")
+        for row in card:
+            text = row["text"] or "not known yet"
+            lines.append(f"{row['label'].lower():<19} {text:<13} {row['note']}".rstrip())
     return lines
 
 
-def in_bytes(count: float) -> str:
-    """1234567 -> "1.2 MB"."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1000
-    return f"{count:.1f} TB"
-
-
-def _setup(status: JsonObject) -> list[str]:
-    """Lines on fit, files and progress. A node of version 0.1.0 reports none of these."""
-    files, fit = status.get("files", {}), status["learner"].get("fit")
-    num_shards = files.get("shards_total")
-    rows = [
-        ("computes in", fit and f"{fit['words']} ({fit['reason']})"),
-        ("base model", files.get("base_source")),
-        ("data", files.get("data_source")),
-        *(("", note) for note in files.get("data_notes", ())),
-        ("shards", num_shards and f"{files['shards_held']} of {num_shards} on this machine"),
+def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
+    """A node of version 0.1.0 reports no files or progress, and held-out loss only per byte."""
+    learner, files, traffic = status["learner"], status.get("files", {}), status["traffic"]
+    per_byte = None if learner.get("held_out_loss_per_token") else learner["held_out_loss"]
+    sent, received = decimal(traffic["sent_bytes"]), decimal(traffic["received_bytes"])
+    ledger = (
+        "{processed} processed = {merged} merged + {pending} pending + {rejected_total} rejected "
+        "+ {lost_total} lost ({unit})"
+    )
+    return [
+        ("run", f"{status['run']['name']} ({status['run']['id']})"),
+        ("node", f"{status['node_name']} ({status['peer_id']})"),
+        ("state", f"{status['state']}, learner {learner['state']}"),
+        ("held out", per_byte and f"{per_byte:.3f} nats per byte"),
+        ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
+        ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
+        ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
+        ("tokens", ledger.format_map(status["tokens"])),
+        ("traffic", f"{sent} sent, {received} received"),
+        *(("data", note) for note in files.get("data_notes", ())),
         *(("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ())),
         ("problem", files.get("problem")),
+        ("problem", learner["last_error"] if learner["state"] == LearnerState.RESTARTING else None),
+        ("page", status["page_url"]),
     ]
-    return [f"{name:<14}{text}" for name, text in rows if text]
 
 
-def _held_out(learner: JsonObject) -> str:
-    for key, unit in (("held_out_loss_per_token", "token"), ("held_out_loss", "byte")):
-        if learner.get(key) is not None:
-            return f"{_number(learner[key])} nats per {unit}"
-    return _number(None)
-
-
-def _progress(status: JsonObject) -> str:
-    learner, learning = status["learner"], status["learning"]
-    if learning is None:
-        return f"loss          {_number(learner['loss'])}, held out {_held_out(learner)}"
-    step = "no step yet" if learning["step"] is None else f"of step {learning['step']}"
-    return f"reward        {_number(learning['reward'])}, {step}"
-
-
-def _newest_round(status: JsonObject) -> str:
-    return f"last: {status['rounds'][0]['reason']}" if status["rounds"] else "no round yet"
-
-
-def _leads(status: JsonObject) -> str:
-    if (apart := status["disagreement"]) is None:
-        return f"synchronizer  {_synchronizer(status['synchronizer'])} (term {status['term']})"
-    return f"disagreement  {_number(apart['outputs'])} in outputs, without a synchronizer"
-
-
-def _synchronizer(synchronizer: JsonObject | None) -> str:
-    if synchronizer is None:
-        return "not known yet"
-    return "this node" if synchronizer["is_self"] else str(synchronizer["peer"])
-
-
-def _number(value: float | None) -> str:
-    return "not known yet" if value is None else f"{value:.3f}"
-
-
-def _rate(tokens_per_s: float | None) -> str:
-    return "speed not known yet" if tokens_per_s is None else f"{tokens_per_s:.0f} tokens/s"
+def _synchronizer(status: JsonObject) -> str:
+    known = status["synchronizer"]
+    who = "not known yet" if not known else "this node" if known["is_self"] else known["peer"]
+    return f"{who} (term {status['term']})"
 
 
 def _not_a_node(port: int, problem: str) -> str:

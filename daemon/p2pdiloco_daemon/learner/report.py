@@ -1,4 +1,4 @@
-"""What the learner's events add up to, for the status."""
+"""Accumulates the learner's events for the status."""
 
 import logging
 from dataclasses import asdict, dataclass, field
@@ -13,29 +13,11 @@ logger = logging.getLogger(__name__)
 
 STILL_S = 60.0
 STILL_STEPS = 20
-"""A learner that has taken no step for so long, and for the time of so many, is said to stand
-still: many times what evaluations and checkpoints take."""
+"""A learner is stuck after both limits, which far exceed any evaluation or checkpoint."""
 
 
 @dataclass
-class LearnerReport:
-    """What the learner's events add up to."""
-
-    state: view.LearnerState = view.LearnerState.STARTING
-    step: int = 0
-    loss: float | None = None
-    held_out_loss: float | None = None
-    held_out_loss_per_token: float | None = None
-    fit: view.Fit | None = None
-    device: str | None = None
-    num_parameters: int | None = None
-    compute_s: float = 0.0
-    compute_queued_s: float = 0.0
-    stall_s: float = 0.0
-    stall_queued_s: float = 0.0
-    evaluation_s: float = 0.0
-    restarts: int = 0
-    last_error: str | None = None
+class LearnerReport(view.Learner):
     paused: bool = False
     saving: bool = False
     """Whether its process is writing the inner checkpoint."""
@@ -44,7 +26,7 @@ class LearnerReport:
     losses: Curve = field(default_factory=Curve)
     held_out: Curve = field(default_factory=Curve)
     held_out_per_token: Curve = field(default_factory=Curve)
-    lessons: ShareReport = field(default_factory=ShareReport)
+    shares: ShareReport = field(default_factory=ShareReport)
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
         match event:
@@ -52,14 +34,7 @@ class LearnerReport:
                 self.state, self.step = view.LearnerState.WAITING, event.step
                 self.device, self.num_parameters = event.device, event.num_parameters
             case learners.StepsDone():
-                self.state, self.step = view.LearnerState.TRAINING, event.step
-                self.stepped_at = now
-                self.compute_s += event.step_s
-                self.compute_queued_s += event.step_queued_s
-                self.stall_s += event.stall_s
-                self.stall_queued_s += event.stall_queued_s
-                self.loss = _smoothed(self.loss, event.loss)
-                self.losses.add(event.step, event.loss)
+                self._take_steps(event, now)
             case learners.Idle():
                 self.state = view.LearnerState.IDLE
             case learners.ShareQueued() if self.state is view.LearnerState.IDLE:
@@ -75,6 +50,18 @@ class LearnerReport:
             case _:
                 self._take_result(event)
 
+    def _take_steps(self, event: learners.StepsDone, now: float) -> None:
+        self.state, self.step, self.stepped_at = view.LearnerState.TRAINING, event.step, now
+        self.compute_s += event.step_s
+        self.compute_queued_s += event.step_queued_s
+        self.stall_s += event.stall_s
+        self.stall_queued_s += event.stall_queued_s
+        stall_s = self.stall_s - self.stall_queued_s
+        total_s = self.compute_s - self.compute_queued_s + stall_s
+        self.stall_share = stall_s / total_s if total_s > 0 else 0.0
+        self.loss = _smoothed(self.loss, event.loss)
+        self.losses.add(event.step, event.loss)
+
     def _take_result(self, event: learners.LearnerEvent) -> None:
         match event:
             case learners.Evaluated():
@@ -87,12 +74,12 @@ class LearnerReport:
                 self.fit = _fit(event)
                 logger.info("the learner computes in %s (%s)", self.fit.words, event.reason)
             case learners.ShareProcessed():
-                self.lessons.take(event)
+                self.shares.take(event)
             case _:
                 pass
 
     def stands_still(self, now: float, step_s: float) -> bool:
-        """Whether it should train and has not for long, as a process that hangs or was stopped."""
+        """Whether the learner should be training but is stuck, as a hung or stopped process is."""
         return (
             self.state is view.LearnerState.TRAINING
             and not self.paused
@@ -100,15 +87,9 @@ class LearnerReport:
             and now - self.stepped_at > max(STILL_S, STILL_STEPS * step_s)
         )
 
-    @property
-    def stall_share(self) -> float:
-        stall_s = self.stall_s - self.stall_queued_s
-        total_s = self.compute_s - self.compute_queued_s + stall_s
-        return stall_s / total_s if total_s > 0 else 0.0
-
 
 def _smoothed(before: float | None, sample: float) -> float:
-    """Begins anew after what is no number, as the loss of a step that was skipped may be."""
+    """The moving average restarts after a non-finite loss, which a skipped step may report."""
     if before is None or not isfinite(before):
         return sample
     return 0.9 * before + 0.1 * sample

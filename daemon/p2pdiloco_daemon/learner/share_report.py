@@ -1,4 +1,4 @@
-"""What a learner of rollouts says of its shares, added up."""
+"""Accumulates the results of the shares that the learner of an rl run has processed."""
 
 from dataclasses import dataclass, field
 
@@ -8,29 +8,16 @@ from p2pdiloco_daemon.status import view
 
 
 @dataclass
-class ShareReport:
-    """Of an rl run."""
-
-    last: ShareProcessed | None = None
-    episodes: int = 0
-    learnt_from: int = 0
-    dropped: int = 0
+class ShareReport(view.Learning):
     rewards: Curve = field(default_factory=Curve)
 
-    def take(self, learned: ShareProcessed) -> None:
-        self.last = learned
-        self.episodes += learned.num_episodes
-        self.learnt_from += learned.num_learnt_from
-        self.dropped += learned.num_dropped
-        self.rewards.add(learned.step, learned.reward)
+    def take(self, share: ShareProcessed) -> None:
+        self.step, self.reward = share.step, share.reward
+        self.drift = share.drift if share.num_learnt_from else None
+        self.episodes += share.num_episodes
+        self.learnt_from += share.num_learnt_from
+        self.dropped += share.num_dropped
+        self.rewards.add(share.step, share.reward)
 
     def status(self) -> view.Learning:
-        last = self.last
-        return view.Learning(
-            step=last.step if last else None,
-            reward=last.reward if last else None,
-            drift=last.drift if last and last.num_learnt_from else None,
-            episodes=self.episodes,
-            learnt_from=self.learnt_from,
-            dropped=self.dropped,
-        )
+        return view.snapshot(view.Learning, self)

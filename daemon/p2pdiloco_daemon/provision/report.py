@@ -31,18 +31,7 @@ class ProvisionReport:
             self._meters.remove(meter)
 
     def progress(self) -> list[view.Progress]:
-        return [
-            view.Progress(
-                what=meter.what,
-                done_bytes=meter.done_bytes,
-                total_bytes=meter.total_bytes,
-                percent=meter.percent,
-                bytes_per_s=meter.bytes_per_s,
-                left_s=meter.left_s,
-                words=str(meter),
-            )
-            for meter in self._meters
-        ]
+        return [view.snapshot(view.Progress, meter, words=str(meter)) for meter in self._meters]
 
     def set_problem(self, problem: str | None) -> None:
         if problem and problem != self.files.problem:

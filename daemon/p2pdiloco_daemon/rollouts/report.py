@@ -1,16 +1,9 @@
-"""What the rollout worker's events add up to, over all its lives."""
+"""Accumulates the rollout worker's events for the status, across its restarts."""
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 
-from p2pdiloco_daemon.rollouts.messages import (
-    Finished,
-    Installed,
-    Load,
-    Played,
-    Ready,
-    Refused,
-)
+from p2pdiloco_daemon.rollouts.messages import Finished, Installed, Load, Played, Ready, Refused
 from p2pdiloco_daemon.rollouts.worker import Died, RolloutEvent
 from p2pdiloco_daemon.status import view
 
@@ -18,18 +11,10 @@ RATE_OVER_S = 10.0
 
 
 @dataclass
-class RolloutReport:
-    state: view.RolloutState = view.RolloutState.STARTING
-    served: int = 0
-    refused: int = 0
-    restarts: int = 0
-    last_error: str | None = None
-    policy_version: int | None = None
-    running: int = 0
-    waiting: int = 0
-    _tokens: "_Total" = field(default_factory=lambda: _Total())
-    _drafted: "_Total" = field(default_factory=lambda: _Total())
-    _held: "_Total" = field(default_factory=lambda: _Total())
+class RolloutReport(view.Rollouts):
+    _totals: Counter[str] = field(default_factory=Counter)
+    _before_restart: Counter[str] = field(default_factory=Counter)
+    """The totals when the worker last died; its own counts start from zero again."""
     _samples: deque[tuple[float, int]] = field(default_factory=deque)
     """(when, tokens so far) of the last seconds."""
 
@@ -50,57 +35,24 @@ class RolloutReport:
                 self.state, self.last_error = view.RolloutState.RESTARTING, event.reason
                 self.restarts += 1
                 self.policy_version, self.running, self.waiting = None, 0, 0
-                for total in (self._tokens, self._drafted, self._held):
-                    total.begin_life()
+                self._before_restart = self._totals
             case _:
                 pass
 
     def status(self, now: float) -> view.Rollouts:
-        return view.Rollouts(
-            state=self.state,
-            served=self.served,
-            refused=self.refused,
-            tokens=self._tokens.sum,
-            tokens_per_s=self._tokens_per_s(now),
-            draft_acceptance=self._held.sum / self._drafted.sum if self._drafted.sum else None,
-            running=self.running,
-            waiting=self.waiting,
-            policy_version=self.policy_version,
-            restarts=self.restarts,
-            last_error=self.last_error,
-        )
+        self._forget(now)
+        recent = self.tokens - (self._samples[0][1] if self._samples else 0)
+        return view.snapshot(view.Rollouts, self, tokens_per_s=recent / RATE_OVER_S)
 
     def _take_load(self, load: Load, now: float) -> None:
         self.running, self.waiting = load.running, load.waiting
-        self._tokens.take(load.tokens)
-        self._drafted.take(load.drafted)
-        self._held.take(load.held)
-        self._samples.append((now, self._tokens.sum))
+        counts = Counter(tokens=load.tokens, drafted=load.drafted, accepted=load.held)
+        self._totals = self._before_restart + counts
+        self.tokens, drafted = self._totals["tokens"], self._totals["drafted"]
+        self.draft_acceptance = self._totals["accepted"] / drafted if drafted else None
+        self._samples.append((now, self.tokens))
         self._forget(now)
 
     def _forget(self, now: float) -> None:
         while len(self._samples) > 1 and self._samples[1][0] <= now - RATE_OVER_S:
             self._samples.popleft()
-
-    def _tokens_per_s(self, now: float) -> float:
-        self._forget(now)
-        before = self._samples[0][1] if self._samples else 0
-        return (self._tokens.sum - before) / RATE_OVER_S
-
-
-@dataclass
-class _Total:
-    """A count of the worker that starts anew in each of its lives."""
-
-    _earlier: int = 0
-    _present: int = 0
-
-    @property
-    def sum(self) -> int:
-        return self._earlier + self._present
-
-    def take(self, count: int) -> None:
-        self._present = count
-
-    def begin_life(self) -> None:
-        self._earlier, self._present = self.sum, 0

@@ -1,5 +1,1 @@
-"""What the node tells its owner: page, JSON, metrics.
-
-`view` is the tree of facts, `curve` keeps its curves bounded, `metrics` writes it for Prometheus,
-`app` serves it with the page in `static/`.
-"""
+"""The node's status, declared in `view` and served by `app` as page, JSON and metrics."""

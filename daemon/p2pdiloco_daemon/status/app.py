@@ -6,28 +6,26 @@ rebinding), and the one that acts needs a header that a foreign page cannot send
 requests). The page itself loads nothing from elsewhere and writes only text into its document.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from importlib import resources
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.status import metrics
-from p2pdiloco_daemon.status.view import JsonObject, Status
+from p2pdiloco_daemon.status import figures, metrics
+from p2pdiloco_daemon.status.view import Status
 
 ReadStatus = Callable[[], Status]
 """Cheap and synchronous: called about once a second and for every request."""
 Settle = Callable[[], Awaitable[None]]
 """Asks the node to settle; returns as soon as the node has taken the request."""
 TakeServed = Callable[[bytes], None]
-"""Takes what a program that serves here says of its answers; UserError if that is wrong."""
+"""Accepts the latency report of a local server; raises UserError if it is invalid."""
 
 LOOPBACK = "127.0.0.1"
 LOOPBACK_NAMES = frozenset({"127.0.0.1", "localhost", "[::1]"})
@@ -43,16 +41,17 @@ EVENT_CLIENTS_MAX = 16
 EVENT_WRITE_TIMEOUT_S = 10.0
 """A client that takes no byte for this long has gone, and must not keep its place."""
 CONNECTIONS_MAX = 32
-"""Open at once, asking or not; a browser has six. One more closes the one that came first, so that
-whoever opens connections and leaves them takes neither the page nor the node's open files."""
+"""A browser opens six. One more closes the oldest, so idle clients cannot exhaust descriptors."""
 BACKLOG = 16
-"""Connections that wait to be taken, which is done at one go."""
+"""The listen queue; all connections in it are accepted at once."""
 SHUTDOWN_TIMEOUT_S = 2.0
 
 _STATIC = {
     "/": ("page.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
+    "/chart.js": ("chart.js", "text/javascript"),
+    "/text.js": ("text.js", "text/javascript"),
     "/favicon.svg": ("favicon.svg", "image/svg+xml"),
 }
 _SECURITY_HEADERS = {
@@ -76,9 +75,7 @@ def build_app(
     complete: Handler | None = None,
     event_interval_s: float = EVENT_INTERVAL_S,
 ) -> web.Application:
-    """The application; without `settle`, `take_served` and `complete` there is nothing in it that
-    acts. `complete` answers the questions at `COMPLETIONS_PATH`.
-    """
+    """Builds the application; it is read-only without `settle`, `take_served` and `complete`."""
     app = web.Application(middlewares=[_guard], client_max_size=BODY_BYTES_MAX)
     streams = _EventStreams(read_status, event_interval_s)
     app.on_response_prepare.append(_add_security_headers)
@@ -90,7 +87,7 @@ def build_app(
         return web.json_response(read_status().to_json())
 
     async def get_metrics(_request: web.Request) -> web.Response:
-        body = metrics.metrics_text(read_status()).encode(errors="replace")
+        body = metrics.metrics_text(read_status()).encode()
         return web.Response(body=body, headers={"Content-Type": metrics.CONTENT_TYPE})
 
     app.router.add_get("/api/status", get_status)
@@ -111,12 +108,8 @@ async def serving_page(app: web.Application, port: int) -> AsyncIterator[str]:
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
     await runner.setup()
     try:
-        listener = await _listen(runner, port)
-        bound_port = listener.sockets[0].getsockname()[1]
-        try:
-            yield f"http://{LOOPBACK}:{bound_port}/"
-        finally:
-            listener.close()
+        with closing(await _listen(runner, port)) as listener:
+            yield f"http://{LOOPBACK}:{listener.sockets[0].getsockname()[1]}/"
     finally:
         await runner.cleanup()
 
@@ -149,7 +142,7 @@ async def _listen(runner: web.AppRunner, port: int) -> asyncio.Server:
 
 
 class _EventStreams:
-    """The open `/api/events` streams: the status about once a second until the node stops."""
+    """The open `/api/events` streams: the status and its formatted figures, once a second."""
 
     def __init__(self, read_status: ReadStatus, interval_s: float) -> None:
         self._read_status = read_status
@@ -164,12 +157,9 @@ class _EventStreams:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         if self._num_clients >= EVENT_CLIENTS_MAX:
-            message = (
-                f"{EVENT_CLIENTS_MAX} streams are open already: close a tab, or use /api/status"
-            )
-            response = _error(503, message)
-            response.headers["Retry-After"] = "5"
-            return response
+            advice = "close a tab, or use /api/status"
+            message = f"{EVENT_CLIENTS_MAX} streams are open already: {advice}"
+            return _error(503, message, {"Retry-After": "5"})
         self._num_clients += 1
         try:
             return await self._stream(request)
@@ -179,28 +169,25 @@ class _EventStreams:
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
-        try:
+        with suppress(ConnectionError, TimeoutError):  # the client disconnected
             while not self._closing.is_set():
                 async with asyncio.timeout(EVENT_WRITE_TIMEOUT_S):
                     await response.write(self._current_frame())
-                await self._pause()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._interval_s):
+                        await self._closing.wait()
             await response.write(b"event: bye\ndata: {}\n\n")
-        except (ConnectionError, TimeoutError):
-            pass  # the client has gone; nothing is owed to it
         return response
-
-    async def _pause(self) -> None:
-        try:
-            async with asyncio.timeout(self._interval_s):
-                await self._closing.wait()
-        except TimeoutError:
-            pass
 
     def _current_frame(self) -> bytes:
         """One encoding serves all clients that ask within half an interval."""
         now = asyncio.get_running_loop().time()
         if not self._frame or now - self._frame_time > self._interval_s / 2:
-            self._frame = b"data: " + _encode(self._read_status().to_json()) + b"\n\n"
+            status = self._read_status()
+            document = status.to_json()
+            document["figures"] = figures.render(type(status), document)
+            data = json.dumps(document, separators=(",", ":"), allow_nan=False)
+            self._frame = f"data: {data}\n\n".encode()
             self._frame_time = now
         return self._frame
 
@@ -211,7 +198,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     if not _is_loopback(request.headers.get("Host", "")):
         return _error(403, "this page answers only to 127.0.0.1, localhost and [::1]")
     if request.transport is None:
-        raise ConnectionResetError("who asked has gone")
+        raise ConnectionResetError("the client disconnected")
     try:
         return await handler(request)
     except web.RequestPayloadError:
@@ -222,9 +209,8 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         return _error(413, error.text or "the body is too large")
     except web.HTTPMethodNotAllowed as error:
         allowed = ", ".join(sorted(error.allowed_methods))
-        response = _error(405, f"{request.path} takes {allowed}, not {request.method}")
-        response.headers["Allow"] = allowed
-        return response
+        message = f"{request.path} takes {allowed}, not {request.method}"
+        return _error(405, message, {"Allow": allowed})
 
 
 def _is_loopback(host: str) -> bool:
@@ -271,9 +257,5 @@ def _served_handler(take_served: TakeServed) -> Handler:
     return post_served
 
 
-def _error(status: int, message: str) -> web.Response:
-    return web.json_response({"error": message}, status=status)
-
-
-def _encode(document: JsonObject) -> bytes:
-    return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
+def _error(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
+    return web.json_response({"error": message}, status=status, headers=headers)

@@ -1,30 +1,39 @@
-"""What a node tells about itself: one frozen tree for page, JSON, metrics and command line.
+"""The status of a node: the one declaration behind JSON, metrics, command and page.
 
-The names here are the names in `GET /api/status` and are kept stable: fields may be added, none is
-renamed or changes its unit. Durations are seconds from monotonic clocks (`_s`), counts are whole
-numbers, `None` means "not known yet". Not here: how any of it is measured, and how it is shown.
-Other modules use these short names qualified: `view.Learner`, `view.Fragment`.
+Every field is a key of `GET /api/status`; `Metric` exports it and `Figure` shows it to people.
+Fields may be added, but none is renamed or changes its unit. Durations are monotonic seconds (`_s`)
+and `None` means "not known yet". The sections that are not frozen are base classes of reports.
 """
-
-from __future__ import annotations
 
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
-from typing import Any, TypeAlias
+from typing import Annotated, Any, TypeAlias, TypeVar
+
+from p2pdiloco_daemon.status.figures import Figure, Metric
+from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
+from p2pdiloco_daemon.status.tables import Bound as Bound
+from p2pdiloco_daemon.status.tables import DispatchedWorker as DispatchedWorker
+from p2pdiloco_daemon.status.tables import Fragment as Fragment
+from p2pdiloco_daemon.status.tables import FragmentSync as FragmentSync
+from p2pdiloco_daemon.status.tables import Member as Member
+from p2pdiloco_daemon.status.tables import NextSync as NextSync
+from p2pdiloco_daemon.status.tables import Pacing as Pacing
+from p2pdiloco_daemon.status.tables import Role as Role
+from p2pdiloco_daemon.status.tables import Round as Round
 
 CURVE_POINTS_MAX = 500
 """Points sent per curve: more than a screen has columns for, and still only 10 KB of JSON."""
 ROUNDS_MAX = 20
 EVENTS_MAX = 50
 MEMBERS_MAX = 200
-"""Rows that page and event loop bear each second; `num_members` counts those not listed too."""
+"""Bounds the work of page and event loop per second; `num_members` counts unlisted members too."""
 
 CurvePoint: TypeAlias = tuple[int, float]
 """(inner step, value)."""
-JsonObject: TypeAlias = dict[str, Any]
+_T = TypeVar("_T")
 
 
 class NodeState(StrEnum):
@@ -51,7 +60,7 @@ class LearnerState(StrEnum):
     """Running, and not stepping until every fragment was installed once."""
     TRAINING = "training"
     IDLE = "idle"
-    """Has learnt from all that was rolled out for it, and waits for more."""
+    """The learner has processed all its rollouts and waits for more."""
     PAUSED = "paused"
     RESTARTING = "restarting"
     STOPPED = "stopped"
@@ -67,23 +76,6 @@ class RolloutState(StrEnum):
     RESTARTING = "restarting"
 
 
-class FragmentSync(StrEnum):
-    """How this node's copy of a fragment stands against the newest the swarm is known to have."""
-
-    IN_SYNC = "in_sync"
-    BEHIND = "behind"
-    DIVERGED = "diverged"
-    """Our state at this version is not the lineage's: being replaced by fetching."""
-    FETCHING = "fetching"
-    EMPTY = "empty"
-
-
-class Role(StrEnum):
-    LEARNER = "learner"
-    BOOTSTRAP = "bootstrap"
-    """Helps others to join; trains nothing."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
     id: str
@@ -96,11 +88,10 @@ class Fit:
     """How the learner computes on this machine."""
 
     precision: str
-    micro_batch_size: int
-    gradient_checkpointing: bool
+    micro_batch_size: Annotated[int, Metric("micro_batch_size", "Examples computed at once.")]
+    gradient_checkpointing: Annotated[bool, Metric("gradient_checkpointing", "1 if it is on.")]
     reason: str
-    words: str
-    """The three settings, for people."""
+    words: Annotated[str, Figure("Computes in", "text", "setup", "({reason})")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,120 +112,155 @@ class Progress:
 class Files:
     """Where the data and the base model come from; None for what the run does not carry."""
 
-    data_source: str | None = None
+    base_source: Annotated[str | None, Figure("Base model", "text", "setup")] = None
+    data_source: Annotated[str | None, Figure("Data", "text", "setup")] = None
     data_notes: Sequence[str] = ()
     """What was read and skipped of this member's own data."""
-    base_source: str | None = None
-    shards_held: int | None = None
-    shards_total: int | None = None
+    shards_held: Annotated[
+        int | None,
+        Metric("shards_held", "Training shards on this node's disk."),
+        Figure("Shards here", "count", "setup", "of {shards_total:count}"),
+    ] = None
+    shards_total: Annotated[int | None, Metric("shards_in_run", "Training shards in the run.")] = (
+        None
+    )
     problem: str | None = None
-    """Why a file cannot be had just now."""
+    """Why a required file is currently unavailable."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(kw_only=True)
 class Learner:
-    state: LearnerState = LearnerState.STARTING
-    step: int = 0
-    tokens_per_s: float | None = None
-    step_s: float | None = None
-    """Recent wall time of one inner step."""
-    loss: float | None = None
-    """Recent training loss, nats per token."""
-    held_out_loss: float | None = None
-    """Nats per byte of text that nobody trains on."""
-    held_out_loss_per_token: float | None = None
-    """The same in nats per token, the unit of `loss`."""
+    state: Annotated[LearnerState, Figure("Learner", "text", note="on {device}")] = (
+        LearnerState.STARTING
+    )
+    step: Annotated[int, Metric("inner_steps_total", "Inner steps of the learner.")] = 0
+    held_out_loss_per_token: Annotated[
+        float | None,
+        Metric("held_out_loss_per_token", "Held-out loss, nats per token."),
+        Figure(
+            "Held-out loss",
+            ".3f",
+            "headline",
+            note="nats per token, at step {held_out_per_token_curve:last_step}",
+            fallback="nats per token",
+            unless="learning",
+        ),
+    ] = None
+    tokens_per_s: Annotated[
+        float | None,
+        Metric("tokens_per_second", "Tokens trained on per second."),
+        Figure("Tokens per second", "count", "headline", "{step_s:duration} per step"),
+    ] = None
+    step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
+    loss: Annotated[
+        float | None, Metric("training_loss", "Nats per token."), Figure("Training loss", ".3f")
+    ] = None
+    held_out_loss: Annotated[float | None, Metric("held_out_loss", "Nats per byte.")] = None
     fit: Fit | None = None
     device: str | None = None
-    num_parameters: int | None = None
-    stall_share: float = 0.0
-    """What the swarm takes of the learner's time, 0..1: (stall_s - stall_queued_s) over that and
-    (compute_s - compute_queued_s)."""
-    compute_s: float = 0.0
-    """In inner steps, since the daemon started."""
-    compute_queued_s: float = 0.0
-    """Part of `compute_s` in which other programs had the cores that the learner could have used:
-    how busy this machine is. Linux tells; elsewhere it stays 0."""
-    stall_s: float = 0.0
-    """Between the steps: installs, snapshots, messages, checkpoints; evaluations do not count."""
-    stall_queued_s: float = 0.0
-    """Part of `stall_s`, as `compute_queued_s`."""
-    evaluation_s: float = 0.0
-    """Spent on the held-out loss. With `compute_s` and `stall_s` that is all a learner does: what
-    is missing from the time that passed, it waited."""
-    restarts: int = 0
-    last_error: str | None = None
+    num_parameters: Annotated[int | None, Figure("Parameters")] = None
+    stall_share: Annotated[
+        float,
+        Metric(
+            "stall_ratio", "Stall over stall plus compute time, both without their queued parts."
+        ),
+        Figure("Time stalled", "percent", warn_above=0.01),
+    ] = 0.0
+    compute_s: Annotated[float, Metric("compute_seconds_total", "Time in inner steps.")] = 0.0
+    compute_queued_s: Annotated[
+        float,
+        Metric("compute_queued_seconds_total", "Compute time waiting for a CPU (Linux only)."),
+    ] = 0.0
+    stall_s: Annotated[float, Metric("stall_seconds_total", "Time between inner steps.")] = 0.0
+    """Covers installs, snapshots, messages and checkpoints, but not evaluations."""
+    stall_queued_s: Annotated[
+        float, Metric("stall_queued_seconds_total", "Stall time waiting for a CPU (Linux only).")
+    ] = 0.0
+    evaluation_s: Annotated[
+        float, Metric("learner_evaluation_seconds_total", "Time spent on the held-out loss.")
+    ] = 0.0
+    """Outside of `compute_s`, `stall_s` and `evaluation_s`, the learner was waiting."""
+    restarts: Annotated[
+        int, Metric("learner_restarts_total", "Restarts of a dead learner."), Figure("Restarts")
+    ] = 0
+    last_error: Annotated[str | None, Figure("Last error", "text")] = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(kw_only=True)
 class Learning:
-    """What this node's learner makes of rollouts; None in the status of a run that reads text."""
+    """Results of training on rollouts; present only in an rl run."""
 
     step: int | None = None
-    """Of the last share that it was done with."""
-    reward: float | None = None
-    """Mean of that share's episodes, 0 to 1."""
-    drift: float | None = None
-    """How far the policy that learnt was from the one that was rolled out: an estimate of the
-    divergence, nats per token."""
-    episodes: int = 0
-    """In all shares so far."""
-    learnt_from: int = 0
-    """Of these, those with an advantage; groups whose rewards are all alike have none."""
-    dropped: int = 0
-    """Of these, those that were too old when their turn came."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DispatchedWorker:
-    """What a rollout worker gave to this node, in this life of it."""
-
-    peer: str
-    turns: int
-    tokens: int
-    cached_share: float | None
-    """Of the prompts' tokens, those that its cache had."""
-    failures: int
-    lies: int
-    """Turns that were not true."""
-    last_problem: str | None = None
+    """The step of the last processed share."""
+    reward: Annotated[
+        float | None,
+        Metric("reward", "Mean reward of the last processed share, 0 to 1."),
+        Figure("Reward", ".3f", "headline", "step {step:count}", "no rollouts yet"),
+    ] = None
+    drift: Annotated[
+        float | None,
+        Metric("policy_drift", "Estimated divergence from the rollout policy, nats per token."),
+        Figure("Policy drift", ".4f", "dispatching", "nats per token"),
+    ] = None
+    episodes: Annotated[int, Metric("episodes_total", "Episodes in all shares.")] = 0
+    learnt_from: Annotated[
+        int,
+        Metric("episodes_learnt_total", "Episodes with an advantage: rewards vary in their group."),
+        Figure("Episodes used", "count", "dispatching", "of {episodes:,}, {dropped:,} too old"),
+    ] = 0
+    dropped: Annotated[int, Metric("episodes_dropped_total", "Episodes that were too old.")] = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dispatching:
-    """The step that this node has rolled out; None in the status of a run that reads text."""
+    """The step whose rollouts this node dispatches; present only in an rl run."""
 
     step: int | None = None
     """None while another node dispatches."""
     phase: str = "waiting"
     """"waiting", "rolling out" or "sharing"."""
     trajectories: Mapping[str, int] = field(default_factory=dict)
-    """How many of the step's are "waiting", "generating", "acting", "ended", "given up"."""
+    """How many trajectories are "waiting", "generating", "acting", "ended", "given up"."""
     groups_waiting: int = 0
-    """That no learner has taken yet."""
+    """Groups that no learner has taken yet."""
     workers: Sequence[DispatchedWorker] = ()
-    """Who gave most comes first."""
+    """Sorted by contribution, largest first."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(kw_only=True)
 class Rollouts:
     """What this node generates for others; None in the status of a node that does not."""
 
     state: RolloutState = RolloutState.STARTING
-    served: int = 0
-    """Answers given to their end; in an rl run turns of trajectories, too."""
-    refused: int = 0
-    tokens: int = 0
-    """Generated since the daemon started."""
-    tokens_per_s: float = 0.0
-    """Over the last ten seconds."""
-    draft_acceptance: float | None = None
-    """Share of drafted tokens that the model confirmed."""
-    running: int = 0
-    waiting: int = 0
-    policy_version: int | None = None
-    """Merges in the weights that it generates with."""
-    restarts: int = 0
+    served: Annotated[
+        int,
+        Metric("rollouts_served_total", "Completed answers, including turns of trajectories."),
+        Figure("Answers given", "count", "rollouts", "{refused:count} refused"),
+    ] = 0
+    refused: Annotated[int, Metric("rollouts_refused_total", "Requests refused.")] = 0
+    tokens: Annotated[int, Metric("rollout_tokens_total", "Tokens generated.")] = 0
+    tokens_per_s: Annotated[
+        float,
+        Metric("rollout_tokens_per_second", "Tokens generated per second, over ten seconds."),
+        Figure("Tokens per second", "count", "rollouts", "{tokens:count} generated"),
+    ] = 0.0
+    draft_acceptance: Annotated[
+        float | None,
+        Metric("rollout_draft_acceptance_ratio", "Share of drafted tokens that were confirmed."),
+        Figure("Drafts confirmed", "percent", "rollouts", "of the drafted tokens"),
+    ] = None
+    running: Annotated[
+        int,
+        Metric("rollouts_running", "Requests being answered."),
+        Figure("Active requests", "count", "rollouts", "{waiting:count} waiting"),
+    ] = 0
+    waiting: Annotated[int, Metric("rollouts_waiting", "Requests that wait.")] = 0
+    policy_version: Annotated[
+        int | None,
+        Metric("rollout_policy_version", "Merges in the policy."),
+        Figure("Policy version", "count", "rollouts", "merges in its weights"),
+    ] = None
+    restarts: Annotated[int, Metric("rollout_restarts_total", "Restarts of a dead worker.")] = 0
     last_error: str | None = None
 
 
@@ -246,13 +272,15 @@ class TokenLedger:
     one fragment. `processed = merged + pending + rejected + lost`, exactly.
     """
 
-    processed: int = 0
-    merged: int = 0
-    pending: int = 0
-    rejected: Mapping[str, int] = field(default_factory=dict)
-    """Reason -> count: offered, and not taken into a merge."""
-    lost: Mapping[str, int] = field(default_factory=dict)
-    """Reason -> count: gone by a crash, or merged into a lineage that lost."""
+    processed: Annotated[int, Metric("tokens_processed_total", "Token-fragments trained on.")] = 0
+    merged: Annotated[int, Metric("tokens_merged", "Token-fragments in the current lineage.")] = 0
+    pending: Annotated[int, Metric("tokens_pending", "Token-fragments not merged yet.")] = 0
+    rejected: Annotated[
+        Mapping[str, int], Metric("tokens_rejected_total", "Offered but not merged.", ["reason"])
+    ] = field(default_factory=dict)
+    lost: Annotated[
+        Mapping[str, int], Metric("tokens_lost_total", "Lost with a crash or lineage.", ["reason"])
+    ] = field(default_factory=dict)
     unit: str = "token-fragments"
 
     @property
@@ -276,68 +304,6 @@ class Synchronizer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Round:
-    """One finished or abandoned merge of one fragment."""
-
-    fragment: int
-    version: int
-    """The version it made, or would have made."""
-    term: int
-    attempt: int
-    synchronizer: str
-    contributors: Sequence[str]
-    outcome: str
-    """One word, for example "merged", "abandoned", "superseded"."""
-    reason: str
-    """Why it closed as it did, one sentence for a reader."""
-    seconds_ago: float
-    duration_s: float | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Fragment:
-    index: int
-    version: int
-    head_version: int
-    """The newest version known in the swarm."""
-    state: FragmentSync
-    num_values: int
-    digest: str | None = None
-    """First characters of the state digest: equal on all nodes that hold this version. None while
-    nothing is held, and for the moment in which the version changes."""
-    record_digest: str | None = None
-    """Digest of the merge record that made this version; None for version 0."""
-    local_steps: int = 0
-    """Inner steps since this fragment was last overwritten."""
-    merged_tokens: int = 0
-    """Tokens of all merges in the lineage of this version: what all nodes' `merged` must add up
-    to.
-    """
-    damaged_times: int = 0
-    """How often this node found its copy damaged in memory, since it started."""
-    mended_s_ago: float | None = None
-    """When a copy that was damaged, or had diverged, was last replaced."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
-    peer: str
-    name: str
-    """Chosen by that peer: arbitrary text from a stranger."""
-    is_self: bool = False
-    alive: bool = True
-    ready: bool = True
-    """Holds every fragment and can take part in a round."""
-    role: Role = Role.LEARNER
-    versions_behind: int | None = None
-    step_s: float | None = None
-    tokens_per_s: float | None = None
-    last_heard_s: float | None = None
-    """Seconds since it was last heard of; 0 for this node."""
-    is_synchronizer: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ByteCount:
     sent_bytes: int = 0
     received_bytes: int = 0
@@ -345,63 +311,14 @@ class ByteCount:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traffic:
-    sent_bytes: int = 0
-    received_bytes: int = 0
+    sent_bytes: Annotated[int, Metric("sent_bytes_total", "Bytes sent to peers.")] = 0
+    received_bytes: Annotated[int, Metric("received_bytes_total", "Bytes received from peers.")] = 0
     by_kind: Mapping[str, ByteCount] = field(default_factory=dict)
     """What the bytes were for ("message", "contribution", "merge", "state", ...)."""
-    upload_limit_bytes_per_s: float | None = None
-    """Bodies leave no faster, so that messages are not stuck behind them; None while the link was
-    never full.
-    """
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NextSync:
-    """Of one fragment: when it is merged next, as far as this machine is concerned."""
-
-    fragment: int
-    steps: int
-    """Inner steps since it was last received."""
-    opens: int
-    """Steps after which it may be merged."""
-    closes: int
-    """Steps after which nothing puts it off any more."""
-    asks_for_time: bool
-    reason: str
-    """Why this node wants it merged now, or waits."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Bound:
-    """Of an answer's latency at the load of now."""
-
-    bound_s: float | None
-    """95 % of the answers should take no longer; None if that cannot be said."""
-    late: float | None
-    """The share of answers that took longer than the target."""
-    coverage: float | None
-    """Of the newest answers, the share that kept the bound given for them; wanted are 0.95."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Pacing:
-    """When merges come in a run that leaves slack, and what that rests on."""
-
-    policy: str
-    sentence: str
-    """The fragment that is nearest to its next merge, and why it is merged or waits."""
-    pressure: Mapping[str, float] = field(default_factory=dict)
-    """What shares this machine ("link", "serving", "checkpoint", "owner"), from 0 to 1."""
-    fragments: Sequence[NextSync] = ()
-    target_s: float | None = None
-    """What an answer served here should take at most; None while nothing is served here."""
-    quiet: Bound | None = None
-    """Of answers with no transfer or merge in flight."""
-    syncing: Bound | None = None
-    """Of answers with one."""
-    answers_total: int = 0
-    relearned: int = 0
-    """How often the machine turned out to be another one than it was."""
+    upload_limit_bytes_per_s: Annotated[
+        float | None, Metric("upload_limit_bytes_per_second", "Rate limit for payloads, if any.")
+    ] = None
+    """Keeps messages from queueing behind payloads; None until the link has been saturated."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -409,12 +326,11 @@ class Network:
     """The process that carries this node's connections."""
 
     connected: bool = True
-    """False while it is started again."""
-    restarts: int = 0
+    """False while the process restarts."""
+    restarts: Annotated[int, Metric("network_restarts_total", "Network process restarts.")] = 0
     last_error: str | None = None
     """Why it ended last."""
-    reach: str | None = None
-    """How others reach this node, in a sentence: dialed, through which relays, or not at all."""
+    reach: Annotated[str | None, Figure("Reached by others", "text")] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -422,29 +338,41 @@ class LoopLag:
     """How late the daemon's event loop was, over the last minute or so."""
 
     p50_ms: float = 0.0
-    p99_ms: float = 0.0
+    p99_ms: Annotated[
+        float,
+        Figure("Event-loop lag", "ms", note="p99, max {max_ms:ms}", warn_above=50, bad_above=250),
+    ] = 0.0
     max_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    last_saved_s_ago: float | None = None
-    error: str | None = None
-    """Why the last save failed; None once one succeeded again."""
-    bytes_on_disk: int = 0
+    last_saved_s_ago: Annotated[
+        float | None,
+        Metric("checkpoint_age_seconds", "Seconds since the last save."),
+        Figure("Checkpoint", "ago"),
+    ] = None
+    error: Annotated[str | None, Figure("Last save failed", "text")] = None
+    bytes_on_disk: Annotated[
+        int, Metric("checkpoint_bytes", "Bytes of checkpoints on disk."), Figure("On disk", "bytes")
+    ] = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disagreement:
-    """How far this node and those that it mixes with are apart, in a run that gossips."""
+    """The distance between this node and its gossip partners."""
 
-    outputs: float | None = None
-    """Jensen-Shannon distance of what the learners predict on a fixed probe, 0..1, mean over the
-    partners that were asked last; it foretells spikes of the loss."""
-    parameters: float | None = None
-    """Euclidean distance of the parameters when they were last mixed, before it."""
+    outputs: Annotated[
+        float | None,
+        Metric("output_disagreement", "Mean Jensen-Shannon distance to the latest partners, 0..1."),
+        Figure("Disagreement", ".3f", "headline", "parameters: {parameters_share:percent}"),
+    ] = None
+    """Compares predictions on a fixed probe; a rise precedes spikes of the loss."""
+    parameters: Annotated[
+        float | None, Metric("parameter_disagreement", "Euclidean distance before the last mix.")
+    ] = None
     parameters_share: float | None = None
-    """The same, as a share of the length of all parameters."""
+    """The same distance, relative to the norm of the parameters."""
     curve: Sequence[CurvePoint] = ()
     """(inner step, `outputs`)."""
 
@@ -467,10 +395,10 @@ class Status:
     state: NodeState
     sentence: str
     """What this node is doing, in one sentence that a volunteer understands."""
-    uptime_s: float
     page_url: str | None = None
     progress: Sequence[Progress] = ()
     files: Files = field(default_factory=Files)
+    learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()
     """(inner step, training loss in nats per token)."""
@@ -481,18 +409,26 @@ class Status:
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share of it)."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
-    learning: Learning | None = None
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None
-    merges_total: int = 0
-    """Merges applied by this process."""
-    first_merge_s: float | None = None
-    """Seconds from the start of the process to its first applied merge; None before it."""
-    term: int = 0
+    merges_total: Annotated[
+        int,
+        Metric("merges_total", "Merges applied by this process."),
+        Figure("Merges", "count", "headline", "first after {first_merge_s:duration}", "none yet"),
+    ] = 0
+    first_merge_s: Annotated[
+        float | None, Metric("first_merge_seconds", "Start to first applied merge.")
+    ] = None
+    term: Annotated[int, Metric("term", "Term of the synchronizer order.")] = 0
     attempt: int = 0
     synchronizer: Synchronizer | None = None
     disagreement: Disagreement | None = None
     """None in a run with synchronizers, where all replicas are the same to the last bit."""
+    uptime_s: Annotated[
+        float,
+        Metric("uptime_seconds", "Seconds since the daemon started."),
+        Figure("Running for", "duration", "headline", "step {learner[step]:count}"),
+    ]
     rounds: Sequence[Round] = ()
     """Newest first."""
     pacing: Pacing | None = None
@@ -501,11 +437,12 @@ class Status:
     members: Sequence[Member] = ()
     """This node included."""
     traffic: Traffic = field(default_factory=Traffic)
-    network: Network = field(default_factory=Network)
     loop_lag: LoopLag = field(default_factory=LoopLag)
-    refusals: Mapping[str, int] = field(default_factory=dict)
-    """Reason -> how many messages or payloads of other peers were refused for it."""
+    refusals: Annotated[
+        Mapping[str, int], Metric("refusals_total", "Refused messages and payloads.", ["reason"])
+    ] = field(default_factory=dict)
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
+    network: Network = field(default_factory=Network)
     events: Sequence[Event] = ()
     """Newest first."""
 
@@ -529,6 +466,13 @@ class Status:
             "adds_up": self.tokens.adds_up,
         }
         return document
+
+
+def snapshot(section: type[_T], source: object, **values: object) -> _T:
+    """Builds a section from `values`, and its other fields from the attributes of `source`."""
+    assert dataclasses.is_dataclass(section)
+    names = (f.name for f in dataclasses.fields(section) if f.name not in values)
+    return section(**{name: getattr(source, name) for name in names}, **values)
 
 
 def _plain(value: object) -> Any:

@@ -21,6 +21,7 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.app import BACKLOG, CONNECTIONS_MAX, build_app, serving_page
 
 STATIC = resources.files("p2pdiloco_daemon.status").joinpath("static")
+SCRIPTS = "".join(file.read_text() for file in STATIC.iterdir() if file.name.endswith(".js"))
 
 
 @dataclass
@@ -95,6 +96,8 @@ def test_the_page_and_its_parts_are_served_and_strictly_confined() -> None:
             "/": "text/html",
             "/page.css": "text/css",
             "/page.js": "text/javascript",
+            "/chart.js": "text/javascript",
+            "/text.js": "text/javascript",
             "/favicon.svg": "image/svg+xml",
         }.items():
             async with session.get(path) as response:
@@ -363,11 +366,10 @@ def test_a_handler_that_fails_is_a_traceback_in_the_log(caplog: pytest.LogCaptur
 
 
 def test_the_script_never_makes_markup_out_of_text() -> None:
-    script = STATIC.joinpath("page.js").read_text()
     forbidden = (
         r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\b|new Function|srcdoc"
     )
-    assert re.findall(forbidden, script) == []
+    assert re.findall(forbidden, SCRIPTS) == []
 
 
 def test_the_page_loads_nothing_from_elsewhere_and_has_no_inline_code() -> None:
@@ -380,6 +382,5 @@ def test_the_page_loads_nothing_from_elsewhere_and_has_no_inline_code() -> None:
 
 def test_the_script_reads_only_names_that_the_page_has() -> None:
     page = STATIC.joinpath("page.html").read_text()
-    script = STATIC.joinpath("page.js").read_text()
-    used = set(re.findall(r'(?:byId|setText)\("([a-z-]+)"', script))
+    used = set(re.findall(r'(?:byId|setText)\("([a-z-]+)"', SCRIPTS))
     assert used <= set(re.findall(r'\bid="([a-z-]+)"', page))

@@ -1,0 +1,107 @@
+"""Annotations that publish a field of the status, and the text that people see for it."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, fields, is_dataclass
+from functools import reduce
+from math import inf
+from string import Formatter
+from types import UnionType
+from typing import Any, Literal, TypeVar, get_args
+
+from rich.filesize import decimal
+
+JsonObject = dict[str, Any]
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class Metric:
+    """Exports a field as `p2pdiloco_NAME`: a counter if that ends in `_total`, else a gauge."""
+
+    name: str
+    help: str
+    by: Sequence[str] = ()
+    """If the value is a mapping, the names of the labels that take its keys."""
+
+
+@dataclass(frozen=True)
+class Figure:
+    """Shows a field on the page and in `p2pdiloco status`, in the order of declaration."""
+
+    label: str
+    unit: str = "count"
+    """A key of `UNITS`, or a format specification such as ".3f"."""
+    card: Literal["headline", "setup", "rollouts", "dispatching", "machine"] = "machine"
+    note: str = ""
+    """A template over the fields of the same class and of the status: "{step_s:duration}"."""
+    fallback: str = ""
+    """Replaces the note while a value in it is unknown."""
+    warn_above: float = inf
+    bad_above: float = inf
+    unless: str = ""
+    """A section of the status whose presence hides this figure."""
+
+
+def _duration(s: float) -> str:
+    if s < 60:
+        return f"{s * 1000:.0f} ms" if 0 < s < 0.0995 else f"{s:.2g} s"
+    hours, minutes = divmod(int(s // 60), 60)
+    if hours >= 24:
+        return f"{hours // 24} d {hours % 24} h"
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min"
+
+
+UNITS: dict[str, Callable[[Any], str]] = {
+    "text": str,
+    "count": "{:,.0f}".format,
+    "bytes": decimal,
+    "percent": lambda share: "< 0.1 %" if share and share < 0.001 else f"{100 * share:.1f} %",
+    "ms": "{:.1f} ms".format,
+    "duration": _duration,
+    "ago": lambda s: "now" if s < 1 else f"{_duration(int(s))} ago",
+    "last_step": lambda curve: f"{curve[-1][0]:,}",
+}
+
+
+def declared(schema: type, kind: type[_T]) -> Iterator[tuple[tuple[str, ...], _T]]:
+    """Yields (field path, annotation) from nested dataclasses, but not from lists of them."""
+    for field in fields(schema):
+        arguments = get_args(field.type)
+        yield from (((field.name,), each) for each in arguments if isinstance(each, kind))
+        section = arguments[0] if isinstance(field.type, UnionType) else field.type
+        if isinstance(section, type) and is_dataclass(section):
+            yield from (((field.name, *path), each) for path, each in declared(section, kind))
+
+
+def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
+    """Formats the figures, by card. Skips fields that are missing, as they are on older nodes."""
+    cards: dict[str, list[JsonObject]] = {}
+    for (*parents, name), figure in declared(schema, Figure):
+        section = reduce(lambda outer, key: outer.get(key) or {}, parents, document)
+        if name not in section or document.get(figure.unless):
+            continue
+        if section[name] is not None or (figure.unit != "text" and figure.card != "setup"):
+            cards.setdefault(figure.card, []).append(_row(figure, name, document | section))
+    return cards
+
+
+def _row(figure: Figure, name: str, values: JsonObject) -> JsonObject:
+    level = values[name] if isinstance(values[name], int | float) else -inf
+    return {
+        "label": figure.label,
+        "text": _UnitFormatter().fill(f"{{{name}:{figure.unit}}}", values),
+        "note": _UnitFormatter().fill(figure.note, values) or figure.fallback,
+        "tone": "bad" if level > figure.bad_above else "warn" if level > figure.warn_above else "",
+    }
+
+
+class _UnitFormatter(Formatter):
+    def fill(self, template: str, values: JsonObject) -> str | None:
+        """Returns None if a value in the template is unknown."""
+        try:
+            return self.vformat(template, (), {k: v for k, v in values.items() if v is not None})
+        except LookupError:
+            return None
+
+    def format_field(self, value: Any, format_spec: str) -> str:
+        return UNITS[format_spec](value) if format_spec in UNITS else format(value, format_spec)

@@ -1,0 +1,233 @@
+// The charts of the status page, drawn as SVG.
+
+import {
+  whole, NONE, count, byId, el, withAttributes, fill, setText,
+} from "./text.js";
+
+const MARGIN = { left: 56, right: 14, top: 10, bottom: 40 };
+
+const LOSS_CHART = {
+  title: "Loss",
+  why: "Lower is better: how surprised the model is by the next piece of text.",
+  training: "training",
+  heldOut: "held out",
+  unit: "nats per token",
+  over: "inner steps of this node",
+};
+const REWARD_CHART = {
+  title: "Reward",
+  why: "Higher is better: how well the tasks are done that this node learns from, 1 at best.",
+  training: null,
+  heldOut: "reward",
+  unit: "reward",
+  over: "steps of the swarm",
+};
+
+/** Curves over steps; hover, touch or arrow keys read a point. */
+export const chart = {
+  words: LOSS_CHART,
+  training: [],
+  heldOut: [],
+  cursor: null,
+
+  start() {
+    this.legend = el("div", "legend");
+    this.svg = withAttributes(svg("svg"), { role: "img", tabindex: "0" });
+    byId("chart").append(this.legend, this.svg);
+    this.svg.addEventListener("pointermove", (event) => this.point(event.offsetX));
+    this.svg.addEventListener("pointerleave", () => this.point(null));
+    this.svg.addEventListener("keydown", (event) => this.key(event));
+    this.svg.addEventListener("blur", () => this.point(null));
+    new ResizeObserver(() => this.draw()).observe(this.svg);
+  },
+
+  show(status) {
+    const known = (points) => points.filter(([, value]) => value !== null);
+    this.words = status.learning ? REWARD_CHART : LOSS_CHART;
+    setText("chart-title", this.words.title);
+    setText("chart-why", this.words.why);
+    this.training = status.learning ? [] : known(status.loss_curve);
+    this.heldOut = known(status.learning ? status.reward_curve : status.held_out_per_token_curve);
+    this.draw();
+  },
+
+  /** Put the cursor at the training or held-out step nearest to pixel `x`, or take it away. */
+  point(x) {
+    this.cursor = x === null || !this.scale ? null : this.nearest(this.steps(), this.scale.stepAt(x));
+    this.draw();
+  },
+
+  key(event) {
+    const move = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
+    const steps = this.steps();
+    if (!move || !steps.length) return;
+    event.preventDefault();
+    const at = this.cursor === null ? steps.length - 1 : steps.indexOf(this.cursor) + move;
+    this.cursor = steps[Math.min(Math.max(at, 0), steps.length - 1)];
+    this.draw();
+  },
+
+  steps() {
+    return [...new Set([...this.training, ...this.heldOut].map(([step]) => step))].sort((a, b) => a - b);
+  },
+
+  nearest(steps, wanted) {
+    return steps.reduce((best, step) => (
+      best === null || Math.abs(step - wanted) < Math.abs(best - wanted) ? step : best), null);
+  },
+
+  draw() {
+    const width = this.svg.clientWidth;
+    const height = this.svg.clientHeight;
+    if (!width || !height) return;
+    this.svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
+    this.drawLegend();
+    const all = [...this.training, ...this.heldOut];
+    if (all.length < 2) {
+      this.scale = null;
+      fill(this.svg, [label(width / 2, height / 2, "middle", "The curve begins with the first steps.")]);
+      return;
+    }
+    this.scale = scaleFor(all, width, height);
+    fill(this.svg, [
+      ...axes(this.scale, width, height, this.words),
+      curve(this.training, this.scale, "training"),
+      curve(this.heldOut, this.scale, "held-out"),
+      ...(this.heldOut.length <= 40 ? this.heldOut : this.heldOut.slice(-1)).map(
+        (p) => dot(p, this.scale, "", 3.2)),
+      ...this.drawCursor(height),
+    ]);
+  },
+
+  drawLegend() {
+    const at = (points, step) => {
+      if (!points.length) return null;
+      if (step === null) return points[points.length - 1];
+      return points.find(([s]) => s === this.nearest(points.map(([p]) => p), step));
+    };
+    const held = at(this.heldOut, this.cursor);
+    const training = at(this.training, this.cursor);
+    const text = (name, point) => `${name} ${point ? point[1].toFixed(3) : NONE}`;
+    const named = [["held-out", this.words.heldOut, held], ["training", this.words.training, training]]
+      .filter(([, name]) => name);
+    fill(this.legend, [
+      ...named.map(([className, name, point]) => el("span", className, el("i", ""), text(name, point))),
+      el("span", "at", this.cursor === null ? "latest" : `at step ${whole.format(this.cursor)}`),
+    ]);
+    this.svg.setAttribute("aria-label",
+      `${this.words.title} over ${this.words.over}. ${named.map(([, name, p]) => text(name, p)).join(", ")}`
+      + `${this.cursor === null ? "" : ` at step ${this.cursor}`}.`);
+  },
+
+  drawCursor(height) {
+    if (this.cursor === null) return [];
+    const x = this.scale.x(this.cursor);
+    const line = withAttributes(svg("line"), {
+      class: "cross", x1: x, x2: x, y1: MARGIN.top, y2: height - MARGIN.bottom,
+    });
+    const dots = [[this.training, "training"], [this.heldOut, ""]].map(([points, className]) => {
+      const step = this.nearest(points.map(([p]) => p), this.cursor);
+      return step === null ? null : dot(points.find(([p]) => p === step), this.scale, className, 4.5);
+    });
+    return [line, ...dots.filter((d) => d !== null)];
+  },
+};
+
+/** How far apart the nodes are, where they mix with partners. */
+export const apart = {
+  points: [],
+
+  start() {
+    this.svg = withAttributes(svg("svg"), { role: "img" });
+    byId("apart").append(this.svg);
+    new ResizeObserver(() => this.draw()).observe(this.svg);
+  },
+
+  show(status) {
+    const told = status.disagreement;
+    byId("apart-card").hidden = told === null;
+    this.points = (told ? told.curve : []).filter(([, value]) => value !== null);
+    setText("apart-sum", told && told.outputs !== null ? told.outputs.toFixed(3) : "");
+    this.draw();
+  },
+
+  draw() {
+    const [width, height] = [this.svg.clientWidth, this.svg.clientHeight];
+    if (!width || !height) return;
+    this.svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
+    this.svg.setAttribute("aria-label", `Distance over inner steps, ${this.points.length} points.`);
+    if (this.points.length < 2) {
+      fill(this.svg, [label(width / 2, height / 2, "middle", "Two evaluations are needed.")]);
+      return;
+    }
+    const scale = scaleFor(this.points, width, height);
+    fill(this.svg, [
+      ...axes(scale, width, height, { unit: "", over: "inner steps of this node" }),
+      curve(this.points, scale, "held-out"),
+      dot(this.points[this.points.length - 1], scale, "", 3.2),
+    ]);
+  },
+};
+
+const svg = (tag) => document.createElementNS("http://www.w3.org/2000/svg", tag);
+
+function label(x, y, anchor, text) {
+  const made = withAttributes(svg("text"), { x, y, "text-anchor": anchor });
+  made.append(text);
+  return made;
+}
+
+function dot([step, value], scale, className, radius) {
+  return withAttributes(svg("circle"), { class: className, cx: scale.x(step), cy: scale.y(value), r: radius });
+}
+
+function curve(points, scale, className) {
+  const path = points.map(([step, value], i) => (
+    `${i ? "L" : "M"}${scale.x(step).toFixed(1)} ${scale.y(value).toFixed(1)}`)).join("");
+  return withAttributes(svg("path"), { class: `curve ${className}`, d: path });
+}
+
+function scaleFor(points, width, height) {
+  const steps = points.map(([step]) => step);
+  const values = points.map(([, value]) => value);
+  const [low, high] = [Math.min(...values), Math.max(...values)];
+  const pad = Math.max((high - low) * 0.06, 0.01);
+  const [bottom, top] = [Math.max(low - pad, 0), high + pad];
+  const [first, last] = [Math.min(...steps), Math.max(...steps)];
+  const [w, h] = [width - MARGIN.left - MARGIN.right, height - MARGIN.top - MARGIN.bottom];
+  const extent = Math.max(last - first, 1);
+  return {
+    x: (step) => MARGIN.left + (w * (step - first)) / extent,
+    y: (value) => MARGIN.top + (h * (top - value)) / (top - bottom),
+    stepAt: (x) => first + ((x - MARGIN.left) * extent) / w,
+    xTicks: ticks(first, last, Math.max(2, Math.round(width / 110))).filter(Number.isInteger),
+    yTicks: ticks(bottom, top, Math.max(3, Math.round(height / 50))),
+  };
+}
+
+/** Round numbers (steps of 1, 2 or 5 times a power of ten) between `low` and `high`. */
+function ticks(low, high, wanted) {
+  const raw = Math.max((high - low) / wanted, 1e-6);
+  const power = 10 ** Math.floor(Math.log10(raw));
+  const step = [1, 2, 5, 10].find((m) => m * power >= raw) * power;
+  const from = Math.ceil(low / step - 1e-9);
+  const to = Math.floor(high / step + 1e-9);
+  return Array.from({ length: to - from + 1 }, (_, i) => Number(((from + i) * step).toPrecision(10)));
+}
+
+function axes(scale, width, height, words) {
+  const right = width - MARGIN.right;
+  const bottom = height - MARGIN.bottom;
+  const middle = (MARGIN.top + bottom) / 2;
+  const upright = label(12, middle, "middle", words.unit);
+  upright.setAttribute("transform", `rotate(-90 12 ${middle})`);
+  return [
+    ...[...scale.yTicks.map(scale.y), bottom].map((y) => withAttributes(svg("line"), {
+      class: "rule", x1: MARGIN.left, x2: right, y1: y, y2: y,
+    })),
+    ...scale.yTicks.map((tick) => label(MARGIN.left - 8, scale.y(tick) + 4, "end", String(tick))),
+    ...scale.xTicks.map((tick) => label(scale.x(tick), bottom + 17, "middle", count(tick))),
+    upright,
+    label((MARGIN.left + right) / 2, height - 4, "middle", words.over),
+  ];
+}

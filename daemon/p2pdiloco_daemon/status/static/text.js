@@ -1,0 +1,92 @@
+// Formats numbers and puts text into the document. Nothing here parses a string as HTML.
+
+// -------------------------------------------------------------------------------------- numbers
+
+export const whole = new Intl.NumberFormat("en");
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+export const NONE = "–";
+
+export const count = (n) => (n === null ? NONE : n < 10000 ? whole.format(Math.round(n)) : compact.format(n));
+export const plural = (n, word) => `${count(n)} ${word}${n === 1 ? "" : "s"}`;
+
+export function bytes(n) {
+  for (const [unit, size] of [["GB", 1e9], ["MB", 1e6], ["kB", 1e3]]) {
+    if (n >= size) return `${(n / size).toFixed(n / size < 10 ? 2 : n / size < 100 ? 1 : 0)} ${unit}`;
+  }
+  return `${Math.round(n)} B`;
+}
+
+export function span(s) {
+  if (s === null) return NONE;
+  if (s < 0.0995) return `${(s * 1000).toFixed(0)} ms`;
+  if (s < 9.95) return `${s.toFixed(s < 1 ? 2 : 1)} s`;
+  if (s < 60) return `${Math.floor(s)} s`;
+  if (s < 3600) return `${Math.floor(s / 60)} min`;
+  if (s < 86400) return `${Math.floor(s / 3600)} h ${Math.floor((s % 3600) / 60)} min`;
+  return `${Math.floor(s / 86400)} d ${Math.floor((s % 86400) / 3600)} h`;
+}
+
+export const ago = (s) => (s === null ? NONE : s < 1 ? "now" : `${span(Math.floor(s)).replace(/\.0 /, " ")} ago`);
+
+export function share(part, total) {
+  if (!total || !part) return "0 %";
+  const percent = (100 * part) / total;
+  return percent < 0.1 ? "< 0.1 %" : percent > 99.9 && part < total ? "> 99.9 %" : `${percent.toFixed(1)} %`;
+}
+
+// ------------------------------------------------------------------------------------- document
+
+export const byId = (id) => document.getElementById(id);
+
+/** An element with text and child elements; a false child is left out. */
+export function el(tag, className, ...children) {
+  const made = document.createElement(tag);
+  if (className) made.className = className;
+  made.append(...children.filter((child) => child !== false && child !== null));
+  return made;
+}
+
+export function withAttributes(element, attributes) {
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  return element;
+}
+
+/** Make `old` look like `fresh`, touching only what differs: selection, scroll and focus stay. */
+function morph(old, fresh) {
+  if (old.nodeName !== fresh.nodeName) return old.replaceWith(fresh);
+  if (old.nodeType === Node.TEXT_NODE) {
+    if (old.data !== fresh.data) old.data = fresh.data;
+    return undefined;
+  }
+  for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) {
+    if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  }
+  return fill(old, [...fresh.childNodes]);
+}
+
+export function fill(parent, children) {
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+  children.forEach((child, i) => {
+    if (i < parent.childNodes.length) morph(parent.childNodes[i], child);
+    else parent.append(child);
+  });
+}
+
+export function setText(id, text) {
+  const element = byId(id);
+  if (element.textContent !== text) element.textContent = text;
+}
+
+/** A peer's text without control, bidirectional-override and other invisible characters. */
+export function clean(text) {
+  const visible = String(text).replace(/[\p{Cc}\p{Cf}\p{Co}\p{Cs}\p{Zl}\p{Zp}]/gu, "").trim();
+  return visible.length > 60 ? `${visible.slice(0, 60)}…` : visible;
+}
+
+export const shortPeer = (peer) => `…${peer.slice(-6)}`;
+
+export function namer(members) {
+  const names = new Map(members.map((m) => [m.peer, clean(m.name)]));
+  return (peer) => names.get(peer) || shortPeer(peer);
+}

@@ -1,0 +1,132 @@
+"""A figure is declared once, and shows in JSON, metrics, command and page."""
+
+import asyncio
+import json
+import shutil
+import subprocess
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from p2pdiloco_daemon.cli import status as command
+from p2pdiloco_daemon.status import metrics, view
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.figures import UNITS, Figure, Metric, declared, render
+from tests.daemon.status.test_app import next_event
+from tests.daemon.status.test_view import samples, status
+
+BROWSER = (
+    "chromium --headless --no-sandbox --disable-gpu --disable-quic --no-first-run --dump-dom "
+    "--disable-background-networking --disable-component-update --disable-sync"
+)
+MARKUP = "<b>{step}</b>"
+
+
+@dataclass(kw_only=True)
+class Learner(view.Learner):
+    skipped: Annotated[
+        int,
+        Metric("skipped_steps_total", "Steps skipped for a non-finite loss."),
+        Figure("Skipped steps", "count", note="of {step:count}"),
+    ] = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Status(view.Status):
+    learner: Learner
+
+
+EXTENDED = view.snapshot(
+    Status, status(MARKUP), learner=Learner(skipped=1234, step=5000, last_error=MARKUP)
+)
+
+
+def rows(shown: view.Status) -> dict[str, view.JsonObject]:
+    cards = render(type(shown), shown.to_json())
+    return {row["label"]: row for card in cards.values() for row in card}
+
+
+async def first_event() -> view.JsonObject:
+    async with (
+        serving_page(build_app(lambda: EXTENDED), 0) as url,
+        aiohttp.ClientSession(url) as session,
+        session.get("/api/events") as response,
+    ):
+        return (await next_event(response))[1]
+
+
+async def drawn_page(profile: Path) -> str:
+    """The script draws an event as it loads, so that the browser need not wait for the stream."""
+    event = json.dumps(await first_event())
+
+    @web.middleware
+    async def draw_at_once(request: web.Request, handler: Handler) -> web.StreamResponse:
+        response = await handler(request)
+        if request.path == "/page.js":
+            response.text += f"connection.close(); connection.heard({event});"
+        return response
+
+    app = build_app(lambda: EXTENDED)
+    app.middlewares.append(draw_at_once)
+    async with serving_page(app, 0) as url:
+        browser = [*BROWSER.split(), f"--user-data-dir={profile}", url]
+        return await asyncio.to_thread(subprocess.check_output, browser, text=True, timeout=150)
+
+
+def test_a_new_figure_shows_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(command, "Status", Status)
+    document, text = EXTENDED.to_json(), metrics.metrics_text(EXTENDED)
+    assert document["learner"]["skipped"] == samples(text)["skipped_steps_total"] == 1234
+    assert "# TYPE p2pdiloco_skipped_steps_total counter" in text
+    assert "skipped steps       1,234         of 5,000" in command.summary(document)
+    row = {"label": "Skipped steps", "text": "1,234", "note": "of 5,000", "tone": ""}
+    assert row in asyncio.run(first_event())["figures"]["machine"]
+
+
+@pytest.mark.skipif(not shutil.which("chromium"), reason="needs Chromium")
+def test_a_browser_draws_a_new_figure_and_text_stays_text(tmp_path: Path) -> None:
+    page = asyncio.run(drawn_page(tmp_path))
+    assert "<dt>Skipped steps</dt><dd>1,234" in page
+    assert all(f"<dt>{label}</dt>" in page for label in rows(EXTENDED))
+    assert "<dd>&lt;b&gt;{step}&lt;/b&gt;</dd>" in page and MARKUP not in page
+
+
+def test_every_note_names_fields_that_exist() -> None:
+    shown = rows(status()) | rows(replace(status(), learning=None))
+    for _, figure in declared(view.Status, Figure):
+        assert not figure.note or shown[figure.label]["note"] != figure.fallback
+
+
+def test_the_reward_replaces_the_held_out_loss() -> None:
+    assert rows(status()).keys() & {"Reward", "Held-out loss"} == {"Reward"}
+
+
+def test_unknown_values_have_no_text_and_no_sample() -> None:
+    early = replace(status(), learner=view.Learner(), first_merge_s=None, rollouts=None)
+    assert rows(early)["Parameters"]["text"] is None
+    assert rows(early)["Merges"]["note"] == "none yet"
+    assert "first_merge" not in metrics.metrics_text(early)
+    assert "rollouts_served" not in metrics.metrics_text(early)
+
+
+@pytest.mark.parametrize(("lag_ms", "tone"), [(50, ""), (51, "warn"), (251, "bad")])
+def test_a_value_above_its_limit_is_marked(lag_ms: float, tone: str) -> None:
+    shown = rows(replace(status(), loop_lag=view.LoopLag(p99_ms=lag_ms)))
+    assert shown["Event-loop lag"]["tone"] == tone
+
+
+def test_durations_take_the_unit_that_fits() -> None:
+    texts = [UNITS["duration"](s) for s in (0.05, 0.24, 31, 61, 3720, 90_000)]
+    assert texts == ["50 ms", "0.24 s", "31 s", "1 min", "1 h 2 min", "1 d 1 h"]
+
+
+def test_the_command_reads_a_node_of_the_first_release() -> None:
+    document = replace(status(), learning=None).to_json()
+    del document["files"], document["progress"], document["held_out_per_token_curve"]
+    del document["learner"]["fit"], document["learner"]["held_out_loss_per_token"]
+    assert "held out      2.600 nats per byte" in command.summary(document)
