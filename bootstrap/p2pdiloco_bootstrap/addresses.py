@@ -7,7 +7,6 @@ multihash that go-libp2p expects.
 
 import ipaddress
 import warnings
-from dataclasses import dataclass
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.identity import base58_decode, base58_encode, public_key_of
@@ -19,13 +18,6 @@ with warnings.catch_warnings():
 _P2P_CODE = bytes((0xA5, 0x03))
 _CIRCUIT_CODE = bytes((0xA2, 0x02))
 _CIRCUIT = "/p2p-circuit"
-
-
-@dataclass(frozen=True, slots=True)
-class RawMultiaddr:
-    """An address in the binary form of multiaddr."""
-
-    encoded: bytes
 
 
 def split_peer(address: str) -> tuple[str, str]:
@@ -40,16 +32,16 @@ def split_peer(address: str) -> tuple[str, str]:
     return transport, peer
 
 
-def encode(transport: str) -> RawMultiaddr:
+def encode(transport: str) -> bytes:
     """The transport part of an address in binary; UserError where it is malformed."""
     direct, circuit, rest = transport.partition(_CIRCUIT)
     if circuit and not rest:
         relay_transport, relay = split_peer(direct)
         multihash = base58_decode(relay) or b""
         peer_part = _P2P_CODE + bytes((len(multihash),)) + multihash
-        return RawMultiaddr(encode(relay_transport).encoded + peer_part + _CIRCUIT_CODE)
+        return encode(relay_transport) + peer_part + _CIRCUIT_CODE
     try:
-        return RawMultiaddr(bytes(Multiaddr(transport).to_bytes()))
+        return bytes(Multiaddr(transport).to_bytes())
     except ValueError as error:
         raise UserError(
             f"not an address: {transport!r} ({error}); expected a form like /ip4/192.0.2.7/tcp/7441"
@@ -57,9 +49,7 @@ def encode(transport: str) -> RawMultiaddr:
 
 
 def decode(encoded: bytes) -> str | None:
-    """The text of what p2pd or a relay reports; None for transports that we do not speak (QUIC,
-    WebRTC...), and for what is no address.
-    """
+    """Returns the text form, or None for garbage and unsupported transports (QUIC, WebRTC)."""
     relay = encoded.removesuffix(_CIRCUIT_CODE)
     if relay != encoded:
         return decode_circuit(relay)
@@ -77,12 +67,11 @@ def decode_circuit(relay: bytes) -> str | None:
 
 
 def through(relay_address: str, relay: str) -> str:
-    """The address of whoever has a slot at `relay`, which is dialed at `relay_address`."""
+    """Returns the address of a peer with a slot at `relay`, which listens at `relay_address`."""
     return f"{relay_address}/p2p/{relay}{_CIRCUIT}"
 
 
 def is_relayed(address: str) -> bool:
-    """Whether an address leads through a relay."""
     return _CIRCUIT in address
 
 
@@ -93,7 +82,6 @@ def is_public(address: str) -> bool:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether an address leads to the machine itself, wherever one stands."""
     ip = _ip_of(address)
     return ip is not None and ip.is_loopback
 
@@ -110,7 +98,7 @@ def listen_address(host: str, port: int) -> str:
 
 
 def _ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Where it begins; None where that is no IP address, or none that can be read."""
+    """Returns the address's leading IP address, or None if it has no valid one."""
     _, protocol, host, *_ = [*address.split("/"), "", ""]
     try:
         return ipaddress.ip_address(host) if protocol in ("ip4", "ip6") else None

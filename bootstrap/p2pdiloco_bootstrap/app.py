@@ -7,7 +7,7 @@ run goes on without it once others have joined.
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
@@ -43,7 +43,7 @@ class BootstrapOptions:
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
     other_bootstraps: tuple[str, ...] = ()
-    """First peers of the same run, to hold one DHT together with."""
+    """Other first peers of the same run, which share the DHT."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class FirstPeer:
     traffic: Traffic
     run_id: str
     announcing: asyncio.Task[None]
-    """Keeps it in the DHT, for ever."""
+    """The task that renews the peer's DHT record."""
 
     async def invite(self, owner: Identity, expires_at: float) -> str:
         """An invite to this peer, signed with the key that signed the run's spec."""
@@ -63,9 +63,7 @@ class FirstPeer:
         return make_invite(owner, self.run_id, addresses, expires_at)
 
     async def watch(self) -> NoReturn:
-        """Never returns; ConnectionError when the network process ends by itself, or when nothing
-        announces this peer any more.
-        """
+        """Raises ConnectionError when p2pd or the announcing task ends. It never returns."""
         watching = asyncio.create_task(self.host.watch(), name="p2pd")
         try:
             await asyncio.wait((watching, self.announcing), return_when=asyncio.FIRST_COMPLETED)
@@ -81,7 +79,7 @@ class FirstPeer:
 
 @asynccontextmanager
 async def running_bootstrap(options: BootstrapOptions) -> AsyncIterator[FirstPeer]:
-    """The first peer, serving; PeerError where the spec is not signed as it claims."""
+    """Runs the first peer. Raises PeerError if the spec's signature is invalid."""
     signed = SignedSpec.unpack(options.signed_spec, verify_with_key)
     traffic = Traffic()
     app = exchange_application(GenesisContent(signed, options.genesis), traffic)
@@ -94,20 +92,21 @@ async def running_bootstrap(options: BootstrapOptions) -> AsyncIterator[FirstPee
         reachability="public",
         announced=options.announced,
     )
-    async with AsyncExitStack() as stack:
-        host = await stack.enter_async_context(open_host(host_options))
-        await stack.enter_async_context(host.serving(app))
+    async with open_host(host_options) as host, host.serving(app):
         discovery = Discovery(host, signed.run_id)
         host.consult(discovery)
         announcing = asyncio.create_task(
             discovery.keep_announced((BOOTSTRAP_ROLE,)), name="announcing"
         )
-        stack.push_async_callback(_cancelled, announcing)
-        yield FirstPeer(host, discovery, traffic, signed.run_id, announcing)
+        try:
+            yield FirstPeer(host, discovery, traffic, signed.run_id, announcing)
+        finally:
+            announcing.cancel()
+            await asyncio.wait((announcing,))  # `FirstPeer.watch` reports an earlier failure
 
 
 class GenesisContent:
-    """Version 0 of everything, and nothing newer."""
+    """A content source that serves only version 0 of each fragment."""
 
     def __init__(self, signed: SignedSpec, genesis: Mapping[int, Body]) -> None:
         self._packed = signed.pack()
@@ -135,9 +134,3 @@ class GenesisContent:
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:
         return None
-
-
-async def _cancelled(task: asyncio.Task[None]) -> None:
-    """Ends `task`; what it died of before is told by `FirstPeer.watch`."""
-    task.cancel()
-    await asyncio.wait((task,))

@@ -1,8 +1,8 @@
-"""Which connections are worth keeping.
+"""Closes connections that are dead or needlessly relayed.
 
-When this machine loses an address, as when it changes its network, its connections send into the
-void; by itself p2pd would find out after 40 seconds. And a peer that dialed us through a relay
-stays connected through it, though we could dial it: p2pd dials nobody to whom it is connected.
+When this machine loses an address, as on a change of network, p2pd takes 40 seconds to notice that
+its connections are dead. And it never dials a connected peer, so a relayed connection stays relayed
+even if a direct one is possible.
 """
 
 import asyncio
@@ -20,27 +20,27 @@ from p2pdiloco_bootstrap.control import Control
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 2.0
-"""Between looks at interfaces and connections, which take a millisecond."""
+POLL_S = 2.0
+"""The interval between polls of interfaces and connections, which take a millisecond."""
 
-DIRECT_AGAIN_S = (20.0, 600.0)
-"""First and longest time until a peer that was not reached directly is tried again: one dial may
-fail by chance, but each costs what goes through the relay just then."""
+DIRECT_RETRY_S = (20.0, 600.0)
+"""The first and longest delay before another direct dial. A dial may fail by chance, but each
+attempt interrupts the relayed transfers."""
 
 
-def addresses_here() -> frozenset[str]:
-    """IP addresses of this machine under which others may know it; OSError if it does not tell."""
+def local_addresses() -> frozenset[str]:
+    """Returns the IP addresses at which peers may know this machine, or raises OSError."""
     found = (a for each in psutil.net_if_addrs().values() for a in each)
     texts = (a.address for a in found if a.family in (socket.AF_INET, socket.AF_INET6))
-    return frozenset(text for text in texts if not _is_of_the_link(text))
+    return frozenset(text for text in texts if not _is_link_scoped(text))
 
 
 async def close_dead_links(control: Control) -> None:
-    """Goes on for ever."""
+    """Disconnects from all peers whenever this machine loses an address."""
     before: frozenset[str] = frozenset()
     while True:
         try:
-            now = addresses_here()
+            now = local_addresses()
             lost, before = before - now, now
             if lost:
                 log.info("this machine lost its address %s: dialing anew", ", ".join(sorted(lost)))
@@ -48,7 +48,7 @@ async def close_dead_links(control: Control) -> None:
                     await control.disconnect(peer)
         except OSError as error:  # no file can be opened, or p2pd is gone, which `Host.watch` tells
             log.debug("cannot look after connections: %s", error)
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 async def replace_relayed_links(
@@ -56,10 +56,10 @@ async def replace_relayed_links(
     addresses_of: Callable[[str], Sequence[str]],
     connect: Callable[[str], Awaitable[None]],
 ) -> None:
-    """Dials, for ever, who is connected through a relay and says that it can be dialed."""
-    tries = Backoff(*DIRECT_AGAIN_S)
+    """Keeps replacing relayed connections to peers that announce a public address."""
+    tries = Backoff(*DIRECT_RETRY_S)
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
         now = asyncio.get_running_loop().time()
         try:
             for peer, found in (await control.connections()).items():
@@ -81,7 +81,7 @@ def _can_be_dialed(addresses: Sequence[str]) -> bool:
     )
 
 
-def _is_of_the_link(text: str) -> bool:
-    """Loopback, and what comes and goes with containers."""
+def _is_link_scoped(text: str) -> bool:
+    """Whether it is loopback or link-local; the latter come and go with containers."""
     address = ipaddress.ip_address(text.partition("%")[0])
     return address.is_loopback or address.is_link_local

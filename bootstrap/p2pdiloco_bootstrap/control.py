@@ -1,7 +1,7 @@
-"""Our questions to p2pd, over its control socket: one protobuf request, one answer, per connection.
+"""A client of p2pd's control socket: one protobuf request and response per connection.
 
-hivemind has a client of the same; ours closes the connection when an answer is a refusal or does
-not come, where hivemind leaves that to the garbage collector.
+Unlike hivemind's client, it closes the connection on an error or a timeout instead of leaving that
+to the garbage collector.
 """
 
 import asyncio
@@ -21,88 +21,85 @@ with warnings.catch_warnings():
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 CONTROL_TIMEOUT_S = 5.0
-"""For p2pd to answer a question about itself; it takes a millisecond."""
+"""The time limit for a local query to p2pd, which takes a millisecond."""
 
 
 class Control:
-    """Asks the p2pd whose control socket lies at `path`; ConnectionError where it gives nothing."""
+    """Talks to the p2pd whose control socket is at `path`. Failures raise ConnectionError."""
 
     def __init__(self, path: str) -> None:
         self._path = path
 
     async def addresses(self) -> list[str]:
-        """Our multiaddrs as they are now, without our peer id."""
-        async with self._asking_soon("IDENTIFY") as answer:
-            return _texts(answer.identify.addrs)
+        """Returns our current multiaddrs, without our peer id."""
+        return _texts((await self._query("IDENTIFY")).identify.addrs)
 
     async def connections(self) -> dict[str, tuple[str, ...]]:
-        """Peers with an open connection, and its addresses."""
-        async with self._asking_soon("LIST_PEERS") as answer:
-            return {base58_encode(peer.id): tuple(_texts(peer.addrs)) for peer in answer.peers}
+        """Returns the addresses of the open connections, by peer."""
+        response = await self._query("LIST_PEERS")
+        return {base58_encode(peer.id): tuple(_texts(peer.addrs)) for peer in response.peers}
 
-    async def connect(self, peer: str, addresses: Sequence[multiaddrs.RawMultiaddr]) -> None:
-        """Dials all addresses, or those that p2pd knows; the caller sets the limit of time."""
-        asked = p2pd_pb2.ConnectRequest(
-            peer=base58_decode(peer), addrs=[address.encoded for address in addresses]
-        )
-        async with self._asking(_request("CONNECT", connect=asked)):
-            pass
+    async def connect(self, peer: str, addresses: Sequence[bytes]) -> None:
+        """Dials all encoded addresses, or those that p2pd knows. The caller sets the timeout."""
+        request = p2pd_pb2.ConnectRequest(peer=base58_decode(peer), addrs=addresses)
+        await self._query("CONNECT", timeout_s=None, connect=request)
 
     async def disconnect(self, peer: str) -> None:
         """Closes all connections to `peer`."""
-        asked = p2pd_pb2.DisconnectRequest(peer=base58_decode(peer))
-        async with (
-            asyncio.timeout(CONTROL_TIMEOUT_S),
-            self._asking(_request("DISCONNECT", disconnect=asked)),
-        ):
-            pass
+        request = p2pd_pb2.DisconnectRequest(peer=base58_decode(peer))
+        await self._query("DISCONNECT", disconnect=request)
 
     async def open_stream(self, peer: str, protocol: str) -> Stream:
-        """A stream to the peer's handler of `protocol`; the caller sets the limit of time."""
-        asked = p2pd_pb2.StreamOpenRequest(peer=base58_decode(peer), proto=[protocol])
-        stream = await self._open()
-        try:
-            await _ask(stream, _request("STREAM_OPEN", streamOpen=asked))
-        except BaseException:
-            stream[1].transport.abort()
-            raise
+        """Opens a stream to the peer's handler of `protocol`. The caller sets the timeout."""
+        request = p2pd_pb2.StreamOpenRequest(peer=base58_decode(peer), proto=[protocol])
+        _, stream = await self._send("STREAM_OPEN", streamOpen=request)
         return stream
 
     @asynccontextmanager
-    async def _asking_soon(self, kind: str) -> AsyncIterator[Any]:
-        async with asyncio.timeout(CONTROL_TIMEOUT_S), self._asking(_request(kind)) as answer:
-            yield answer
+    async def calling(
+        self, peer: str, protocol: str, message: bytes, timeout_s: float
+    ) -> AsyncIterator[asyncio.StreamReader]:
+        """Sends `message` on a new stream. The block reads the reply, within the same timeout."""
+        async with asyncio.timeout(timeout_s):
+            reader, writer = await self.open_stream(peer, protocol)
+            try:
+                writer.write(message)
+                yield reader
+            finally:
+                writer.transport.abort()
 
-    @asynccontextmanager
-    async def _asking(self, request: Any) -> AsyncIterator[Any]:
-        stream = await self._open()
-        try:
-            yield await _ask(stream, request)
-        finally:
-            stream[1].transport.abort()
+    async def _query(
+        self, kind: str, timeout_s: float | None = CONTROL_TIMEOUT_S, **fields: Any
+    ) -> Any:
+        async with asyncio.timeout(timeout_s):
+            response, (_, writer) = await self._send(kind, **fields)
+            writer.transport.abort()
+        return response
 
-    async def _open(self) -> Stream:
+    async def _send(self, kind: str, **fields: Any) -> tuple[Any, Stream]:
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.Type.Value(kind), **fields)
         try:
-            return await asyncio.open_unix_connection(self._path)
+            stream = await asyncio.open_unix_connection(self._path)
         except OSError as error:
             raise ConnectionError(f"the network process p2pd is gone ({error.strerror})") from error
+        try:
+            return await _round_trip(stream, request), stream
+        except BaseException:
+            stream[1].transport.abort()
+            raise
 
 
-async def _ask(stream: Stream, request: Any) -> Any:
+async def _round_trip(stream: Stream, request: Any) -> Any:
     reader, writer = stream
-    answer = p2pd_pb2.Response()
+    response = p2pd_pb2.Response()
     try:
         await write_pbmsg(writer, request)
-        await read_pbmsg_safe(reader, answer)
+        await read_pbmsg_safe(reader, response)
     except EOFError as error:
         raise ConnectionError("the network process p2pd is gone") from error
-    if answer.type == p2pd_pb2.Response.ERROR:
-        raise ConnectionError(answer.error.msg)
-    return answer
-
-
-def _request(kind: str, **fields: Any) -> Any:
-    return p2pd_pb2.Request(type=p2pd_pb2.Request.Type.Value(kind), **fields)
+    if response.type == p2pd_pb2.Response.ERROR:
+        raise ConnectionError(response.error.msg)
+    return response
 
 
 def _texts(encoded: Sequence[bytes]) -> list[str]:

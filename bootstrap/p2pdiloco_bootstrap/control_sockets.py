@@ -1,4 +1,4 @@
-"""Where the sockets lie through which a host and its p2pd talk, and that none stays behind."""
+"""Chooses the paths of the sockets between a host and its p2pd, and removes stale ones."""
 
 import os
 import stat
@@ -15,10 +15,10 @@ _SOCKET_PREFIX_BYTES_MAX = 75
 
 @contextmanager
 def socket_prefix(identity_path: Path) -> Iterator[str]:
-    """What the paths of our control sockets begin with; such sockets are ours to remove.
+    """Yields the path prefix of our control sockets, and removes them before and after.
 
-    They lie beside the identity: a `kill -9` leaves them there, and the next start takes them away.
-    Where that path is too long for a socket, a short one that follows from it does the same.
+    They are beside the identity file, so the next start finds those that a `kill -9` left. If that
+    path is too long for a socket, a short directory derived from it is used.
     """
     directory = identity_path.parent.resolve()
     with ExitStack() as stack:
@@ -53,6 +53,6 @@ def _remove_sockets(directory: Path, prefix: str) -> None:
 
 
 def remove_leftovers(identity_path: Path) -> None:
-    """Takes away what a host of this identity left that was killed and will not start again."""
+    """Removes the sockets of a host that was killed and will not restart."""
     with socket_prefix(identity_path):
         pass

@@ -1,7 +1,4 @@
-"""hivemind's DHT on our p2pd, and the client it needs; its errors are made ours here.
-
-hivemind has no types: what it gives is `Any`, and stays here, in `host.py` and in `discovery.py`.
-"""
+"""Runs hivemind's DHT node and client on our p2pd, and translates their errors."""
 
 import asyncio
 import logging
@@ -13,8 +10,8 @@ from typing import Any, cast
 from uuid import UUID
 
 from p2pdiloco_bootstrap.control import CONTROL_TIMEOUT_S
-from p2pdiloco_bootstrap.discovery import MemberRecords
 from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.member_records import MemberRecords
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
@@ -30,16 +27,15 @@ with warnings.catch_warnings():
 log = logging.getLogger(__name__)
 
 DHT_WAIT_S = 0.5
-"""For a DHT peer to answer. With hivemind's 3 s a store beside one hung peer took 6 s."""
+"""The timeout of a DHT call. With hivemind's 3 s, one hung peer made a store take 6 s."""
 
 _take_stream, _answer_ping = ControlClient._handler, DHTProtocol.rpc_ping
 
 
 @wraps(_take_stream)
 async def take_stream(self: Any, reader: asyncio.StreamReader, writer: Any) -> None:
-    """hivemind's, in a task that nobody awaits: a stream that comes while its handler goes, or
-    whose p2pd is killed just then, would be a traceback in the log.
-    """
+    """Wraps hivemind's stream handler, whose task nobody awaits. It would log a traceback for a
+    stream that arrives while its handler is removed or p2pd is killed."""
     try:
         await _take_stream(self, reader, writer)
     except (DispatchFailure, EOFError, OSError) as error:
@@ -49,10 +45,8 @@ async def take_stream(self: Any, reader: asyncio.StreamReader, writer: Any) -> N
 
 @wraps(_answer_ping)
 async def answer_ping(self: Any, request: Any, context: Any) -> Any:
-    """hivemind's, which asks this of itself, too, for each store and find, in tasks that it
-    forgets: by an id that is none a stranger could fill the log with their tracebacks. Whoever
-    sends one is answered as a mere client is.
-    """
+    """Treats a peer with a malformed node id as a client. hivemind also pings itself for each store
+    and find, in unawaited tasks, so such ids could fill the log with tracebacks."""
     if len(request.peer.node_id) != DHTID.HASH_NBYTES:
         request = dht_pb2.PingRequest(validate=request.validate)
     return await _answer_ping(self, request, context)
@@ -62,17 +56,15 @@ ControlClient._handler = take_stream
 DHTProtocol.rpc_ping = answer_ping
 
 DHTProtocol.node_info = dht_pb2.NodeInfo()
-"""What a node that is still starting says of itself: nothing, as a mere client does. hivemind takes
-requests before it has filled this in, and peers that knew the node in its last life ask at once."""
+"""A starting node presents itself as a client. hivemind accepts requests before it has set this,
+and peers that knew the node before its restart ask at once."""
 
 use_hivemind_log_handler("nowhere")
 
 
 class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
-    """By call, what hivemind's reading of p2pd's answers looks into. An answer that comes in the
-    very moment in which its call is given up is none of them: to set the result of a cancelled
-    future would end the reading, and with it the DHT.
-    """
+    """Hides cancelled calls from hivemind's reader task. Setting the result of a call that was just
+    cancelled would end that task, and with it the DHT."""
 
     def __contains__(self, call: object) -> bool:
         return super().__contains__(call) and not self[cast(UUID, call)].done()
@@ -118,14 +110,14 @@ async def dht_node(p2p: Any, identity: Identity) -> AsyncIterator[Any]:
 
 
 def note_lost_connection(task: asyncio.Task[None]) -> None:
-    """hivemind's end of its connection to p2pd expects no reset, which is how a killed p2pd may end
-    it, and nobody awaits it; that p2pd is gone is noticed by `watch`."""
+    """Retrieves the connection reset that a killed p2pd causes in hivemind's unawaited tasks.
+    `Host.watch` reports that p2pd is gone."""
     if not task.cancelled() and isinstance(error := task.exception(), OSError):
         log.debug("the connection to p2pd broke: %s", error)
 
 
 async def translated(call: Any) -> Any:
-    """The result of hivemind's `call`; what it raises about p2pd and peers as ConnectionError."""
+    """Awaits a hivemind call and raises its p2pd and peer errors as ConnectionError."""
     try:
         return await call
     except (P2PDaemonError, P2PHandlerError, EOFError) as error:

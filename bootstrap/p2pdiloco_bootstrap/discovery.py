@@ -1,38 +1,30 @@
-"""Who takes part in a run: signed, expiring records in the DHT.
+"""Finds the members of a run through signed, expiring DHT records (see `member_records`).
 
-One record per member, under one of `NUM_SHARDS` keys of the run, renewed by the member itself at
-half of its lifetime. Liveness is not read from here (heartbeats between peers are for that): a
-record says how to reach a peer, and that it meant to be there until it expires.
-
-A record is msgpack followed by a signature over domain, DHT key, peer id, content and expiry with
-the key inside the peer id; every DHT node checks that before it stores or believes a record.
+Each member keeps one record under one of the run's `NUM_SHARDS` keys, and renews it at half its
+lifetime. A record says how to reach a peer; liveness comes from heartbeats.
 """
 
 import asyncio
 import logging
 import math
 import statistics
-import struct
 import time
 import warnings
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 from google.protobuf.message import DecodeError
 
-from p2pdiloco_bootstrap.identity import Identity, verify
+from p2pdiloco_bootstrap.host import ANNOUNCE_RETRY_S, Host
+from p2pdiloco_bootstrap.invite import unpack_or_none
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
-    from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
     from hivemind.p2p import P2PDaemonError, P2PHandlerError
     from hivemind.proto import dht_pb2
-
-if TYPE_CHECKING:
-    from p2pdiloco_bootstrap.host import Host
 
 log = logging.getLogger(__name__)
 
@@ -43,28 +35,15 @@ RECORD_LIFETIME_S = 600.0
 """Long beside the half hour a DHT may be without a reader, short beside a night: a node that left
 without goodbye is forgotten in ten minutes."""
 
-RECORD_LIFETIME_S_MAX = 7200.0
-"""Nobody stores a record that expires later: memory of strangers must end."""
-
-ANNOUNCE_RETRY_S = 5.0
-
-RECORD_BYTES_MAX = 4096
-"""Content and signature. Sixteen addresses and some roles have about 1,500."""
-
-SUBKEY_BYTES_MAX = 64
-"""A peer id in msgpack: 54 bytes."""
-
 ADDRESSES_MAX = 16
 ROLES_MAX = 8
 
 DHT_TIMEOUT_S = 10.0
-"""For one store or look-up of all shards; 30 ms is usual, a hung peer costs half a second."""
+"""The timeout of one store or look-up of all shards. 30 ms is usual; a hung peer adds 0.5 s."""
 
 CLOCK_TOLERANCE_S = 5.0
-"""Ping and drift explain less; records with ten minutes to live bear much more."""
+"""Latency and drift explain less than this, and ten-minute records tolerate much more."""
 
-_DOMAIN = b"p2pdiloco member\0"
-_SIGNATURE_BYTES = 64
 _PEERS_ASKED_FOR_TIME = 5
 
 
@@ -102,11 +81,11 @@ class ClockOffset:
 class Discovery:
     """The members of one run, as one host reads and writes them."""
 
-    def __init__(self, host: "Host", run_id: str) -> None:
+    def __init__(self, host: Host, run_id: str) -> None:
         self._host = host
         self._run_id = run_id
         self._roles: Sequence[str] | None = None
-        """As last announced."""
+        """The roles that were last announced."""
 
     async def announce(
         self, roles: Sequence[str] = (), lifetime_s: float = RECORD_LIFETIME_S
@@ -117,12 +96,9 @@ class Discovery:
         addresses = (await self._host.addresses())[:ADDRESSES_MAX]
         content = msgpack.packb({"addresses": addresses, "roles": list(roles), "at": now})
         peer = self._host.peer_id
+        key = self._key(_shard_of(peer))
         async with asyncio.timeout(DHT_TIMEOUT_S):
-            return bool(
-                await self._host.dht.store(
-                    self._key(_shard_of(peer)), content, now + lifetime_s, subkey=peer
-                )
-            )
+            return bool(await self._host.dht.store(key, content, now + lifetime_s, subkey=peer))
 
     async def announce_again(self) -> None:
         """Renews our record, if there is one: our addresses have changed."""
@@ -146,12 +122,12 @@ class Discovery:
                 said = problem
             await asyncio.sleep(RECORD_LIFETIME_S / 2 if stored else ANNOUNCE_RETRY_S)
 
-    async def members(self) -> tuple[Member, ...]:
-        """Everyone with an unexpired record, ourselves included, in order of peer id.
+    async def members(self, shards: Iterable[int] = range(NUM_SHARDS)) -> tuple[Member, ...]:
+        """Returns everyone with an unexpired record, ourselves included, sorted by peer id.
 
-        Their addresses are remembered by the host, so that they can be dialed from now on.
+        The host remembers their addresses, so that they can be dialed from now on.
         """
-        keys = [self._key(shard) for shard in range(NUM_SHARDS)]
+        keys = [self._key(shard) for shard in shards]
         async with asyncio.timeout(DHT_TIMEOUT_S):
             found = await self._host.dht.get_many(keys, sufficient_expiration_time=float("inf"))
         members = tuple(sorted(_members_in(found.values()), key=lambda member: member.peer))
@@ -161,11 +137,7 @@ class Discovery:
 
     async def look_up(self, peer: str) -> None:
         """Reads the newest record of one member, whose addresses the host remembers from now on."""
-        key = self._key(_shard_of(peer))
-        async with asyncio.timeout(DHT_TIMEOUT_S):
-            found = await self._host.dht.get_many([key], sufficient_expiration_time=float("inf"))
-        for member in _members_in(found.values()):
-            self._host.remember(member.peer, member.addresses)
+        await self.members([_shard_of(peer)])
 
     async def clock_offset(self) -> ClockOffset | None:
         """Asks a few neighbours in the DHT for the time; None when nobody answers."""
@@ -180,39 +152,6 @@ class Discovery:
         return f"p2pdiloco/{self._run_id}/members/{shard}"
 
 
-class MemberRecords(RecordValidatorBase):  # type: ignore[misc]  # hivemind has no types
-    """Signs our records, and refuses others' that are not what this module writes."""
-
-    def __init__(self, identity: Identity) -> None:
-        self._identity = identity
-
-    def sign_value(self, record: DHTRecord) -> bytes:
-        content = bytes(record.value)
-        return content + self._identity.sign(_signed_bytes(record, content))
-
-    def strip_value(self, record: DHTRecord) -> bytes:
-        return bytes(record.value[:-_SIGNATURE_BYTES])
-
-    def validate(self, record: DHTRecord) -> bool:
-        peer = _unpack(record.subkey)
-        content, signature = record.value[:-_SIGNATURE_BYTES], record.value[-_SIGNATURE_BYTES:]
-        return (
-            isinstance(peer, str)
-            and len(record.subkey) <= SUBKEY_BYTES_MAX
-            and len(record.value) <= RECORD_BYTES_MAX
-            and record.expiration_time <= time.time() + RECORD_LIFETIME_S_MAX
-            and len(signature) == _SIGNATURE_BYTES
-            and isinstance(_unpack(content), bytes)  # what does not unpack would end each look-up
-            and verify(peer, _signed_bytes(record, content), signature)
-        )
-
-
-def _signed_bytes(record: DHTRecord, content: bytes) -> bytes:
-    expiry = struct.pack(">d", record.expiration_time)
-    key: bytes = record.key + bytes((len(record.subkey) % 256,)) + record.subkey
-    return _DOMAIN + key + expiry + content
-
-
 def _shard_of(peer: str) -> int:
     return blake2b(peer.encode(), digest_size=1).digest()[0] % NUM_SHARDS
 
@@ -222,13 +161,12 @@ def _members_in(found: Iterable[Any]) -> Iterable[Member]:
         if shard is None or not isinstance(shard.value, dict):
             continue
         for peer, (content, expires_at) in shard.value.items():
-            member = _member_of(peer, content, expires_at)
-            if member is not None:
+            if member := _member_of(peer, content, expires_at):
                 yield member
 
 
 def _member_of(peer: str, content: object, expires_at: float) -> Member | None:
-    match _unpack(content):
+    match unpack_or_none(content):
         case {"addresses": [*addresses], "roles": [*roles], "at": float(announced_at)} if (
             len(addresses) <= ADDRESSES_MAX
             and len(roles) <= ROLES_MAX
@@ -244,13 +182,6 @@ def _member_of(peer: str, content: object, expires_at: float) -> Member | None:
     return None
 
 
-def _unpack(content: object) -> Any:
-    try:
-        return msgpack.unpackb(content) if isinstance(content, bytes) else None
-    except (ValueError, msgpack.UnpackException):
-        return None
-
-
 async def _time_ahead(protocol: Any, peer: Any) -> float | None:
     """Seconds by which the peer's clock is ahead of ours, good to half a round trip."""
     request = dht_pb2.PingRequest(peer=protocol.node_info, validate=False)
@@ -258,7 +189,7 @@ async def _time_ahead(protocol: Any, peer: Any) -> float | None:
     try:
         async with asyncio.timeout(protocol.wait_timeout):
             answer = await protocol.get_stub(peer).rpc_ping(request)
-    except (P2PDaemonError, P2PHandlerError, OSError, DecodeError):  # gone, hangs, or is no friend
+    except (P2PDaemonError, P2PHandlerError, OSError, DecodeError):  # gone, hung or hostile
         return None
     ahead_s = float(answer.dht_time) - (asked_at + time.time()) / 2
     return ahead_s if math.isfinite(ahead_s) else None

@@ -1,15 +1,12 @@
 """A node on the network: p2pd, the DHT, and HTTP in both directions over libp2p streams.
 
-`open_host` is the one way in; leaving it takes everything down, p2pd and its sockets included. A
-host opens whether or not a bootstrap peer answers: `host.bootstraps()` tells the reason for each
-address, and the host goes on trying. hivemind has no types: what it gives is `Any`, and stays here
-and in `discovery.py`.
+`open_host` starts all of it and stops it on exit. A host opens even if no bootstrap peer answers:
+it keeps trying, and `host.bootstraps()` gives the reason for each address.
 """
 
 import asyncio
 import errno
 import logging
-import socket
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -26,14 +23,14 @@ from p2pdiloco_bootstrap.connection_pruning import close_dead_links, replace_rel
 from p2pdiloco_bootstrap.control import CONTROL_TIMEOUT_S, Control, Stream
 from p2pdiloco_bootstrap.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.dht import dht_node, p2p_client, translated
-from p2pdiloco_bootstrap.discovery import ANNOUNCE_RETRY_S
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.neighbours import BootstrapStatus, Neighbours
 from p2pdiloco_bootstrap.p2pd import NetworkDaemon, running_p2pd
+from p2pdiloco_bootstrap.ports import probe_port
 from p2pdiloco_bootstrap.reachability import Reachability
 from p2pdiloco_bootstrap.redial import Redialer
 from p2pdiloco_bootstrap.relay import running_relay
-from p2pdiloco_bootstrap.serving import MAX_REQUESTS, MAX_REQUESTS_PER_PEER, current_sender
+from p2pdiloco_bootstrap.serving import MAX_REQUESTS, MAX_REQUESTS_PER_PEER, counted, current_sender
 from p2pdiloco_bootstrap.streams import attach, new_session
 
 log = logging.getLogger(__name__)
@@ -46,10 +43,12 @@ PING_TIMEOUT_S = 3.0
 """Many times a round trip, relayed ones included."""
 
 CONNECT_TIMEOUT_S = 8.0
-"""For a dial of all of a peer's addresses at once, relayed ones included."""
+"""The timeout for dialing all of a peer's addresses at once, relayed ones included."""
 
 CLOSE_TIMEOUT_S = 2.0
-"""For each step of leaving."""
+"""The timeout of each step of the shutdown."""
+
+ANNOUNCE_RETRY_S = 5.0
 
 RELAY_BUFFER_BYTES = 256 * 1024
 """Two per relayed connection. p2pd's default of 16 MiB each is half a gigabyte for sixteen."""
@@ -66,8 +65,6 @@ _SERVER_KEEP_ALIVE_S = 30.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostOptions:
-    """How a host stands on the network."""
-
     identity_path: Path
     listen: tuple[str, int] = ("0.0.0.0", 0)
     """IP address and port; port 0 takes a free one."""
@@ -83,10 +80,10 @@ class Directory(Protocol):
     """Where a host's addresses are written and those of others read: a `Discovery`."""
 
     async def announce_again(self) -> None:
-        """As announced before, with the addresses of now; OSError where it cannot."""
+        """Renews the host's record with its current addresses, or raises OSError."""
 
     async def look_up(self, peer: str) -> None:
-        """Has the host remember where `peer` is now; OSError where nobody tells."""
+        """Refreshes the host's addresses of `peer`, or raises OSError."""
 
 
 class Host:
@@ -115,18 +112,11 @@ class Host:
         self._addresses_changed = asyncio.Event()
         self._directory: Directory | None = None
         self._redialer = Redialer(self._find)
-        self._tending: asyncio.Task[None] | None = None
-        self._reachability = (
-            Reachability(
-                control,
-                identity.peer_id,
-                bootstraps,
-                asks=options.reachability == "auto",
-                on_change=self._addresses_changed.set,
-            )
-            if _may_need_relays(options)
-            else None
-        )
+        self._maintenance: asyncio.Task[None] | None = None
+        self._reachability: Reachability | None = None
+        if _may_need_relays(options):
+            asks, on_change = options.reachability == "auto", self._addresses_changed.set
+            self._reachability = Reachability(control, self.peer_id, bootstraps, asks, on_change)
 
     @property
     def peer_id(self) -> str:
@@ -137,7 +127,7 @@ class Host:
         return self._daemon.pid
 
     def session(self) -> aiohttp.ClientSession:
-        """For requests to `peer_url(peer, path)`; the host closes it."""
+        """Returns the session for requests to `peer_url(peer, path)`. The host closes it."""
         return self._session
 
     async def addresses(self) -> list[str]:
@@ -151,11 +141,11 @@ class Host:
         return [f"{address}/p2p/{self.peer_id}" for address in (*(elsewhere or found), *relayed)]
 
     def reach(self) -> str | None:
-        """How others reach this host, in a sentence; None where that was said from the start."""
+        """Describes how others reach this host. Returns None if the options settle that."""
         return self._reachability.sentence() if self._reachability else None
 
     def consult(self, directory: Directory) -> None:
-        """From now on it hears of new addresses of ours, and is asked for those of lost peers."""
+        """Uses `directory` to announce our new addresses and to look up lost peers."""
         self._directory = directory
 
     async def connections(self) -> dict[str, tuple[str, ...]]:
@@ -182,7 +172,7 @@ class Host:
         """Dials `peer` at all addresses known; ConnectionError names the reason for each."""
         self.remember(peer, addresses)
         encoded = []
-        for address in self._address_book.get(peer, ()):
+        for address in self._remembered(peer):
             with suppress(UserError):  # written by another peer: a strange one is just not used
                 encoded.append(multiaddrs.encode(address))
         try:
@@ -208,13 +198,8 @@ class Host:
                 stream[1].transport.abort()
                 return
             current_sender.set(peer)
-            open_streams[peer] += 1
-            try:
+            with counted(open_streams, peer):
                 await attach(server(), stream).ended
-            finally:
-                open_streams[peer] -= 1
-                if not open_streams[peer]:
-                    del open_streams[peer]
 
         try:
             async with asyncio.timeout(CONTROL_TIMEOUT_S):
@@ -227,32 +212,30 @@ class Host:
             await runner.cleanup()
 
     async def watch(self) -> NoReturn:
-        """Never returns; raises `DaemonEnded` when p2pd ends by itself, and what the tending of the
-        host has died of, which is a bug.
-        """
+        """Raises `DaemonEnded` when p2pd exits, or the exception of a failed background task."""
         ended = asyncio.create_task(self._daemon.wait_ended(), name="p2pd ends")
         try:
-            tending = (self._tending,) if self._tending else ()
-            await asyncio.wait((ended, *tending), return_when=asyncio.FIRST_COMPLETED)
+            maintenance = (self._maintenance,) if self._maintenance else ()
+            await asyncio.wait((ended, *maintenance), return_when=asyncio.FIRST_COMPLETED)
         finally:
             ended.cancel()
         if ended.done():
             raise ended.result()
-        for task in tending:
+        for task in maintenance:
             task.result()
-        raise AssertionError("the tending of a host never returns")
+        raise AssertionError("the maintenance of a host never returns")
 
     async def open_stream(self, peer: str) -> Stream:
         """A stream to the peer's application; ConnectionError tells why there is none."""
         try:
             return await self._open_stream(peer)
-        except (ConnectionError, asyncio.CancelledError):  # whoever asked may not wait so long
+        except (ConnectionError, asyncio.CancelledError):  # the caller may have timed out
             self.seek(peer)
             raise
 
     def seek(self, peer: str) -> None:
-        """Looks for a peer that has not answered, soon, unless that was tried just now."""
-        self._redialer.seek(peer)
+        """Schedules a redial of a peer that did not answer, with backoff."""
+        self._redialer.schedule(peer)
 
     async def _open_stream(self, peer: str) -> Stream:
         try:
@@ -263,23 +246,22 @@ class Host:
         await self.connect(peer)
         return await self._control.open_stream(peer, HTTP_PROTOCOL)
 
-    async def _tend(self) -> None:
-        """What a host does by itself, for ever."""
+    async def _maintain(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._neighbours.tend(), name="neighbours")
-            tasks.create_task(self._redialer.run(), name="seeking")
+            tasks.create_task(self._neighbours.maintain(), name="neighbours")
+            tasks.create_task(self._redialer.run(), name="redial")
             tasks.create_task(close_dead_links(self._control), name="dead links")
             replacing = replace_relayed_links(self._control, self._remembered, self.connect)
             tasks.create_task(replacing, name="relayed links")
             if self._reachability:
-                tasks.create_task(self._reachability.tend(), name="reachability")
-                tasks.create_task(self._keep_known(), name="new addresses")
+                tasks.create_task(self._reachability.maintain(), name="reachability")
+                tasks.create_task(self._announce_changes(), name="new addresses")
 
     async def _find(self, peer: str) -> None:
-        """Dials a peer that a request did not reach; ConnectionError where it is not to be found.
+        """Looks up and dials a peer that a request did not reach, or raises ConnectionError.
 
-        A connection that has died without a word is closed: p2pd would keep it for 40 seconds, and
-        prefer it to a relayed one that works.
+        A silently dead connection is closed first: p2pd would keep it for 40 seconds, and prefer it
+        to a relayed one that works.
         """
         if peer in await self._control.connections() and not await self._answers(peer):
             await self._control.disconnect(peer)
@@ -290,17 +272,12 @@ class Host:
     async def _answers(self, peer: str) -> bool:
         """Whether the peer's p2pd sends a ping back."""
         try:
-            async with asyncio.timeout(PING_TIMEOUT_S):
-                reader, writer = await self._control.open_stream(peer, PING_PROTOCOL)
-                try:
-                    writer.write(PING)
-                    return await reader.readexactly(len(PING)) == PING
-                finally:
-                    writer.transport.abort()
+            async with self._control.calling(peer, PING_PROTOCOL, PING, PING_TIMEOUT_S) as reply:
+                return await reply.readexactly(len(PING)) == PING
         except (OSError, EOFError):
             return False
 
-    async def _keep_known(self) -> None:
+    async def _announce_changes(self) -> None:
         """Writes our record anew when our addresses have changed."""
         while True:
             await self._addresses_changed.wait()
@@ -340,14 +317,14 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         control = Control(f"{sockets}p2pd.sock")
         host = Host(identity, options, daemon, control, p2p, dht)
         stack.push_async_callback(host._close)
-        await host._neighbours.go_round()
-        host._tending = asyncio.create_task(host._tend(), name="host")
-        stack.push_async_callback(_cancelled, host._tending)
+        await host._neighbours.refresh()
+        host._maintenance = asyncio.create_task(host._maintain(), name="host")
+        stack.push_async_callback(_cancelled, host._maintenance)
         yield host
 
 
 def _may_need_relays(options: HostOptions) -> bool:
-    """Not where it is known that we can be dialed, or that all others are on this machine."""
+    """Returns False if we are known to be dialable, or all peers are on this machine."""
     if options.reachability == "auto":
         local = multiaddrs.is_loopback(multiaddrs.listen_address(*options.listen))
         return not local and not options.announced
@@ -380,7 +357,7 @@ def _p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str
 
 
 async def _cancelled(task: asyncio.Task[None]) -> None:
-    """Ends `task`; what it died of before, it raises now."""
+    """Cancels `task`, and raises its exception if it had already failed."""
     task.cancel()
     with suppress(asyncio.CancelledError):
         await task
@@ -397,15 +374,12 @@ def _by_peer(bootstraps: Iterable[str]) -> dict[str, tuple[str, ...]]:
 
 def _check_port_is_free(host: str, port: int) -> None:
     """p2pd sets SO_REUSEPORT: a second one on a port would start, and each get half the calls."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError as error:
-            what = (
-                "is in use by another program (perhaps another node): stop that one or"
-                if error.errno == errno.EADDRINUSE
-                else f"cannot be listened on ({error.strerror}):"
-            )
-            raise UserError(f"port {port} of {host} {what} choose another") from error
+    try:
+        probe_port(host, port)
+    except OSError as error:
+        what = (
+            "is in use by another program (perhaps another node): stop that one or"
+            if error.errno == errno.EADDRINUSE
+            else f"cannot be listened on ({error.strerror}):"
+        )
+        raise UserError(f"port {port} of {host} {what} choose another") from error

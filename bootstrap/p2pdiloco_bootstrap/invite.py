@@ -6,7 +6,6 @@ nothing to security: it tells "damaged on the way" (copy it again) from "not mad
 """
 
 import base64
-import binascii
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -82,7 +81,7 @@ def parse_invite(text: str, now: float) -> Invite:
 
 
 def _unwrap(text: str) -> tuple[bytes, bytes]:
-    """-> (body, signature) of an undamaged invite."""
+    """Returns the body and the signature of an undamaged invite."""
     if not text.startswith(PREFIX):
         raise UserError(
             f"an invite starts with {PREFIX!r}, got {text[:20]!r}; copy the whole line that the "
@@ -96,22 +95,21 @@ def _unwrap(text: str) -> tuple[bytes, bytes]:
     encoded = text.removeprefix(PREFIX)
     try:
         raw = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError) as error:
+    except ValueError as error:
         raise _damaged() from error
     packed, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
-    # the second condition: the last character of base64 may carry bits that decode to nothing
-    if checksum != _checksum(packed) or base64.urlsafe_b64encode(raw).decode().rstrip("=") != (
-        encoded.rstrip("=")
-    ):
+    # The last character of base64 may carry bits that decode to nothing.
+    canonical = base64.urlsafe_b64encode(raw).decode().rstrip("=")
+    if checksum != _checksum(packed) or canonical != encoded.rstrip("="):
         raise _damaged()
-    match _unpack(packed):
+    match unpack_or_none(packed):
         case [bytes(body), bytes(signature)]:
             return body, signature
     raise _from_another_version("is not a pair of body and signature")
 
 
 def _invite_of(body: bytes) -> Invite:
-    match _unpack(body):
+    match unpack_or_none(body):
         case {"version": int(version)} if version != _VERSION:
             raise _from_another_version(f"has version {version}, this program reads {_VERSION}")
         case {
@@ -129,9 +127,10 @@ def _invite_of(body: bytes) -> Invite:
     raise _from_another_version("lacks fields that this program needs")
 
 
-def _unpack(buffer: bytes) -> Any:
+def unpack_or_none(buffer: object) -> Any:
+    """Decodes untrusted msgpack bytes. Returns None for anything else."""
     try:
-        return msgpack.unpackb(buffer)
+        return msgpack.unpackb(buffer) if isinstance(buffer, bytes) else None
     except (ValueError, msgpack.UnpackException):
         return None
 

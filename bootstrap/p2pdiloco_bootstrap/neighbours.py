@@ -1,8 +1,8 @@
-"""Keeps a host from being alone: reaches its bootstrap peers, and knows neighbours in the DHT.
+"""Keeps a host connected to its bootstrap peers, and its DHT routing table filled.
 
-A connection between two p2pd does not yet make the hosts know each other in the DHT, and a DHT node
-forgets whoever is late once. Two halves of a swarm that forget each other stay apart for ever
-(islands), so every peer that we are connected to is greeted again while the DHT does not know it.
+A p2pd connection does not add a peer to the routing table, and the DHT drops a peer after one late
+answer. Two halves of a swarm that drop each other would stay partitioned, so every connected peer
+is pinged again while it is missing from the table.
 """
 
 import asyncio
@@ -23,21 +23,20 @@ from p2pdiloco_bootstrap.control import Control
 log = logging.getLogger(__name__)
 
 RETRY_S = (2.0, 60.0)
-"""First and longest pause between rounds; it doubles until all is well, then it is the longest, or
-until a bootstrap peer is lost.
-"""
+"""The first and longest pause between refreshes. It doubles after a failure, is the longest after a
+success, and is reset when a bootstrap peer is lost."""
 
 ALONE_RETRY_S_MAX = 10.0
 """Longest pause while nobody at all is connected."""
 
-LOOK_S = 2.0
-"""Between looks whether a bootstrap peer is lost: one question to our own p2pd, 1 ms."""
+POLL_S = 2.0
+"""The interval between checks for a lost bootstrap peer, each a query to p2pd of 1 ms."""
 
-GREETINGS_PER_ROUND = 16
-"""Pings to connected peers that the DHT does not know, as peers of other runs never will be."""
+PINGS_PER_REFRESH = 16
+"""Bounds the pings to peers outside the routing table, which those of other runs never enter."""
 
-LOOK_ROUND_TIMEOUT_S = 5.0
-"""For the look-up that fills the routing table after a greeting."""
+LOOKUP_TIMEOUT_S = 5.0
+"""The timeout of the look-up that fills the routing table after the pings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,31 +75,30 @@ class Neighbours:
     def statuses(self) -> tuple[BootstrapStatus, ...]:
         return tuple(self._statuses.values())
 
-    async def tend(self) -> None:
-        """Goes round for ever."""
+    async def maintain(self) -> None:
         pause, longest = RETRY_S
         while True:
-            lost = await self._lost_one(pause)
-            well = await self.go_round()
+            lost = await self._wait_for_disconnect(pause)
+            well = await self.refresh()
             pause = longest if well else RETRY_S[0] if lost else min(2 * pause, longest)
             if self._alone:
                 pause = min(pause, ALONE_RETRY_S_MAX)
 
-    async def _lost_one(self, timeout_s: float) -> bool:
-        """Waits; whether a bootstrap peer that was connected ceased to be, which ends the wait."""
+    async def _wait_for_disconnect(self, timeout_s: float) -> bool:
+        """Waits for `timeout_s`, or returns True as soon as a bootstrap peer disconnects."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         while (left := deadline - asyncio.get_running_loop().time()) > 0:
-            await asyncio.sleep(min(LOOK_S, left))
+            await asyncio.sleep(min(POLL_S, left))
             try:
                 connected = await self._control.connections()
-            except OSError:  # as in `go_round`
+            except OSError:  # as in `refresh`
                 continue
             if any(s.connected and s.peer not in connected for s in self._statuses.values()):
                 return True
         return False
 
-    async def go_round(self) -> bool:
-        """Reaches and greets who is missing; whether all is well now."""
+    async def refresh(self) -> bool:
+        """Dials and pings missing peers. Returns whether all bootstrap peers are in the DHT."""
         try:
             connected = await self._control.connections()
             async with asyncio.TaskGroup() as group:
@@ -111,7 +109,7 @@ class Neighbours:
                         group.create_task(self._reach(peer))
             connected = await self._control.connections()
             self._alone = not connected
-            await self._greet(connected)
+            await self._ping_unknown(connected)
         except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
             log.debug("cannot look after neighbours: %s", error)
             return False
@@ -136,15 +134,15 @@ class Neighbours:
         if status.connected != before.connected or first_failure:
             log.log(logging.INFO if status.connected else logging.WARNING, status.sentence())
 
-    async def _greet(self, connected: Iterable[str]) -> None:
+    async def _ping_unknown(self, connected: Iterable[str]) -> None:
         strangers = [peer for peer in connected if not self._knows(peer)]
         strangers.sort(key=lambda peer: peer not in self._bootstraps)  # those first
         if not strangers:
             return
         async with asyncio.TaskGroup() as group:
-            for peer in islice(strangers, GREETINGS_PER_ROUND):
+            for peer in islice(strangers, PINGS_PER_REFRESH):
                 group.create_task(self._dht.protocol.call_ping(PeerID.from_base58(peer)))
-        async with asyncio.timeout(LOOK_ROUND_TIMEOUT_S):
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
             await self._dht.find_nearest_nodes([self._dht.node_id])
 
     def _knows(self, peer: str) -> bool:

@@ -92,9 +92,8 @@ class NetworkDaemon:
 async def running_p2pd(
     arguments: Sequence[str], one_thread: bool = False
 ) -> AsyncIterator[NetworkDaemon]:
-    """p2pd, ready to be spoken to; UserError when it cannot start, `DaemonEnded` when it is killed
-    before it could. It is gone afterwards.
-    """
+    """Runs p2pd for the duration of the block. Raises UserError if it cannot start, and
+    `DaemonEnded` if it is killed while starting."""
     with importlib.resources.as_file(
         importlib.resources.files("hivemind.hivemind_cli") / "p2pd"
     ) as binary:

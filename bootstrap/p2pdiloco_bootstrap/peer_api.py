@@ -1,4 +1,4 @@
-"""What a peer hands out, and the HTTP application that does it.
+"""The HTTP API that a peer serves to other peers.
 
     POST /v1/message                                  204, or 400 what is wrong, 413, 503 inbox full
     GET  /v1/spec                                     the signed run spec
@@ -11,16 +11,17 @@
                                                       says if it is the difference to round R's
     GET  /v1/predictions                              of the learner of a node that gossips
 
-All answers may also be 404 (not kept here) or 503 (too much at once); bodies honour a Range. Who
-reads what lies on the shelf is of no concern: digests protect it.
+Any answer may also be 404 (not kept here) or 503 (too many requests); bodies honour a Range.
+Stored content needs no authorization: digests protect it.
 """
 
 import asyncio
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, cast
+from typing import Protocol, TypeVar, cast
 
 import msgpack
 from aiohttp import web
@@ -31,13 +32,13 @@ from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco_bootstrap.serving import Body, Traffic, new_application, send_body, sender
 
 MESSAGE_BYTES_MAX = 64 * 1024
-"""Of a control message, as `p2pdiloco.protocol.wire` has it."""
+"""The largest control message, as in `p2pdiloco.protocol.wire`."""
 
 MESSAGE_TIMEOUT_S = 10.0
-"""For a message to arrive whole."""
+"""The time limit for receiving a whole message."""
 
 RECORDS_BYTES_MAX = 8 << 20
-"""Of a page of records. A donor keeps some tens of records of a few KB each per fragment."""
+"""The largest page of records. A donor keeps some tens of a few KB each per fragment."""
 
 HELD_HEADER = "X-Held"
 STEPS_HEADER = "X-Steps"
@@ -51,6 +52,7 @@ _DIGEST = f"{{digest:{_HEX_DIGEST}}}"
 _FRAGMENT = r"{fragment:\d{1,4}}"
 _VERSION = r"{version:\d{1,16}}"
 
+T = TypeVar("T")
 OnMessage = Callable[[str, bytes], bool]
 """(authenticated sender, message) -> False when the inbox is full; PeerError when it is wrong."""
 
@@ -68,16 +70,12 @@ class RecordsPage:
 
     @classmethod
     def unpack(cls, buffer: bytes | bytearray) -> "RecordsPage":
-        """PeerError where it is no such page; the records themselves stay unchecked bytes."""
-        try:
+        """Raises PeerError for a malformed page. The records themselves are not checked."""
+        with suppress(ValueError, msgpack.UnpackException):
             match msgpack.unpackb(buffer, use_list=False, max_array_len=RECORDS_KEPT):
                 case {"records": tuple(records), "snapshots": tuple(snapshots)}:
-                    return cls(
-                        tuple(_checked_record(record) for record in records),
-                        tuple(_checked_snapshot(snapshot) for snapshot in snapshots),
-                    )
-        except (ValueError, msgpack.UnpackException):
-            pass
+                    if all(isinstance(record, bytes) for record in records):
+                        return cls(records, tuple(map(_checked_snapshot, snapshots)))
         raise PeerError(
             f"expected a page of merge records, got {len(buffer)} bytes of something else"
         )
@@ -101,17 +99,17 @@ class MixVector:
 
 
 class GossipSource(Protocol):
-    """What a node that gossips hands out. None is answered as "not kept here"."""
+    """The content that a gossiping node serves. None is answered with 404."""
 
     predictions: bytes | None
-    """As `p2pdiloco.learn.predictions` packs them."""
+    """They are packed by `p2pdiloco.learn.predictions`."""
 
     async def vector_for(self, peer: PeerId, mix: MixId, held: int | None) -> MixVector | None:
         """`held` is the round whose vector the peer says it has."""
 
 
 class ContentSource(Protocol):
-    """Where the application reads from. None is answered as "not kept here"."""
+    """The content that every peer serves. None is answered with 404."""
 
     async def spec(self) -> bytes: ...
     async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
@@ -128,9 +126,7 @@ def exchange_application(
     on_message: OnMessage | None = None,
     gossip: GossipSource | None = None,
 ) -> web.Application:
-    """The application above; without `on_message` it takes no messages, without `gossip` it has
-    nothing for partners (404).
-    """
+    """Builds the API. Without `on_message` or `gossip`, their routes answer 404."""
     server = _Server(content, traffic, on_message, gossip)
     app = new_application(MESSAGE_BYTES_MAX)
     if on_message is not None:
@@ -155,9 +151,7 @@ def add_files(app: web.Application, files: Mapping[str, Path], traffic: Traffic)
     """Serves the files that are in `files`, by SHA-256, at the time of each request."""
 
     async def file(request: web.Request) -> web.StreamResponse:
-        path = files.get(request.match_info["digest"])
-        if path is None:
-            raise web.HTTPNotFound(text="not kept here")
+        path = _or_404(files.get(request.match_info["digest"]))
         return await send_body(request, path, "file", traffic)
 
     app.router.add_get(f"/v1/file/{_DIGEST}", file, allow_head=False)
@@ -183,106 +177,83 @@ def contribution_path(fragment: int, version: int, term: int, attempt: int) -> s
     return f"/v1/contribution/{fragment}/{version}/{term}/{attempt}"
 
 
+@dataclass(frozen=True, slots=True, eq=False)
 class _Server:
-    def __init__(
-        self,
-        content: ContentSource,
-        traffic: Traffic,
-        on_message: OnMessage | None,
-        gossip: GossipSource | None,
-    ) -> None:
-        self._content = content
-        self._gossip = gossip
-        self._traffic = traffic
-        self._on_message = on_message
+    content: ContentSource
+    traffic: Traffic
+    on_message: OnMessage | None
+    gossip: GossipSource | None
 
     async def message(self, request: web.Request) -> web.StreamResponse:
-        assert self._on_message is not None
+        assert self.on_message is not None
         try:
             async with asyncio.timeout(MESSAGE_TIMEOUT_S):
                 body = await request.read()
         except TimeoutError:
             raise web.HTTPRequestTimeout from None
-        self._traffic.down["message"] += len(body)
+        self.traffic.down["message"] += len(body)
         try:
-            taken = self._on_message(sender(), body)
+            taken = self.on_message(sender(), body)
         except PeerError as error:
-            self._traffic.refused_messages += 1
+            self.traffic.refused_messages += 1
             raise web.HTTPBadRequest(text=str(error)) from error
         if not taken:
             raise web.HTTPServiceUnavailable(text="inbox full", headers={"Retry-After": "1"})
         return web.Response(status=204)
 
     async def spec(self, request: web.Request) -> web.StreamResponse:
-        return await self._send(request, "spec", await self._content.spec())
+        return await send_body(request, await self.content.spec(), "spec", self.traffic)
 
     async def records(self, request: web.Request) -> web.StreamResponse:
-        since = request.query.get("since", "0")
-        if not (since.isascii() and since.isdigit() and len(since) <= 16):
-            raise web.HTTPBadRequest(text=f"since is a version, got {since[:40]!r}")
-        page = await self._content.records(int(request.match_info["fragment"]), int(since))
-        return await self._send(request, "records", page.pack() if page else None)
+        since = _query_number(request.query.get("since", "0"), "since is a version")
+        page = _or_404(await self.content.records(int(request.match_info["fragment"]), since))
+        return await send_body(request, page.pack(), "records", self.traffic)
 
     async def merge(self, request: web.Request) -> web.StreamResponse:
-        return await self._send(request, "merge", await self._content.merge(*_named(request)))
+        body: Body = _or_404(await self.content.merge(*_content_key(request)))
+        return await send_body(request, body, "merge", self.traffic)
 
     async def state(self, request: web.Request) -> web.StreamResponse:
-        return await self._send(request, "state", await self._content.state(*_named(request)))
+        body: Body = _or_404(await self.content.state(*_content_key(request)))
+        return await send_body(request, body, "state", self.traffic)
 
     async def contribution(self, request: web.Request) -> web.StreamResponse:
-        numbers = [
-            int(request.match_info[name]) for name in ("fragment", "version", "term", "attempt")
-        ]
-        found = await self._content.contribution(sender(), *numbers)
-        if found is None:
-            return await self._send(request, "contribution", None)
+        path = request.match_info
+        numbers = [int(path[name]) for name in ("fragment", "version", "term", "attempt")]
+        found = _or_404(await self.content.contribution(sender(), *numbers))
         headers = {STEPS_HEADER: str(found.steps), TOKENS_HEADER: str(found.tokens)}
-        return await self._send(request, "contribution", found.payload, headers)
+        return await send_body(request, found.payload, "contribution", self.traffic, headers)
 
     async def mix(self, request: web.Request) -> web.StreamResponse:
-        assert self._gossip is not None
-        place = request.match_info
-        mix = MixId(int(place["fragment"]), int(place["version"]), cast(MixPart, place["part"]))
-        held = _round_number(request.query.get("held", ""))
-        found = await self._gossip.vector_for(PeerId(sender()), mix, held)
-        if found is None:
-            return await self._send(request, "mix", None)
+        assert self.gossip is not None
+        path, text = request.match_info, request.query.get("held")
+        mix = MixId(int(path["fragment"]), int(path["version"]), cast(MixPart, path["part"]))
+        held = _query_number(text, "held is a round") if text else None
+        found = _or_404(await self.gossip.vector_for(PeerId(sender()), mix, held))
         headers = {HELD_HEADER: "" if found.held is None else str(found.held)}
-        return await self._send(request, "mix", found.payload, headers)
+        return await send_body(request, found.payload, "mix", self.traffic, headers)
 
     async def predictions(self, request: web.Request) -> web.StreamResponse:
-        assert self._gossip is not None
-        return await self._send(request, "predictions", self._gossip.predictions)
-
-    async def _send(
-        self,
-        request: web.Request,
-        kind: str,
-        body: Body | None,
-        headers: dict[str, str] | None = None,
-    ) -> web.StreamResponse:
-        if body is None:
-            raise web.HTTPNotFound(text="not kept here")
-        return await send_body(request, body, kind, self._traffic, headers)
+        assert self.gossip is not None
+        body = _or_404(self.gossip.predictions)
+        return await send_body(request, body, "predictions", self.traffic)
 
 
-def _round_number(text: str) -> int | None:
-    if not text:
-        return None
+def _or_404(found: T | None) -> T:
+    if found is None:
+        raise web.HTTPNotFound(text="not kept here")
+    return found
+
+
+def _query_number(text: str, expected: str) -> int:
     if text.isascii() and text.isdigit() and len(text) <= 16:
         return int(text)
-    raise web.HTTPBadRequest(text=f"held is a round, got {text[:40]!r}")
+    raise web.HTTPBadRequest(text=f"{expected}, got {text[:40]!r}")
 
 
-def _named(request: web.Request) -> tuple[int, int, str]:
-    place = request.match_info
-    return int(place["fragment"]), int(place["version"]), place["digest"]
-
-
-def _checked_record(record: object) -> bytes:
-    if isinstance(record, bytes):
-        return record
-    raise ValueError("a record is bytes")
+def _content_key(request: web.Request) -> tuple[int, int, str]:
+    path = request.match_info
+    return int(path["fragment"]), int(path["version"]), path["digest"]
 
 
 def _checked_snapshot(snapshot: object) -> tuple[int, str]:

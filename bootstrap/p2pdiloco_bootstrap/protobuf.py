@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 Value = int | bytes
 
 MESSAGE_BYTES_MAX = 4096
-"""Of an answer about relaying or reachability; they have some hundred bytes."""
+"""The largest relay or AutoNAT response; they have some hundred bytes."""
 
 
 def pack(fields: Sequence[tuple[int, Value]]) -> bytes:
@@ -21,22 +21,22 @@ def pack(fields: Sequence[tuple[int, Value]]) -> bytes:
 
 
 def delimited(message: bytes) -> bytes:
-    """With its length before it, as it travels on a stream."""
+    """Prefixes the message with its length, as on a stream."""
     return _packed_varint(len(message)) + message
 
 
 def unpack(message: bytes) -> dict[int, list[Value]]:
     """Values by field number; reading ends at what is neither number nor bytes."""
     fields: dict[int, list[Value]] = {}
-    place = 0
-    while place < len(message):
-        key, place = _varint(message, place)
-        value, place = _varint(message, place)
+    offset = 0
+    while offset < len(message):
+        key, offset = _varint(message, offset)
+        value, offset = _varint(message, offset)
         if key & 7 == 0:
             fields.setdefault(key >> 3, []).append(value)
         elif key & 7 == 2:
-            fields.setdefault(key >> 3, []).append(message[place : place + value])
-            place += value
+            fields.setdefault(key >> 3, []).append(message[offset : offset + value])
+            offset += value
         else:
             break
     return fields
@@ -66,16 +66,16 @@ async def read_delimited(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(min(size, MESSAGE_BYTES_MAX))
 
 
-def _varint(message: bytes, place: int) -> tuple[int, int]:
-    """-> (value, place after it)"""
+def _varint(message: bytes, offset: int) -> tuple[int, int]:
+    """Returns the value and the offset after it."""
     value, shift = 0, 0
-    for byte in message[place:]:
+    for byte in message[offset:]:
         value |= (byte & 0x7F) << shift
         shift += 7
-        place += 1
+        offset += 1
         if byte < 0x80:
             break
-    return value, place
+    return value, offset
 
 
 def _packed_varint(value: int) -> bytes:

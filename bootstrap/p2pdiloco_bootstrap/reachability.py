@@ -1,4 +1,4 @@
-"""How others reach a host: whether they can dial it, and else through whom.
+"""Finds out whether peers can dial this host, and otherwise keeps slots at relays.
 
 A host that nobody can dial keeps slots at relays: bootstrap peers first, then any peer that it is
 connected to and that relays whole bodies, which is every member that can be dialed. A relay that
@@ -31,35 +31,33 @@ from p2pdiloco_bootstrap.relay import reserve
 log = logging.getLogger(__name__)
 
 RELAYS = 2
-"""Slots kept: one may die, and the other is known to everybody by then."""
+"""The number of slots kept: when one relay dies, everybody already knows the other."""
 
-LOOK_S = 2.0
-"""Between looks at what changed; a look is two questions to our own p2pd, 2 ms."""
+POLL_S = 2.0
+"""The interval between polls, each two queries to p2pd that take 2 ms."""
 
 RENEW_S = 30.0
 """A slot lasts an hour, but not over a restart of its relay, which nobody tells us of."""
 
 REFUSAL_S = (20.0, 640.0)
-"""First and longest time until a relay that refused is asked again. A member finds out some 15 s
-after its start that it can be one; most never can.
-"""
+"""The first and longest delay before a relay that refused is asked again. A member learns some 15 s
+after its start that it can relay; most never can."""
 
 RELAYS_ASKED = 4
-"""Per look."""
+"""The most relays asked for a slot per poll."""
 
 ASK_S = (10.0, 300.0)
 """First and longest pause between questions whether we can be dialed; it doubles."""
 
 ASK_TIMEOUT_S = 30.0
-"""For the peer to dial; it gives up after 15 s."""
+"""The timeout of a dial-back; the peer gives up after 15 s."""
 
 PEERS_ASKED = 3
-"""Per question, until one knows."""
+"""The most peers asked for a dial-back in a row, until one gives a result."""
 
 PUNCHES_AFTER_S = 45.0
-"""Of p2pd's life, before it may know that it cannot be dialed: it asks after 15 s, and a dial that
-nobody answers takes another 15 s.
-"""
+"""The uptime that p2pd needs to learn that it cannot be dialed: it asks after 15 s, and an
+unanswered dial takes another 15 s."""
 
 PUNCH_PAUSE_S = (45.0, 6 * 3600.0)
 """First and longest time until a relayed connection makes room for another try."""
@@ -73,12 +71,12 @@ class HeldSlot:
     """A slot that a relay keeps for us."""
 
     addresses: tuple[str, ...]
-    """Without our peer id."""
+    """They do not include our peer id."""
     renewed_at: float
 
 
 class Reachability:
-    """Of one host that does not know from the start that it can be dialed."""
+    """Tracks the reachability of a host that is not known to be dialable."""
 
     def __init__(
         self,
@@ -101,14 +99,14 @@ class Reachability:
         self._punches: Backoff | None = None
         """None while no hole can be punched."""
         self._started_at = asyncio.get_running_loop().time()
-        self._in_doubt = asyncio.Event()
+        self._recheck = asyncio.Event()
 
     def relayed_addresses(self) -> list[str]:
         """Where others dial us through relays, without our peer id."""
         return [address for slot in self._slots.values() for address in slot.addresses]
 
     def sentence(self) -> str:
-        """For log and page."""
+        """Describes the reachability for the log and the status page."""
         if self.dialable:
             return "other nodes can dial this one"
         if self._slots:
@@ -118,21 +116,20 @@ class Reachability:
         tried = "nobody can dial" if self.dialable is False else "nobody has tried to dial"
         return f"{tried} this node, and it has found no relay yet: it can only dial others"
 
-    async def tend(self) -> None:
-        """Keeps what is said here true, for ever."""
+    async def maintain(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._keep_slots(), name="relay slots")
             if self._asks:
                 tasks.create_task(self._keep_asking(), name="can we be dialed")
 
-    async def look(self) -> None:
-        """One look at what changed; gets what slots are missing."""
+    async def poll(self) -> None:
+        """Checks our addresses and connections once, and reserves missing slots."""
         connected = await self._control.connections()
         direct = {peer: found for peer, found in connected.items() if _direct(found)}
         before = (self._own_addresses, self.relayed_addresses())
         self._own_addresses = tuple(await self._control.addresses())
         if self._own_addresses != before[0]:
-            self._in_doubt.set()
+            self._recheck.set()
         for relay in [relay for relay in self._slots if relay not in direct]:
             log.info("the relay %s is gone", relay[-8:])
             del self._slots[relay]
@@ -165,10 +162,10 @@ class Reachability:
     async def _keep_slots(self) -> None:
         while True:
             try:
-                await self.look()
+                await self.poll()
             except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
                 log.debug("cannot look after relays: %s", error)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def _renew(self, direct: Mapping[str, tuple[str, ...]]) -> None:
         now = asyncio.get_running_loop().time()
@@ -179,7 +176,7 @@ class Reachability:
 
     async def _fill(self, direct: Mapping[str, tuple[str, ...]]) -> None:
         now = asyncio.get_running_loop().time()
-        others = sorted(direct.keys() - set(self._bootstraps), key=self._place)
+        others = sorted(direct.keys() - set(self._bootstraps), key=self._rank)
         candidates = (
             peer
             for peer in (*self._bootstraps, *others)
@@ -193,8 +190,8 @@ class Reachability:
             else:
                 self._refusals.begin(PeerId(relay), now)
 
-    def _place(self, peer: str) -> bytes:
-        """Another order of relays for each host, so that not all ask the same one."""
+    def _rank(self, peer: str) -> bytes:
+        """Orders the relays differently on each host, to spread the load."""
         return blake2b(f"{self._peer}{peer}".encode(), digest_size=8).digest()
 
     async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool:
@@ -213,7 +210,7 @@ class Reachability:
     async def _keep_asking(self) -> None:
         pause, longest = ASK_S
         while True:
-            self._in_doubt.clear()
+            self._recheck.clear()
             try:
                 dialable = await self._ask_peers()
             except OSError as error:
@@ -224,7 +221,7 @@ class Reachability:
                 log.info("%s", self.sentence())
             try:
                 async with asyncio.timeout(pause):
-                    await self._in_doubt.wait()
+                    await self._recheck.wait()
                 pause = ASK_S[0]
             except TimeoutError:
                 pause = min(2 * pause, longest)
@@ -233,7 +230,7 @@ class Reachability:
         """Whether a peer could dial us; None when none could tell."""
         connected = await self._control.connections()
         direct = [peer for peer, found in connected.items() if _direct(found)]
-        direct.sort(key=lambda peer: (peer not in self._bootstraps, self._place(peer)))
+        direct.sort(key=lambda peer: (peer not in self._bootstraps, self._rank(peer)))
         for peer in direct[:PEERS_ASKED]:
             status = await self._dial_back(peer)
             if status in (_DIALED, _NOT_DIALED):
@@ -242,15 +239,12 @@ class Reachability:
 
     async def _dial_back(self, peer: str) -> int | None:
         """AutoNAT's status of the peer's try to dial us; None when it does not answer."""
-        encoded = [multiaddrs.encode(address).encoded for address in self._own_addresses]
+        request = dial_request(self._peer, map(multiaddrs.encode, self._own_addresses))
         try:
-            async with asyncio.timeout(ASK_TIMEOUT_S):
-                reader, writer = await self._control.open_stream(peer, AUTONAT_PROTOCOL)
-                try:
-                    writer.write(dial_request(self._peer, encoded))
-                    return dial_status(await protobuf.read_delimited(reader))
-                finally:
-                    writer.transport.abort()
+            async with self._control.calling(
+                peer, AUTONAT_PROTOCOL, request, ASK_TIMEOUT_S
+            ) as reply:
+                return dial_status(await protobuf.read_delimited(reply))
         except (OSError, EOFError) as error:
             log.debug("%s does not tell whether it can dial this node: %s", peer, error)
             return None

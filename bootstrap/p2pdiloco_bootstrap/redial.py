@@ -1,7 +1,7 @@
-"""When a peer is sought that a request could not reach.
+"""Redials peers that a request could not reach, with exponential backoff.
 
-Apart from the requests, which may be over before a dial has failed. A peer that has moved, or that
-has another relay, says so in its record; a peer that is gone is sought less and less often.
+This runs apart from the requests, which may end before a dial has failed. A peer that changed its
+address or relay is found through its DHT record.
 """
 
 import asyncio
@@ -12,23 +12,23 @@ from dataclasses import dataclass, field
 log = logging.getLogger(__name__)
 
 PAUSE_S = (2.0, 60.0)
-"""First and longest time between two searches for one peer; it doubles."""
+"""The first and longest pause between two redials of one peer; it doubles."""
 
 FORGET_S = 300.0
-"""After so long without a request for it a peer is sought from the start again."""
+"""A peer's backoff is reset after this long without a failed request."""
 
-ANSWERS_S = 10.0
-"""Who was found, and was reached by all requests for so long, is sought at once when it is lost."""
+HEALTHY_S = 10.0
+"""The backoff of a peer that was reached again is reset after this long without a failure."""
 
-SOUGHT_MAX = 256
-"""Peers remembered as sought; beyond that a new one is not."""
+PEERS_MAX = 256
+"""The most peers tracked; further ones are not redialed."""
 
-AT_ONCE = 8
-"""Searches; each is a look-up of one key and a dial of some addresses."""
+CONCURRENCY = 8
+"""The most redials at once; each is a look-up of one key and a dial of some addresses."""
 
 
 @dataclass(slots=True)
-class _Sought:
+class _Retry:
     next_at: float
     pause_s: float
     asked_at: float
@@ -37,36 +37,32 @@ class _Sought:
 
 @dataclass(slots=True)
 class Redialer:
-    """Of one host; `find` looks a peer up and dials it, or raises OSError."""
+    """`find` looks a peer up and dials it, or raises OSError."""
 
     find: Callable[[str], Awaitable[None]]
-    _sought: dict[str, _Sought] = field(default_factory=dict)
-    _due: asyncio.Queue[str] = field(default_factory=lambda: asyncio.Queue(SOUGHT_MAX))
+    _retries: dict[str, _Retry] = field(default_factory=dict)
+    _due: asyncio.Queue[str] = field(default_factory=lambda: asyncio.Queue(PEERS_MAX))
 
-    def seek(self, peer: str) -> None:
-        """A request could not reach `peer`; a search starts soon, or is not due yet.
-
-        One that was found and answers nothing even so goes on being sought less and less often.
-        """
+    def schedule(self, peer: str) -> None:
+        """Queues a redial if one is due. A peer that connects but stays silent backs off too."""
         now = asyncio.get_running_loop().time()
-        self._sought = {p: s for p, s in self._sought.items() if now < s.asked_at + FORGET_S}
-        if peer not in self._sought and len(self._sought) >= SOUGHT_MAX:
+        self._retries = {p: s for p, s in self._retries.items() if now < s.asked_at + FORGET_S}
+        if peer not in self._retries and len(self._retries) >= PEERS_MAX:
             return
-        known = self._sought.get(peer)
-        if known and known.found and now > known.asked_at + ANSWERS_S:
-            del self._sought[peer]
-        sought = self._sought.setdefault(peer, _Sought(now, PAUSE_S[0], now))
-        sought.asked_at = now
-        if now >= sought.next_at and not self._due.full():
-            sought.next_at = now + sought.pause_s
-            sought.pause_s = min(2 * sought.pause_s, PAUSE_S[1])
+        known = self._retries.get(peer)
+        if known and known.found and now > known.asked_at + HEALTHY_S:
+            del self._retries[peer]
+        retry = self._retries.setdefault(peer, _Retry(now, PAUSE_S[0], now))
+        retry.asked_at = now
+        if now >= retry.next_at and not self._due.full():
+            retry.next_at = now + retry.pause_s
+            retry.pause_s = min(2 * retry.pause_s, PAUSE_S[1])
             self._due.put_nowait(peer)
 
     async def run(self) -> None:
-        """Searches for ever."""
         async with asyncio.TaskGroup() as tasks:
-            for number in range(AT_ONCE):
-                tasks.create_task(self._work(), name=f"seeking {number}")
+            for number in range(CONCURRENCY):
+                tasks.create_task(self._work(), name=f"redial {number}")
 
     async def _work(self) -> None:
         while True:
@@ -77,5 +73,5 @@ class Redialer:
                 log.debug("%s is not found: %s", peer, error)
             else:
                 log.info("%s is found again", peer[-8:])
-                if sought := self._sought.get(peer):
-                    sought.found = True
+                if retry := self._retries.get(peer):
+                    retry.found = True

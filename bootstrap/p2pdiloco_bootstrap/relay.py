@@ -1,4 +1,4 @@
-"""Relaying for peers that nobody can dial: a p2pd that carries whole bodies, and slots at others'.
+"""Starts a relay that carries whole bodies, and reserves slots at other relays.
 
 p2pd has two relay services, one with go-libp2p's defaults (128 KiB per connection, 2 minutes) and
 one with the limits of its flags (4 GiB, 30 minutes). Every p2pd runs the first; the second comes up
@@ -23,16 +23,16 @@ from p2pdiloco_bootstrap.p2pd import NetworkDaemon, running_p2pd
 log = logging.getLogger(__name__)
 
 GRANTED_BYTES_MIN = 1 << 30
-"""Of one relayed connection. Less is the default service, which cuts a body off in the middle."""
+"""The least limit per relayed connection. The default service grants less and truncates bodies."""
 
 STARTS_MAX = 20
 """With one thread about every second start is right: one in a million is not after twenty."""
 
 ADDRESSES_MAX = 6
-"""Of one relay that we pass on: more would leave no room in our record for those of another."""
+"""The most addresses announced per relay; more would leave our record no room for another's."""
 
 ADDRESS_BYTES_MAX = 160
-"""In binary. With IPv6 and both names it has a hundred."""
+"""The longest binary address. One with IPv6 and both peer ids has a hundred bytes."""
 
 HOP_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
 _RESERVE = protobuf.delimited(protobuf.pack([(1, 0)]))
@@ -43,7 +43,7 @@ _RESERVATION_ADDRESSES_FIELD, _LIMIT_BYTES_FIELD = 2, 2
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """What a relay grants to who asked for a slot."""
+    """A relay's response to a reservation."""
 
     bytes_max: int
     """Per relayed connection, each way; 0 when it refuses."""
@@ -61,19 +61,14 @@ async def reserve(control: Control, relay: str) -> Slot:
     The slot is ours for an hour, and as long as we stay connected.
     """
     try:
-        async with asyncio.timeout(CONTROL_TIMEOUT_S):
-            reader, writer = await control.open_stream(relay, HOP_PROTOCOL)
-            try:
-                writer.write(_RESERVE)
-                return slot_in(await protobuf.read_delimited(reader))
-            finally:
-                writer.transport.abort()
+        async with control.calling(relay, HOP_PROTOCOL, _RESERVE, CONTROL_TIMEOUT_S) as reply:
+            return slot_in(await protobuf.read_delimited(reply))
     except (TimeoutError, EOFError) as error:
         raise ConnectionError(f"the relay {relay} does not answer") from error
 
 
 def slot_in(answer: bytes) -> Slot:
-    """Out of a HopMessage."""
+    """Parses a HopMessage."""
     fields = protobuf.unpack(answer)
     limit = protobuf.unpack(protobuf.bytes_in(fields, _LIMIT_FIELD))
     reservation = protobuf.unpack(protobuf.bytes_in(fields, _RESERVATION_FIELD))

@@ -1,4 +1,4 @@
-"""What every HTTP application here shares: who asks, how much at once, and how big bodies leave.
+"""Shared parts of the HTTP servers: the sender's identity, request limits, streaming of bodies.
 
 The applications are plain aiohttp ones. `host.py` serves them over libp2p streams, where the sender
 is authenticated; `serving_on_tcp` serves the same on a socket, for tests and benchmarks.
@@ -8,14 +8,14 @@ import asyncio
 import logging
 import os
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
+from aiohttp.typedefs import Handler
 
 from p2pdiloco.protocol.uplink import Uplink
 
@@ -38,17 +38,17 @@ PLAIN_TCP = "plain-tcp"
 """`sender()` of a request that did not come over an authenticated stream."""
 
 CHUNK_BYTES = 1 << 18
-"""Per write. Larger ones stall the loop (40 MB: 66 ms), smaller ones gain nothing."""
+"""The size of one write. Larger ones stall the loop (40 MB: 66 ms), smaller ones gain nothing."""
 
 WRITE_TIMEOUT_S = 30.0
-"""For one chunk to leave: 70 kbit/s, an eighth of 0.6 Mbit/s, since a joiner asks for eight things
-at a time. A receiver slower than that holds a place of others."""
+"""The timeout for sending one chunk: 70 kbit/s, an eighth of 0.6 Mbit/s, since a joiner makes eight
+requests at a time. A slower receiver would block a slot that others need."""
 
 MAX_REQUESTS_PER_PEER = 8
 """A fetch uses 2 connections per donor, messages and records a few more."""
 
 MAX_REQUESTS = 128
-"""Of all peers together; each holds a stream and at most a few chunks of memory."""
+"""The limit for all peers together; each request holds a stream and at most a few chunks."""
 
 _SHUTDOWN_TIMEOUT_S = 2.0
 
@@ -59,28 +59,22 @@ connection in a task that copies this context."""
 
 @dataclass(slots=True)
 class Traffic:
-    """Bytes of bodies by kind ("state", "message", ...); headers and encryption come on top. And
-    how fast bodies may leave.
-    """
+    """The upload limit, and body bytes by kind ("state", ...) without headers and encryption."""
 
     uplink: Uplink = field(default_factory=Uplink)
     up: Counter[str] = field(default_factory=Counter)
     down: Counter[str] = field(default_factory=Counter)
     refused_messages: int = 0
-    """Messages from peers that were wrong, and answered so."""
+    """The number of invalid messages from peers."""
 
 
 def sender() -> str:
-    """The peer id of who sent the request being handled, authenticated by libp2p's handshake."""
+    """Returns the peer id of the current request's sender, authenticated by libp2p."""
     return current_sender.get()
 
 
 def new_application(client_max_bytes: int) -> web.Application:
     """An application whose requests are limited in number per peer, and in size."""
-    return web.Application(middlewares=[_limited()], client_max_size=client_max_bytes)
-
-
-def _limited() -> Middleware:
     active: Counter[str] = Counter()
 
     @web.middleware
@@ -91,15 +85,22 @@ def _limited() -> Middleware:
                 text="too many requests at once; try again in a second",
                 headers={"Retry-After": "1"},
             )
-        active[peer] += 1
-        try:
+        with counted(active, peer):
             return await handler(request)
-        finally:
-            active[peer] -= 1
-            if not active[peer]:
-                del active[peer]
 
-    return limit
+    return web.Application(middlewares=[limit], client_max_size=client_max_bytes)
+
+
+@contextmanager
+def counted(active: Counter[str], peer: str) -> Iterator[None]:
+    """Counts the block as active for `peer`. Idle peers are removed, which bounds the counter."""
+    active[peer] += 1
+    try:
+        yield
+    finally:
+        active[peer] -= 1
+        if not active[peer]:
+            del active[peer]
 
 
 async def send_body(
@@ -134,7 +135,7 @@ async def send_body(
         if request.transport is not None:
             request.transport.abort()
     finally:
-        await source.close()
+        source.close()
     return response
 
 
@@ -151,7 +152,7 @@ async def serving_on_tcp(app: web.Application, address: str = "127.0.0.1") -> As
 
 
 def _asked_range(request: web.Request, num_bytes: int) -> tuple[int, int]:
-    """-> (start, stop) within the body; 416 where the request asks for something outside."""
+    """Returns the (start, stop) to send, or raises 416 for a range outside the body."""
     try:
         asked = request.http_range
     except ValueError:
@@ -170,28 +171,28 @@ class _Buffer:
     async def read(self, start: int, stop: int) -> memoryview:
         return self._view[start:stop]
 
-    async def close(self) -> None:
+    def close(self) -> None:
         self._view.release()
 
 
+@dataclass(frozen=True, slots=True)
 class _File:
     """Read in threads, one chunk at a time, so that a slow disk does not stop the loop."""
 
-    def __init__(self, descriptor: int, offset: int, num_bytes: int) -> None:
-        self._descriptor = descriptor
-        self._offset = offset
-        self.num_bytes = num_bytes
+    descriptor: int
+    offset: int
+    num_bytes: int
 
     async def read(self, start: int, stop: int) -> bytes:
-        """At least one byte; ConnectionError where the file has become shorter than it was."""
-        place = self._offset + start
-        chunk = await asyncio.to_thread(os.pread, self._descriptor, stop - start, place)
+        """Returns at least one byte, or raises ConnectionError if the file was truncated."""
+        position = self.offset + start
+        chunk = await asyncio.to_thread(os.pread, self.descriptor, stop - start, position)
         if not chunk:
             raise ConnectionError("the file that it was sent from has been cut short")
         return chunk
 
-    async def close(self) -> None:
-        os.close(self._descriptor)
+    def close(self) -> None:
+        os.close(self.descriptor)
 
 
 async def _open(body: Body) -> _Buffer | _File:

@@ -17,11 +17,11 @@ from p2pdiloco_bootstrap.control import Stream
 from p2pdiloco_bootstrap.identity import base58_decode, base58_encode
 
 OPEN_TIMEOUT_S = 10.0
-"""For a stream to a peer to open where the request sets no `sock_connect`: a direct dial takes two
-round trips, one through a relay up to some seconds; a hung peer never answers."""
+"""The timeout for opening a stream if the request sets no `sock_connect`. A direct dial takes two
+round trips, a relayed one up to some seconds; a hung peer never answers."""
 
 MAX_CONNECTIONS_PER_PEER = 6
-"""Kept by the client to one peer: two for a fetch, the rest for messages beside it."""
+"""The client's connections to one peer: two for a fetch, the rest for concurrent messages."""
 
 _KEEP_ALIVE_S = 15.0
 """Shorter than the server keeps idle connections, so that it is not the one to hang up."""
@@ -94,8 +94,8 @@ def attach(inner: asyncio.Protocol, stream: Stream) -> AttachedStream:
 class StreamConnector(aiohttp.BaseConnector):
     """Opens libp2p streams where aiohttp would open sockets; one pool of connections per peer.
 
-    p2pd gives a stream at once where it believes to be connected, so that a connection which has
-    died without a word shows only in silence; `on_silence` is told of the peer then.
+    p2pd opens a stream at once if it believes that it is connected, so a dead connection shows
+    only as a stream that ends without a byte. `on_silence` is then called with the peer.
     """
 
     def __init__(

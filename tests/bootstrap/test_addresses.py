@@ -27,13 +27,13 @@ RELAYED = f"{DIRECT}/p2p/{PEER}/p2p-circuit"
     "text", [DIRECT, "/ip6/2001:db8::1/tcp/1", "/dns4/a.example/tcp/2", RELAYED]
 )
 def test_an_address_survives_its_binary_form(text: str) -> None:
-    assert decode(encode(text).encoded) == text
+    assert decode(encode(text)) == text
 
 
 def test_a_relay_is_named_by_its_raw_multihash() -> None:
     multihash = base58_decode(PEER)
     assert multihash is not None
-    assert encode(RELAYED).encoded.endswith(b"\xa5\x03\x26" + multihash + b"\xa2\x02")
+    assert encode(RELAYED).endswith(b"\xa5\x03\x26" + multihash + b"\xa2\x02")
 
 
 def test_the_peer_is_split_off() -> None:
@@ -59,9 +59,7 @@ def test_unknown_transports_are_left_out() -> None:
 def test_garbage_in_binary_form_is_no_address(garbage: str) -> None:
     encoded = bytes.fromhex(garbage)
     assert not decode(encoded)
-    assert not decode_circuit(
-        encoded + encode(RELAYED).encoded.partition(encode(DIRECT).encoded)[2]
-    )
+    assert not decode_circuit(encoded + encode(RELAYED).partition(encode(DIRECT))[2])
 
 
 def test_loopback_is_told_from_elsewhere() -> None:
@@ -86,7 +84,7 @@ def test_what_leads_through_a_relay() -> None:
     assert through(DIRECT, PEER) == RELAYED
     assert is_relayed(RELAYED) and not is_relayed(DIRECT)
     assert decode_circuit(b"") is None
-    assert decode_circuit(encode(DIRECT).encoded) is None
+    assert decode_circuit(encode(DIRECT)) is None
 
 
 def test_what_to_listen_on_is_an_ip_address() -> None:

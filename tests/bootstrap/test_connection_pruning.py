@@ -6,7 +6,7 @@ import errno
 import pytest
 from virtual_clock import run_virtual
 
-from p2pdiloco_bootstrap import connection_pruning as links
+from p2pdiloco_bootstrap import connection_pruning
 from p2pdiloco_bootstrap.control import Control
 
 DIRECT = "/ip4/44.128.1.2/tcp/8600"
@@ -41,8 +41,8 @@ def test_connections_end_with_an_address(
 
     async def main() -> None:
         nonlocal here
-        monkeypatch.setattr(links, "addresses_here", lambda: here)
-        watching = asyncio.create_task(links.close_dead_links(control))
+        monkeypatch.setattr(connection_pruning, "local_addresses", lambda: here)
+        watching = asyncio.create_task(connection_pruning.close_dead_links(control))
         await asyncio.sleep(5)
         here = frozenset(then)
         await asyncio.sleep(20)
@@ -66,8 +66,8 @@ def test_a_machine_that_does_not_tell_its_addresses_is_asked_again(
                 return frozenset({address})
 
     async def main() -> None:
-        monkeypatch.setattr(links, "addresses_here", here)
-        watching = asyncio.create_task(links.close_dead_links(control))
+        monkeypatch.setattr(connection_pruning, "local_addresses", here)
+        watching = asyncio.create_task(connection_pruning.close_dead_links(control))
         await asyncio.sleep(20)
         assert not watching.done()
         watching.cancel()
@@ -78,8 +78,8 @@ def test_a_machine_that_does_not_tell_its_addresses_is_asked_again(
 
 
 def test_loopback_and_addresses_of_the_link_do_not_count() -> None:
-    assert not {"127.0.0.1", "::1"} & links.addresses_here()
-    assert not [text for text in links.addresses_here() if text.startswith("fe80")]
+    assert not {"127.0.0.1", "::1"} & connection_pruning.local_addresses()
+    assert not [text for text in connection_pruning.local_addresses() if text.startswith("fe80")]
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_who_is_relayed_and_can_be_dialed_is_dialed_less_and_less_often(
         raise ConnectionError("no answer")
 
     async def main() -> None:
-        work = links.replace_relayed_links(control, lambda peer: known, connect)
+        work = connection_pruning.replace_relayed_links(control, lambda peer: known, connect)
         replacing = asyncio.create_task(work)
         await asyncio.sleep(600)
         replacing.cancel()

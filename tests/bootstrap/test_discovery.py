@@ -10,14 +10,13 @@ from typing import cast
 import msgpack
 import pytest
 
-from p2pdiloco_bootstrap.discovery import (
-    RECORD_LIFETIME_S_MAX,
-    ClockOffset,
-    Discovery,
-    MemberRecords,
-)
+from p2pdiloco_bootstrap.discovery import ClockOffset, Discovery
 from p2pdiloco_bootstrap.host import Host
 from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.member_records import (
+    RECORD_LIFETIME_S_MAX,
+    MemberRecords,
+)
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch

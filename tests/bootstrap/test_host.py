@@ -33,12 +33,12 @@ async def go_on() -> None:
 
 
 @pytest.mark.parametrize(
-    ("tend", "dies", "error"),
+    ("maintain", "dies", "error"),
     [(fail, False, RuntimeError), (go_on, True, DaemonEnded), (fail, True, DaemonEnded)],
 )
 def test_whoever_watches_hears_of_the_end_of_p2pd_and_of_a_bug_in_the_tending(
     tmp_path: Path,
-    tend: Callable[[], Coroutine[None, None, None]],
+    maintain: Callable[[], Coroutine[None, None, None]],
     dies: bool,
     error: type[Exception],
 ) -> None:
@@ -50,12 +50,12 @@ def test_whoever_watches_hears_of_the_end_of_p2pd_and_of_a_bug_in_the_tending(
             identity, options, cast(NetworkDaemon, daemon), Control("none"), p2p=None, dht=None
         )
         async with host.session():
-            host._tending = asyncio.create_task(tend())
+            host._maintenance = asyncio.create_task(maintain())
             if dies:
                 daemon.dead.set()
             with pytest.raises(error):
                 await host.watch()
-            host._tending.cancel()
-            await asyncio.wait((host._tending,))
+            host._maintenance.cancel()
+            await asyncio.wait((host._maintenance,))
 
     asyncio.run(main())

@@ -9,7 +9,7 @@ from virtual_clock import run_virtual
 
 from p2pdiloco_bootstrap.control import Control
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.neighbours import ALONE_RETRY_S_MAX, LOOK_S, RETRY_S, Neighbours
+from p2pdiloco_bootstrap.neighbours import ALONE_RETRY_S_MAX, POLL_S, RETRY_S, Neighbours
 
 FIRST, OTHER = Identity.generate().peer_id, Identity.generate().peer_id
 AT = ("/ip4/44.128.1.2/tcp/8600",)
@@ -40,11 +40,11 @@ class Hosted(Control):
             raise ConnectionError("no answer")
         self.peers.add(peer)
 
-    async def tend(self, seconds: float) -> None:
-        tending = asyncio.create_task(self.neighbours.tend())
+    async def maintain(self, seconds: float) -> None:
+        maintenance = asyncio.create_task(self.neighbours.maintain())
         await asyncio.sleep(seconds)
-        tending.cancel()
-        await asyncio.wait((tending,))
+        maintenance.cancel()
+        await asyncio.wait((maintenance,))
 
     def pauses(self) -> list[int]:
         return [round(b - a) for a, b in zip(self.dialed_at, self.dialed_at[1:], strict=False)]
@@ -53,13 +53,13 @@ class Hosted(Control):
 def test_a_bootstrap_peer_that_is_down_is_dialed_less_and_less_often() -> None:
     host = Hosted()
     host.peers = {OTHER}
-    run_virtual(host.tend(300))
+    run_virtual(host.maintain(300))
     assert host.pauses() == [4, 8, 16, 32, 60, 60, 60]
 
 
 def test_a_host_that_is_alone_keeps_dialing() -> None:
     host = Hosted()
-    run_virtual(host.tend(60))
+    run_virtual(host.maintain(60))
     assert max(host.pauses()) == ALONE_RETRY_S_MAX
     assert len(host.pauses()) >= 5
 
@@ -69,13 +69,13 @@ def test_a_bootstrap_peer_that_is_lost_is_dialed_at_once_and_soon_again() -> Non
     host.peers, host.up = {OTHER}, {FIRST}
 
     async def script() -> None:
-        tending = asyncio.create_task(host.tend(100))
+        maintenance = asyncio.create_task(host.maintain(100))
         await asyncio.sleep(50)
         host.dialed_at.clear()
         host.peers, host.up = {OTHER}, set()
-        await tending
+        await maintenance
 
     run_virtual(script())
-    assert host.dialed_at[0] <= 50 + LOOK_S + 0.1
+    assert host.dialed_at[0] <= 50 + POLL_S + 0.1
     assert host.pauses()[:2] == [RETRY_S[0], 2 * RETRY_S[0]]
     assert not host.neighbours.statuses()[0].connected

@@ -91,8 +91,8 @@ def test_two_relays_are_kept_bootstrap_peers_first(monkeypatch: pytest.MonkeyPat
         host.control.add(peer, GOOD)
 
     async def script() -> None:
-        await host.it.look()
-        await host.it.look()
+        await host.it.poll()
+        await host.it.poll()
 
     play(script)
     assert host.control.asked[0] == "boot" and len(host.control.asked) == 2
@@ -106,10 +106,10 @@ def test_a_relay_that_is_gone_is_replaced(monkeypatch: pytest.MonkeyPatch) -> No
         host.control.add(peer, GOOD)
 
     async def script() -> None:
-        await host.it.look()
+        await host.it.poll()
         del host.control.peers["ann"]
         host.control.add("cyd", GOOD)
-        await host.it.look()
+        await host.it.poll()
 
     play(script)
     assert host.relays() == {"bob", "cyd"}
@@ -124,14 +124,14 @@ def test_a_relay_that_cuts_bodies_off_is_not_used_and_asked_again_later(
     host.control.add("bob", None)
 
     async def script() -> None:
-        await host.it.look()
-        await host.it.look()
+        await host.it.poll()
+        await host.it.poll()
         assert sorted(host.control.asked) == ["ann", "bob"]
         assert not host.relays()
         assert "no relay yet" in host.it.sentence()
         await asyncio.sleep(REFUSAL_S[0])
         host.control.slots["ann"] = GOOD
-        await host.it.look()
+        await host.it.poll()
 
     play(script)
     assert host.relays() == {"ann"}
@@ -140,7 +140,7 @@ def test_a_relay_that_cuts_bodies_off_is_not_used_and_asked_again_later(
 def test_a_peer_behind_a_relay_is_not_asked_to_be_one(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Watched(monkeypatch)
     host.control.add("ann", GOOD, "/ip4/44.128.1.2/tcp/1/p2p/x/p2p-circuit")
-    play(lambda: host.it.look())
+    play(lambda: host.it.poll())
     assert not host.control.asked
 
 
@@ -149,13 +149,13 @@ def test_a_slot_is_renewed_and_given_up_when_it_is_refused(monkeypatch: pytest.M
     host.control.add("ann", GOOD)
 
     async def script() -> None:
-        await host.it.look()
+        await host.it.poll()
         await asyncio.sleep(RENEW_S)
-        await host.it.look()
+        await host.it.poll()
         assert host.control.asked == ["ann", "ann"] and host.relays() == {"ann"}
         host.control.slots["ann"] = SMALL
         await asyncio.sleep(RENEW_S)
-        await host.it.look()
+        await host.it.poll()
 
     play(script)
     assert not host.relays()
@@ -167,9 +167,9 @@ def test_whoever_can_be_dialed_gives_its_slots_up(monkeypatch: pytest.MonkeyPatc
     host.control.add("ann", GOOD)
 
     async def script() -> None:
-        await host.it.look()
+        await host.it.poll()
         host.it.dialable = True
-        await host.it.look()
+        await host.it.poll()
 
     play(script)
     assert not host.relays()
@@ -187,14 +187,14 @@ def test_relayed_connections_are_closed_when_holes_can_be_punched(
     host.control.add("bob", None)
 
     async def script() -> None:
-        await host.it.look()
+        await host.it.poll()
         await asyncio.sleep(PUNCHES_AFTER_S)
-        await host.it.look()
+        await host.it.poll()
         assert not host.control.closed
         host.control.own = ["/ip4/44.128.5.2/tcp/8600", "/ip4/192.168.1.2/tcp/8600"]
         host.it.dialable = False
-        await host.it.look()
-        await host.it.look()
+        await host.it.poll()
+        await host.it.poll()
         assert host.control.closed == ["ann"]
 
     play(script)
@@ -210,19 +210,19 @@ def test_a_hole_that_was_not_punched_is_tried_again_ever_more_rarely(
 
     async def script() -> None:
         host.it.dialable = False
-        await host.it.look()
+        await host.it.poll()
         await asyncio.sleep(PUNCHES_AFTER_S)
-        await host.it.look()
+        await host.it.poll()
         host.control.add("cyd", None, RELAYED)  # p2pd tries a new one by itself
-        await host.it.look()
+        await host.it.poll()
         assert host.control.closed == ["ann"]
         await asyncio.sleep(first_s)
-        await host.it.look()
+        await host.it.poll()
         assert host.control.closed == ["ann", "ann", "cyd"]
         host.control.closed.clear()
         for _ in range(24):
             await asyncio.sleep(3600.0)
-            await host.it.look()
+            await host.it.poll()
         assert 4 <= host.control.closed.count("ann") <= 10
 
     play(script)
@@ -231,7 +231,7 @@ def test_a_hole_that_was_not_punched_is_tried_again_ever_more_rarely(
 def test_addresses_that_the_relay_names_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Watched(monkeypatch)
     host.control.add("ann", Slot(4 << 30, ("/ip4/44.128.9.9/tcp/5/p2p/ann/p2p-circuit",)))
-    play(lambda: host.it.look())
+    play(lambda: host.it.poll())
     assert host.it.relayed_addresses() == ["/ip4/44.128.9.9/tcp/5/p2p/ann/p2p-circuit"]
 
 

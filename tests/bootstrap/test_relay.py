@@ -38,7 +38,7 @@ def test_nonsense_grants_nothing(answer: bytes) -> None:
 def of_relay(at: str, relay: str) -> bytes:
     """As a relay writes an address of its own."""
     multihash = base58_decode(relay) or b""
-    return encode(at).encoded + b"\xa5\x03" + bytes([len(multihash)]) + multihash
+    return encode(at) + b"\xa5\x03" + bytes([len(multihash)]) + multihash
 
 
 def test_a_relay_fills_no_record_with_its_addresses() -> None:

@@ -120,7 +120,7 @@ class FakeGossip:
 
 
 class Node:
-    """A host that serves a fake shelf and keeps its messages."""
+    """A host that serves fake content and keeps its messages."""
 
     def __init__(self, host: Host) -> None:
         self.host = host

@@ -14,7 +14,7 @@ import pytest
 from aiohttp import ClientError, web
 
 from benchmarks import lab
-from p2pdiloco_bootstrap import connection_pruning as links_module
+from p2pdiloco_bootstrap import connection_pruning
 from p2pdiloco_bootstrap import host as host_module
 from p2pdiloco_bootstrap import p2pd as p2pd_module
 from p2pdiloco_bootstrap.discovery import Discovery
@@ -42,8 +42,8 @@ def put_p2pd_into_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
         return await spawn(Path(ip), [*rest, str(binary), *arguments], one_thread)
 
     monkeypatch.setattr(p2pd_module, "_spawn", spawn_there)
-    look = links_module.addresses_here
-    monkeypatch.setattr(links_module, "addresses_here", lambda: _machine.get().call(look))
+    look = connection_pruning.local_addresses
+    monkeypatch.setattr(connection_pruning, "local_addresses", lambda: _machine.get().call(look))
     monkeypatch.setattr(host_module, "_check_port_is_free", lambda host, port: None)
 
 

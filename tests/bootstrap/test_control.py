@@ -1,0 +1,41 @@
+"""The client of p2pd's control socket closes its connection, whatever the response."""
+
+import asyncio
+from contextlib import closing, nullcontext
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco_bootstrap import protobuf
+from p2pdiloco_bootstrap.control import Control
+
+OK = protobuf.delimited(protobuf.pack([(1, 0)]))
+REFUSAL = protobuf.delimited(protobuf.pack([(1, 1), (2, protobuf.pack([(1, b"no route")]))]))
+
+
+@pytest.mark.parametrize("opens_stream", [False, True])
+@pytest.mark.parametrize(("response", "error"), [(OK, ""), (REFUSAL, "no route"), (b"", "is gone")])
+def test_the_connection_is_closed(
+    opens_stream: bool, response: bytes, error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    control, rest = Control("p2pd.sock"), asyncio.Queue[bytes]()
+
+    async def p2pd(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await protobuf.read_delimited(reader)
+            writer.write(response and response + b"pong")
+            writer.write_eof()
+            rest.put_nowait(await reader.read())
+
+    async def main() -> bytes:
+        async with await asyncio.start_unix_server(p2pd, "p2pd.sock"):
+            with pytest.raises(ConnectionError, match=error) if error else nullcontext():
+                if opens_stream:
+                    async with control.calling("ann", "/ping", b"ping", 60) as reply:
+                        assert await reply.read() == b"pong"
+                else:
+                    await control.connect("ann", [b"address"])
+            return await rest.get()
+
+    assert asyncio.run(main()) == (b"ping" if opens_stream and not error else b"")
