@@ -1,4 +1,4 @@
-"""Nodes without processes: real shell, core, holdings and store, over an exchange in memory.
+"""Nodes without processes: real shell, core, storage and store, over an exchange in memory.
 
 The learner is a fake whose numbers drift towards `TARGET`, at a pace in virtual time.
 """

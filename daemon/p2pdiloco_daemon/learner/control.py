@@ -1,4 +1,4 @@
-"""The learner's end of the control socket; it never keeps a step waiting."""
+"""The learner's end of the control socket. It never blocks a step."""
 
 import select
 import socket
@@ -17,14 +17,14 @@ GPU that makes hundreds of steps a second must not keep it awake."""
 READ_BYTES = 1 << 16
 
 DRAIN_S = 0.5
-"""A daemon that stops its learner reads until the end; one that hangs must not hold it back."""
+"""The time limit for the last messages, so that a hung daemon cannot block the learner's exit."""
 
 
 class Control:
-    """The control socket, never waited for but in `wait`.
+    """The control socket, which blocks only in `wait`.
 
-    `StepsDone` in a row become one until they are due or something else is sent; so do those that
-    the daemon does not take. All other messages answer a command, so what is kept stays small.
+    Consecutive `StepsDone` are summed until they are due and the daemon reads them, or another
+    message is sent. All other messages answer a command, so the backlog stays small.
     """
 
     def __init__(self, connection: socket.socket, clock: Clock = perf_counter) -> None:
@@ -37,13 +37,13 @@ class Control:
         self._unsent = b""
 
     def wait(self) -> None:
-        """Until there is something to read, or to send that could not be sent before."""
+        """Blocks until the socket is readable, or writable if there is a backlog."""
         self._flush()
         writable = [self._socket] if self._unsent else []
         select.select([self._socket], writable, [])
 
     def commands(self) -> list[Command]:
-        """Those that have arrived; EOFError once the daemon is gone."""
+        """Returns the commands that have arrived. Raises EOFError once the daemon is gone."""
         if self._clock() >= self._report_at:
             self._flush()
         try:
@@ -68,7 +68,7 @@ class Control:
                 self._flush()
 
     def drain(self) -> None:
-        """Before leaving: sends what is left, if the daemon takes it soon."""
+        """Sends the backlog before exit, if the daemon reads it soon."""
         self._socket.settimeout(DRAIN_S)
         self._flush()
 

@@ -18,7 +18,7 @@ def choose_device(wanted: str) -> str:
 
 
 def available_devices() -> list[str]:
-    """The slowest first; `cuda` is the first of several GPUs."""
+    """Lists the devices, slowest first; `cuda` is the first of several GPUs."""
     devices = ["cpu"]
     if torch.backends.mps.is_available():
         devices.append("mps")

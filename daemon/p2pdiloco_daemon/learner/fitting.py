@@ -12,8 +12,7 @@ from p2pdiloco_daemon.memory import free_memory_bytes
 
 
 def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
-    """How this learner computes, and why. Each one that ran out of memory before it makes it
-    take less."""
+    """Returns how this learner computes, and why. Each earlier OOM kill makes it use less."""
     assert spec.genesis
     frozen = spec.manifest.footprint.num_frozen_parameters if spec.manifest else 0
     on_cpu = torch.device(start.device).type == "cpu"

@@ -2,13 +2,10 @@
 
 It starts the process, restarts it when it dies, turns its messages into events and moves fragments
 through shared memory. It keeps no values: after each `Ready` the daemon installs every fragment.
-
-One process at a time lives, in a session of its own, so that a Ctrl-C in the terminal reaches the
-daemon only. Whatever happens to the daemon, the process leaves (see `learner.process`).
+The process exits whenever the daemon does (see `learner.process`).
 """
 
 import asyncio
-import logging
 import signal
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
@@ -80,18 +77,16 @@ __all__ = [
 ]
 
 STOP_ASKED_S = 3.5
-"""How long a stop waits for the step in hand and the inner checkpoint, before SIGTERM."""
+"""How long a stop waits for the current step and the inner checkpoint, before SIGTERM."""
 
 LOOP_COPY_BYTES_MAX = 4 << 20
 """Larger vectors are copied in the worker thread: 4 MB take about a millisecond. Their shared
 memory is returned to the system after each transfer."""
 
-logger = logging.getLogger(__name__)
-
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A fragment's local values, grown from the anchor of `base_version`."""
+    """A fragment's local values, trained from the anchor of `base_version`."""
 
     request_id: int
     fragment: int
@@ -151,9 +146,7 @@ OnEvent = Callable[[LearnerEvent], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerOptions:
-    """`fragments` are those of the spec; `directory` keeps the inner checkpoint; `node_key` selects
-    the node's order of the data.
-    """
+    """`directory` holds the inner checkpoint; `node_key` selects the node's order of the data."""
 
     spec: RunSpec
     fragments: tuple[Fragment, ...]
@@ -218,36 +211,27 @@ class Learner(ChildKeeper[Command, Message]):
         which then gets no answer. Before `Ready` it does nothing and returns False, since `Ready`
         asks for all.
         """
-        assert values.shape == (self._sizes[fragment],) and values.dtype == np.float32
-        if self._ready_child() is None:
-            return False
-        self._serials[fragment] += 1
-        arrival = Install(fragment, version, self._serials[fragment])
-        self._to_install[fragment] = (arrival, values)
-        self._installable.set()
-        return True
+        return self._enqueue(Install(fragment, version, self._serials[fragment] + 1), values)
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
         """Has the learner go on from base + share * local at its next boundary after a step;
         answered by `RoundLeft`, unless it dies. False if it is not running.
         """
-        assert base.shape == (self._sizes[fragment],) and base.dtype == np.float32
-        if self._ready_child() is None:
-            return False
-        self._serials[fragment] += 1
-        ending = EndRound(fragment, version, self._serials[fragment], share)
-        self._to_install[fragment] = (ending, base)
-        self._installable.set()
-        return True
+        return self._enqueue(EndRound(fragment, version, self._serials[fragment] + 1, share), base)
 
     def blend(self, fragment: int, version: int, change: Vector) -> bool:
         """Has the learner add `change` to what it has made of `version`; answered by `Blended`,
         unless it dies or receives the fragment anew. False if it is not running.
         """
-        assert change.shape == (self._sizes[fragment],) and change.dtype == np.float32
+        return self._enqueue(Blend(fragment, version), change)
+
+    def _enqueue(self, command: Install | EndRound | Blend, values: Vector) -> bool:
+        assert values.shape == (self._sizes[command.fragment],) and values.dtype == np.float32
         if self._ready_child() is None:
             return False
-        self._to_install[fragment] = (Blend(fragment, version), change)
+        if not isinstance(command, Blend):
+            self._serials[command.fragment] = command.serial
+        self._to_install[command.fragment] = (command, values)
         self._installable.set()
         return True
 
@@ -267,7 +251,8 @@ class Learner(ChildKeeper[Command, Message]):
                 TakeSnapshot(request_id, fragment, base_version, self._serials[fragment], hold)
             )
         else:
-            self._answer(SnapshotRefused(request_id, fragment, "the learner is not running"))
+            refusal = SnapshotRefused(request_id, fragment, "the learner is not running")
+            asyncio.get_running_loop().call_soon(self._on_event, refusal)
         return request_id
 
     def evaluate(self) -> None:
@@ -276,10 +261,8 @@ class Learner(ChildKeeper[Command, Message]):
             child.send(Evaluate())
 
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
-        """A share of a step of an rl run, as packed episodes that have been checked; answered by
-        `ShareProcessed` once it has been learnt from or dropped, unless the learner dies. False if it is
-        not running.
-        """
+        """Sends checked, packed episodes of an rl step. `ShareProcessed` follows once they are used
+        or dropped, unless the learner dies. Returns False if it is not running."""
         child = self._ready_child()
         if child is None:
             return False
@@ -290,13 +273,13 @@ class Learner(ChildKeeper[Command, Message]):
         return True
 
     def pause(self) -> None:
-        """No steps after the one in hand, after a restart neither; fragments are still served."""
+        """Stops training after the current step, across restarts. Fragments are still served."""
         self._set_paused(True)
 
     def resume(self) -> None:
         self._set_paused(False)
 
-    # ---------------------------------------------------------------- its lives
+    # ---------------------------------------------------------------- process lifecycle
 
     async def _live(self) -> str:
         self._system_oom_kills = await asyncio.to_thread(count_oom_kills)
@@ -343,8 +326,6 @@ class Learner(ChildKeeper[Command, Message]):
                 child.send(SetPaused(self._paused))
             case Installed() | Blended():
                 self._was_read(child, message.fragment)
-            case _:
-                pass
         self._on_event(message)
 
     def _was_read(self, child: Child[Command], fragment: int) -> None:
@@ -402,10 +383,7 @@ class Learner(ChildKeeper[Command, Message]):
     def _ready_child(self) -> Child[Command] | None:
         return self._child if self._child and self._child.is_ready else None
 
-    def _answer(self, event: LearnerEvent) -> None:
-        asyncio.get_running_loop().call_soon(self._on_event, event)
-
 
 def _copy_by_pieces(target: Vector, source: Vector) -> None:
-    for place, piece in zip(pieces(target), pieces(source), strict=True):
-        np.copyto(place, piece)
+    for destination, piece in zip(pieces(target), pieces(source), strict=True):
+        np.copyto(destination, piece)

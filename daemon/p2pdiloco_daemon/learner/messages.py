@@ -1,9 +1,7 @@
-"""What the daemon and its learner process say to each other.
+"""The messages between the daemon (`learner.learner`) and its learner (`learner.process`).
 
-Fragments travel in the memory that both share: a message says when a vector may be read, another
-when it may be written again; nothing else guards the memory.
-
-Not here: when to say what. That is `learner.learner` (the daemon's side) and `learner.process`.
+Fragments travel in shared memory. One message says when a vector may be read, another when it may
+be written again; nothing else guards the memory.
 """
 
 import math
@@ -15,7 +13,7 @@ import msgpack
 from p2pdiloco_daemon.children.channel import ChannelError
 
 PIECE_BYTES_MAX = 1 << 18
-"""Of a share on its way; the learner reads one between two steps."""
+"""The largest piece of a share; the learner reads one between two steps."""
 
 # Commands, from the daemon to the learner.
 
@@ -73,7 +71,7 @@ class Blend:
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot:
-    """Wanted: the local values that grew from `base_version`, after the install `serial`."""
+    """Requests the local values trained from `base_version`, after the install `serial`."""
 
     request_id: int
     fragment: int
@@ -102,9 +100,8 @@ class Evaluate:
 
 @dataclass(frozen=True, slots=True)
 class Learn:
-    """A piece of a share of a step to learn from, see `pieces_of_share`; answered by `ShareProcessed` when
-    the whole share has been learnt from or dropped. More pieces follow until one `is_last`.
-    """
+    """Carries a piece of a share (see `pieces_of_share`). `ShareProcessed` answers once the whole
+    share has been trained on or dropped."""
 
     step: int
     piece: bytes
@@ -113,7 +110,7 @@ class Learn:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Save the inner checkpoint and leave."""
+    """Makes the learner save the inner checkpoint and exit."""
 
 
 Command = (
@@ -152,23 +149,22 @@ class StepsDone:
     steps: int
     tokens: int
     step_s: float
-    """Compute and data, all `steps` together."""
+    """The time for computation and data, summed over all `steps`."""
     stall_s: float
-    """Between the steps: messages, installs, snapshots, checkpoints."""
+    """The time between the steps: messages, installs, snapshots, checkpoints."""
     loss: float
-    """Of the last step, nats per token."""
+    """The loss of the last step, in nats per token."""
     step_queued_s: float = 0.0
     """The part of `step_s` in which the learner could have run and other programs had the cores."""
     stall_queued_s: float = 0.0
-    """The same part of `stall_s`: not the swarm's doing, but that of a busy machine."""
+    """The same part of `stall_s`, which a busy machine causes and the swarm does not."""
 
 
 @dataclass(frozen=True, slots=True)
 class Installed:
-    """A fragment was overwritten at a step boundary. Its counters, then reset, stood at this.
+    """A fragment was overwritten at a step boundary. The counters are those before their reset.
 
-    Their tokens are the sum of the `StepsDone` since the receipt before; skipped steps are not
-    among their steps.
+    `tokens` is the sum of the `StepsDone` since the previous install; `steps` omits skipped steps.
     """
 
     fragment: int
@@ -225,7 +221,7 @@ class Evaluated:
     step: int
     seconds: float
     predictions: bytes = b""
-    """Of a run that gossips, as `p2pdiloco.learn.predictions` packs them."""
+    """Gossip runs send these, packed by `p2pdiloco.learn.predictions`."""
     loss_per_token: float = math.nan
     """Nats per predicted token, the unit of the training loss."""
 
@@ -249,7 +245,7 @@ class Fitted:
 
 @dataclass(frozen=True, slots=True)
 class Idle:
-    """In an rl run: nothing to learn from is left; told once, until the next step."""
+    """The learner of an rl run is out of episodes. It is not sent again before the next step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,7 +294,7 @@ Message = (
 
 
 def pieces_of_share(step: int, episodes: Sequence[bytes]) -> Iterator[Learn]:
-    """Packed episodes (`p2pdiloco.tasks.rl.episodes`) as the commands that bring them."""
+    """Splits packed episodes (`p2pdiloco.tasks.rl.episodes`) into commands."""
     whole = bytes(msgpack.packb(list(episodes)))
     for start in range(0, len(whole), PIECE_BYTES_MAX):
         end = start + PIECE_BYTES_MAX
@@ -306,7 +302,7 @@ def pieces_of_share(step: int, episodes: Sequence[bytes]) -> Iterator[Learn]:
 
 
 def episodes_in(share: bytes) -> list[bytes]:
-    """Of the joined pieces; ChannelError if they are none."""
+    """Unpacks the joined pieces. Raises ChannelError unless they are a list of episodes."""
     match msgpack.unpackb(share):
         case [*episodes] if all(type(episode) is bytes for episode in episodes):
             return episodes

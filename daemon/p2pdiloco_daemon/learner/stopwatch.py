@@ -1,4 +1,4 @@
-"""How long something took, and how much of that the machine was busy with something else."""
+"""Measures elapsed time, and the part of it that was spent waiting for a core."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -24,13 +24,10 @@ class Stopwatch:
             yield
         finally:
             spent_s, queued_s = self._sums
-            self._sums = (
-                spent_s + self._clock() - started,
-                queued_s + self._queued() - queued,
-            )
+            self._sums = spent_s + self._clock() - started, queued_s + self._queued() - queued
 
     def take(self) -> tuple[float, float]:
-        """Both sums in seconds, which start anew."""
+        """Returns both sums in seconds and resets them."""
         sums, self._sums = self._sums, (0.0, 0.0)
         return sums
 

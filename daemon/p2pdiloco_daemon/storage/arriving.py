@@ -1,19 +1,16 @@
-"""States that are being fetched: what has arrived outlives failed fetches and the process."""
+"""Partial downloads of states, which survive failed fetches and restarts."""
 
-import logging
 import weakref
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from functools import partial
 
-from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco_daemon.fetch import Gathering
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
+from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
 from p2pdiloco_daemon.storage.scratch import Scratch, is_large, release
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +22,7 @@ class Arriving:
 
 
 class Arrivals:
-    """What is here of states that are being fetched. On disk it grows with them."""
+    """Tracks one partial download per fragment, and saves its chunks as they arrive."""
 
     def __init__(
         self, files: PartFiles, disk: DiskQueue, scratch: Scratch, worker: Executor
@@ -37,14 +34,12 @@ class Arrivals:
         self._arriving: dict[int, Arriving] = {}
 
     async def gathering(self, fragment: int, part: PartInfo) -> Gathering:
-        """What is here of a state that is about to be fetched, perhaps nothing; it is kept as it
-        grows.
-        """
+        """Returns the download buffer of a state, with the chunks that arrived earlier."""
         known = self._arriving.get(fragment)
         if known and known.part == part:
             return known.body
         body = await self._empty(part.num_bytes)
-        if body.num_chunks > 1:  # else there is nothing to go on with
+        if body.num_chunks > 1:  # a single chunk cannot be resumed
             # A reference cycle would keep the state until the garbage collector runs.
             body.on_chunk = partial(self._keep_chunk, fragment, part, weakref.proxy(body))
             found = await self._disk.run(self._open, fragment, part, memoryview(body.data))
@@ -53,18 +48,18 @@ class Arrivals:
         return body
 
     def drop(self, fragment: int) -> None:
-        """It is whole, or what has arrived is wrong."""
+        """Discards a download that is complete or corrupt."""
         self._arriving.pop(fragment, None)
         self._disk.save(_name(fragment), self._files.drop, fragment)
 
     def reached(self, fragment: int, version: int) -> None:
-        """The fragment has come to `version` by merges: an older state is of no use any more."""
+        """Discards the download if merges have brought the fragment to its version or beyond."""
         arriving = self._arriving.get(fragment)
         if arriving and arriving.part.version <= version:
             self.drop(fragment)
 
     def begun(self, fragment: int) -> SnapshotInfo | None:
-        """The state of which something is here already. Blocks."""
+        """Returns the state that is partly downloaded, if any. Blocks."""
         arriving = self._arriving.get(fragment)
         part = arriving.part if arriving else self._files.info(fragment)
         return SnapshotInfo(part.version, part.state_digest) if part else None
@@ -75,13 +70,11 @@ class Arrivals:
         buffer = await self._disk.run(self._scratch.allocate, num_bytes)
         return Gathering(num_bytes, buffer.data)
 
-    def _open(self, fragment: int, part: PartInfo, place: memoryview) -> list[tuple[int, int]]:
-        try:
+    def _open(self, fragment: int, part: PartInfo, buffer: memoryview) -> list[tuple[int, int]]:
+        with logging_store_errors():
             if self._files.info(fragment) == part:
-                return self._files.read(fragment, part, place)
+                return self._files.read(fragment, part, buffer)
             self._files.begin(fragment, part)
-        except StoreError as error:
-            logger.warning("%s", error)
         return []
 
     def _keep_chunk(self, fragment: int, part: PartInfo, body: Gathering, chunk: int) -> None:

@@ -1,4 +1,4 @@
-"""What this node hands out to its peers: the server's view of its holdings and its chains."""
+"""Serves this node's storage and merge records through the peer API."""
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import RoundId
@@ -19,9 +19,7 @@ class NodeContent:
         return self._signed_spec
 
     async def records(self, fragment: int, since: int) -> RecordsPage | None:
-        """The newest records, far enough back to vouch for the newest snapshot on offer; older
-        ones are for those who begin further back anyhow.
-        """
+        """Returns the records after `since`, and those that verify the newest snapshot on offer."""
         if not self._knows(fragment):
             return None
         snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
@@ -44,7 +42,7 @@ class NodeContent:
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:
-        """To the synchronizer that asked for it, nobody else."""
+        """Serves a contribution only to the synchronizer that requested it."""
         if not self._knows(fragment):
             return None
         offer = self._node.state.registers[fragment].offer

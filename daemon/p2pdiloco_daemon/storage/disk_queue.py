@@ -1,7 +1,7 @@
-"""The disk thread: everything that blocks on files, one thing after the other.
+"""The disk thread, which runs all blocking file access in order.
 
-What is *saved* is waited for by nobody: a failure is kept for the page until the same thing could
-be saved, and training goes on.
+Nobody waits for a `save`. If it fails, training continues and the status page shows the error until
+the same item is saved.
 """
 
 import asyncio
@@ -18,8 +18,8 @@ T = TypeVar("T")
 WRITES_WAITING_MAX = 64
 """Saves that may wait for the disk; more are skipped, and a later snapshot makes up for them."""
 DISK_PATIENCE_S = 1.0
-"""A merge that takes longer to write is told of before it is written: a node that says nothing for
-three seconds counts as dead."""
+"""A merge that takes longer to write is announced before it is on disk, because a node that is
+silent for three seconds counts as dead."""
 
 SLOW = "slow disk"
 
@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 class DiskQueue:
-    """`disk` has one thread and is closed by whoever made it."""
+    """`disk` has one thread, and the caller shuts it down."""
 
     def __init__(self, disk: ThreadPoolExecutor) -> None:
         self.saved_at: float | None = None
@@ -38,7 +38,7 @@ class DiskQueue:
 
     @property
     def error(self) -> str | None:
-        """Why something could not be saved, until it could."""
+        """The error of a save that has not succeeded since."""
         return next(iter(self._errors.values()), None)
 
     @property
@@ -48,7 +48,7 @@ class DiskQueue:
 
     @property
     def is_busy(self) -> bool:
-        """Half of what may wait does, so that what can be had again should not be saved."""
+        """Whether the queue is half full, so that data that can be fetched again is not saved."""
         return self._num_waiting >= WRITES_WAITING_MAX // 2
 
     async def run(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -59,12 +59,9 @@ class DiskQueue:
     def save(
         self, what: str, call: Callable[P, None], *args: P.args, **kwargs: P.kwargs
     ) -> Future[None] | None:
-        """Saves in the background, in order; a failure is kept for the page, not raised. None if
-        too much is waiting already.
-        """
+        """Queues a write, whose failure goes to `error`. Returns None if the queue is full."""
         if self._num_waiting >= WRITES_WAITING_MAX:
-            waiting = f"the disk is too slow: {self._num_waiting} writes are waiting"
-            self._errors[what] = waiting
+            self._errors[what] = f"the disk is too slow: {self._num_waiting} writes are waiting"
             return None
         self._num_waiting += 1
         loop = asyncio.get_running_loop()

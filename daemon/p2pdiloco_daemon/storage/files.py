@@ -1,7 +1,7 @@
-"""The files of a node's directory: whole or not at all, and damage to them is noticed.
+"""Atomic writes and checksummed files for a node's directory.
 
-A file is written beside its place, synced, then renamed. A sealed one begins with what it is: a
-checksum vouches for header and record, a digest for the body, its length for the whole.
+A file is written under a temporary name, synced, then renamed. In a sealed file a checksum covers
+header and record, a digest covers the body, and the header fixes the total length.
 
 All calls block. Records are opaque bytes here.
 """
@@ -67,10 +67,18 @@ def disk_access(path: Path) -> Iterator[None]:
         ) from error
 
 
+@contextmanager
+def logging_store_errors() -> Iterator[None]:
+    """Logs a StoreError as a warning and continues after the block."""
+    try:
+        yield
+    except StoreError as error:
+        logger.warning("%s", error)
+
+
 def lock_directory(directory: Path) -> BinaryIO:
-    """The lock file: the directory is this process's as long as it is open. UserError if it is
-    another's or a person's files are in the way, StoreError if the disk refuses.
-    """
+    """Locks the directory until the returned file is closed. Raises UserError if another process
+    has it or the user's files are in the way, and StoreError if the disk fails."""
     with disk_access(directory):
         claim_directory(directory)
         file = (directory / "lock").open("a+b", buffering=0)
@@ -108,18 +116,17 @@ def require_free_directory(directory: Path) -> None:
 
 
 def versioned(folder: Path, version: int, kind: str) -> Path:
-    """Where the file of a kind lies that is about a version."""
     return folder / f"{version:010d}.{kind}"
 
 
 def versions_in(folder: Path, kind: str) -> list[int]:
-    """Of the files of a kind, ascending, readable or not."""
+    """Lists the versions of all files of a kind, readable or not, in ascending order."""
     names = [path.stem for path in folder.glob(f"*.{kind}")]
     return sorted(int(name) for name in names if name.isdecimal() and name == f"{int(name):010d}")
 
 
 def seal(fragment: int, version: int, record: bytes, body: Sequence[Buffer], digest: str) -> bytes:
-    """What a sealed file begins with, before `body`."""
+    """Returns the head of a sealed file, which precedes `body`."""
     assert len(record) <= RECORD_BYTES_MAX
     body_bytes = sum(len(part) for part in body)
     header = _HEADER.pack(_MAGIC, fragment, version, len(record), body_bytes, bytes.fromhex(digest))
@@ -131,7 +138,7 @@ def _checksum(header: bytes, record: bytes) -> bytes:
 
 
 def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
-    """Put a file in its place, whole or not at all; StoreError if the disk refuses."""
+    """Writes a file atomically. Raises StoreError if the disk fails."""
     temporary = path.with_suffix(path.suffix + ".tmp")
     with disk_access(path):
         try:
@@ -181,38 +188,28 @@ def read_head(path: Path, fragment: int, version: int) -> Entry:
 
 
 def read_body(entry: Entry) -> bytes | None:
-    """The body, unchecked; None, with a warning, if the disk refuses."""
-    try:
-        with disk_access(entry.path), entry.path.open("rb") as file:
-            file.seek(entry.body_offset)
-            return file.read(entry.body_bytes)
-    except StoreError as error:
-        logger.warning("%s", error)
-        return None
+    """Returns the unchecked body, or None with a warning if the disk fails."""
+    with logging_store_errors(), disk_access(entry.path), entry.path.open("rb") as file:
+        file.seek(entry.body_offset)
+        return file.read(entry.body_bytes)
+    return None
 
 
 def read_large_body(entry: Entry, scratch: Scratch) -> memoryview | None:
     """As `read_body`, into a scratch buffer."""
     body = scratch.allocate(entry.body_bytes)
-    try:
-        with disk_access(entry.path), entry.path.open("rb") as file:
-            file.seek(entry.body_offset)
-            return body.data[: sum(file.readinto(piece.data) for piece in pieces(body))]
-    except StoreError as error:
-        logger.warning("%s", error)
-        return None
+    with logging_store_errors(), disk_access(entry.path), entry.path.open("rb") as file:
+        file.seek(entry.body_offset)
+        return body.data[: sum(file.readinto(piece.data) for piece in pieces(body))]
+    return None
 
 
 def read_small(path: Path) -> bytes | None:
-    """A small file; None, with a warning, if the disk refuses."""
-    try:
-        with disk_access(path):
-            return path.read_bytes()
-    except StoreError as error:
-        logger.warning("%s", error)
-        return None
+    """Returns a small file's content, or None with a warning if the disk fails."""
+    with logging_store_errors(), disk_access(path):
+        return path.read_bytes()
+    return None
 
 
 def warn_skipped(path: Path, what: str) -> None:
-    """In the log: what is wrong with a file."""
-    logger.warning("%s", StoreError(f"{path} {what}; it is skipped"))
+    logger.warning("%s %s; it is skipped", path, what)

@@ -1,7 +1,4 @@
-"""The log of the lineage that this node holds, as the disk thread writes it and a restart reads it.
-
-All calls block.
-"""
+"""Writes this node's lineage to the store, and replays it after a restart. All calls block."""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -23,23 +20,22 @@ from p2pdiloco_daemon.storage.replica import Buffer, FragmentState, Replica
 from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
 
 Weight: TypeAlias = tuple[int, int]
-"""Of a lineage at a version, as `Record.weight`."""
+"""The weight of a lineage at a version, as in `Record.weight`."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Adopting:
-    """A lineage of which the newest state here does not outweigh yet what is on disk. Until it does
-    the log stays as it is: a crash would leave neither.
-    """
+    """A new lineage that does not yet outweigh the one on disk. Until it does, the log stays
+    unchanged, because a crash would otherwise lose both."""
 
     before: Weight
     records: dict[int, Record]
 
 
 class LineageLog:
-    """What is written of each fragment as it is merged, and when its lineage is another."""
+    """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
     def __init__(self, store: Store, num_fragments: int) -> None:
         self._store = store
@@ -54,7 +50,7 @@ class LineageLog:
         following: Sequence[Record],
         before: Weight | None,
     ) -> None:
-        """As `NodeStorage.load`: at once if the new lineage outweighs the one that is on disk."""
+        """Switches to the lineage of `NodeStorage.load` once it outweighs the one on disk."""
         p, records = state.fragment, {record.version: record for record in vouching}
         weight = vouching[-1].weight if vouching else (0, 0)
         if before and (adopting := self._adopting.get(p)):
@@ -65,7 +61,7 @@ class LineageLog:
             self._adopting[p] = Adopting(before, records)
 
     def extend(self, state: FragmentState, record: Record, payload: Buffer) -> None:
-        """A merge that led to `state`."""
+        """Logs the merge that led to `state`."""
         adopting = self._adopting.get(state.fragment)
         if adopting is None:
             self._save_merge(record, payload)
@@ -95,7 +91,7 @@ class LineageLog:
         self._adopting.pop(state.fragment, None)
 
     def snapshot(self, state: FragmentState, record: bytes, leased: Sequence[int]) -> None:
-        """Keeps the state if it is time to; of `leased` versions, see `Store.save_snapshot`."""
+        """Saves a snapshot if one is due. For `leased`, see `Store.save_snapshot`."""
         if state.fragment in self._adopting:
             return
         if self._store.wants_snapshot(state.fragment, state.version):
@@ -112,10 +108,9 @@ def replay(
     replica: Replica,
     on_merge: Callable[[Record, Buffer], None],
 ) -> Chain:
-    """Brings the replica to where the log ends; returns the chain that leads there.
+    """Replays the log into the replica, and returns the chain of its records.
 
-    PeerError if its snapshot is none of this run; what follows the snapshot and does not fit it is
-    told in the log.
+    Raises PeerError if the snapshot is not of this run. An invalid merge ends it with a warning.
     """
     chain = _chain_at(stored, run_id, genesis_digest, signer)
     replica.put(stored.state)

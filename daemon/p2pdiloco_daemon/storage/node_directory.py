@@ -1,14 +1,12 @@
-"""What a node's directory remembers between lives, and what a new one is told: key, run,
-bootstraps.
+"""The files in which a node remembers its identity and its run across restarts.
 
-    DIR/identity.key    the node's key
-    DIR/join.json       run id, owner and bootstrap addresses of the newest invite
-    DIR/listen.json     the port for other nodes, which have its address from the last life
-    DIR/run.spec        the signed spec, once it was fetched
+DIR/identity.key    the node's key
+DIR/join.json       run id, owner and bootstrap addresses of the newest invite
+DIR/listen.json     the listening port, reused because other nodes know it
+DIR/run.spec        the signed spec, once it was fetched
 """
 
 import json
-import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,6 +17,7 @@ from p2pdiloco.errors import PeerError, StoreError, UserError
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco_bootstrap.identity import verify_with_key
 from p2pdiloco_bootstrap.invite import parse_invite
+from p2pdiloco_bootstrap.ports import probe_port
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 SPEC_FILE = "run.spec"
@@ -41,7 +40,7 @@ class NodeDirectory:
         return self.directory / IDENTITY_FILE
 
     def spec(self) -> SignedSpec | None:
-        """The spec that was kept, checked again; None if there is none yet."""
+        """Returns the saved spec after verifying it, or None if there is none yet."""
         path = self.directory / SPEC_FILE
         if not path.exists():
             return None
@@ -63,12 +62,12 @@ class NodeDirectory:
         _write(self.directory / SPEC_FILE, signed.pack())
 
     def listen_port(self, host: str) -> int:
-        """The port of the last life, if `host` has it free, else another free one, which is kept.
+        """Returns the previous port if it is free, or else saves and returns another one.
 
-        0 if there is none: whoever listens will say why.
+        Returns 0 if no port can be bound; the listener then reports why.
         """
         last = self._last_port()
-        port = _free_port(host, last) or _free_port(host, 0) or 0
+        port = _free_port(host, last) or _free_port(host, 0)
         if port != last:
             _write(self.directory / LISTEN_FILE, json.dumps(port).encode())
         return port
@@ -81,42 +80,31 @@ class NodeDirectory:
         return 0
 
 
-def _free_port(host: str, port: int) -> int | None:
-    """`port`, or any free one for 0; None if it cannot be listened on."""
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError:
-            return None
-        bound: int = probe.getsockname()[1]
-        return bound
+def _free_port(host: str, port: int) -> int:
+    with suppress(OSError):
+        return probe_port(host, port)
+    return 0
 
 
 def open_directory(
     directory: Path, invite: str | None, now: Callable[[], float] = time.time
 ) -> NodeDirectory:
-    """The place that the invite, or an earlier life, describes. UserError if they contradict."""
+    """Opens it for the invite's run, or the one joined before. Raises UserError if they differ."""
     path = directory / JOIN_FILE
     before = _read(path)
     if invite is None:
         if before is None:
             raise UserError(f"{directory} has not joined a run yet; give an invite")
         return before
-    told = parse_invite(invite, now())
-    if before and before.run_id != told.run_id:
+    parsed = parse_invite(invite, now())
+    if before and before.run_id != parsed.run_id:
         raise UserError(
-            f"{directory} belongs to run {before.run_id}, the invite is to run {told.run_id}; "
+            f"{directory} belongs to run {before.run_id}, the invite is to run {parsed.run_id}; "
             "choose another directory with --dir"
         )
-    node_dir = NodeDirectory(directory, told.run_id, told.owner, told.bootstraps)
-    fields = {
-        "run_id": node_dir.run_id,
-        "owner": node_dir.owner,
-        "bootstraps": list(node_dir.bootstraps),
-    }
+    fields = {"run_id": parsed.run_id, "owner": parsed.owner, "bootstraps": parsed.bootstraps}
     _write(path, json.dumps(fields, indent=1).encode())
-    return node_dir
+    return NodeDirectory(directory, parsed.run_id, parsed.owner, parsed.bootstraps)
 
 
 def _read(path: Path) -> NodeDirectory | None:

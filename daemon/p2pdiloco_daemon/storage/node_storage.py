@@ -1,15 +1,14 @@
-"""What a node holds of the run, and the only way to it: replica, store, contributions, merges.
+"""The single interface to a node's data: replica, store, contributions and merges.
 
-Everything heavy runs in threads of its own: arithmetic and codecs in `worker`, files in `disk`, one
-thread each, so nothing here waits on the event loop and nothing needs a lock. What the replica
-holds is replaced on the event loop only, in the order in which the protocol decided it.
+Arithmetic and codecs run in the `worker` thread and file access in the `disk` thread, so nothing
+blocks the event loop or needs a lock. The replica's states are replaced only on the event loop, in
+the order that the protocol decided.
 
-Nobody is told of a merge before it is on this node's disk: whoever speaks to others waits for
-`written` first. When the disk refuses, or takes too long, training goes on and the others are told:
-the error is kept for the page, and the next snapshot that can be written makes the log whole again.
+A merge is announced only once it is on disk: senders await `written` first. If the disk fails or is
+too slow, the merge is announced anyway, the status page shows the error, and the next successful
+snapshot repairs the log.
 
-Who fetches a state over a slow link is *leased* the snapshot and the merges after it while it
-reads, within bounds; and what has arrived here of somebody else's state is kept until it is whole.
+A peer that fetches a state holds a bounded *lease* on the snapshot and the merges after it.
 """
 
 import asyncio
@@ -27,13 +26,7 @@ from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import (
-    Chain,
-    Contributor,
-    Record,
-    Signer,
-    period_of,
-)
+from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer, period_of
 from p2pdiloco_bootstrap.serving import Body
 from p2pdiloco_daemon.storage.arriving import Arrivals
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
@@ -62,10 +55,10 @@ LEASE_S = 120.0
 """After its last reader asked for a part of it, an old snapshot is kept for so long: eight chunks
 of 1 MiB share a link of 1 Mbit/s for 67 s."""
 FAR_BEHIND = 8
-"""Merges behind the head that the log has anyhow; whoever reads older ones is leased them too."""
+"""The log always has this many merges; a peer that reads older ones gets a lease on them."""
 LEASE_MERGES_MAX = 128
-"""And no older ones than this, since as many merges are kept with them (half a byte per parameter
-each at 4 bits), and the 256 newest records must still lead from there to the head."""
+"""The furthest that a lease reaches back. That many merges are kept for it (half a byte per
+parameter each at 4 bits), and the 256 newest records must still lead from there to the head."""
 
 logger = logging.getLogger(__name__)
 
@@ -105,7 +98,7 @@ class Payload:
 
 
 class NodeStorage:
-    """`worker` and `disk` have one thread each and are closed by whoever made them."""
+    """`worker` and `disk` have one thread each, and the caller shuts them down."""
 
     def __init__(
         self, replica: Replica, store: Store, worker: ThreadPoolExecutor, disk: ThreadPoolExecutor
@@ -123,9 +116,7 @@ class NodeStorage:
         self._log = LineageLog(store, num)
         self._contributions: dict[int, Prepared] = {}
         self._rounds: dict[RoundId, OurRound] = {}
-        self._payloads: list[deque[Payload]] = [
-            deque(maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)
-        ]
+        self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         self._read_at: list[dict[int, float]] = [{} for _ in range(num)]
         """Version -> when a reader that is behind last asked for it."""
         self._newest_write: Future[None] | None = None
@@ -165,11 +156,11 @@ class NodeStorage:
 
     @property
     def num_rounds(self) -> int:
-        """Rounds that something is kept for."""
+        """The number of open rounds."""
         return len(self._rounds)
 
     def open_round(self, round_id: RoundId) -> None:
-        """Keeps what is taken in for this round from now on, until it is committed or dropped."""
+        """Starts collecting contributions for a round, until it is committed or dropped."""
         self._rounds.setdefault(round_id, OurRound())
 
     async def take_in(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> None:
@@ -197,7 +188,7 @@ class NodeStorage:
         self._rounds.pop(round_id, None)
 
     def commit(self, record: Record) -> None:
-        """Holds the state of our own merge from now on."""
+        """Makes the result of our own merge the current state."""
         round_id = RoundId(record.fragment, record.version, record.term, record.attempt)
         merge = self._rounds.pop(round_id).merge
         assert merge, f"{round_id} is committed before it was merged"
@@ -206,9 +197,9 @@ class NodeStorage:
     # ---------------------------------------------------------------- merges and states of others
 
     async def apply(self, record: Record, payload: Buffer) -> FragmentState:
-        """Applies and holds a merge; the caller has checked the payload's digest.
+        """Applies a merge whose payload digest the caller has checked.
 
-        The state is held even if its digest is not the record's: the caller compares, and says so.
+        The result becomes current only if its digest is the record's; the caller compares them.
         """
         state = await self.compute(
             self.replica.apply, record.fragment, record.version, payload, record.period_steps
@@ -255,9 +246,7 @@ class NodeStorage:
         return is_large(packed_state_bytes(self.replica.fragments[fragment].size))
 
     def hold_own(self, state: FragmentState) -> None:
-        """Holds a state that this node made by itself, which no record vouches for: the log has no
-        merges then.
-        """
+        """Adopts a state that this node computed alone. It has no record and logs no merge."""
         p = state.fragment
         self.replica.put(state)
         leased, name = self._leased(p, state.version), _snapshots_name(p)
@@ -271,14 +260,9 @@ class NodeStorage:
     # ---------------------------------------------------------------- what others may read
 
     def snapshots(self, fragment: int) -> tuple[SnapshotInfo, ...]:
-        """States that can be served: those on disk, newest first, which stay a while, or else the
-        one that is held. Blocks.
-        """
-        stored = self.store.snapshots(fragment)
-        if stored:
-            return tuple(SnapshotInfo(s.version, s.state_digest) for s in stored)
-        held = self.replica.state(fragment)
-        return (SnapshotInfo(held.version, held.digest),) if held else ()
+        """Lists the snapshots on disk, newest first, or else the current state. Blocks."""
+        stored, held = tuple(self.store.snapshots(fragment)), self.replica.state(fragment)
+        return (SnapshotInfo(held.version, held.digest),) if held and not stored else stored
 
     async def read_merge(self, fragment: int, version: int, digest: str) -> Body | None:
         """A merge payload to be sent. A large one is asked for in chunks and sent from its file."""
@@ -302,9 +286,8 @@ class NodeStorage:
         return await self.disk.run(on_disk, fragment, version, digest)
 
     async def state_body(self, fragment: int, version: int, digest: str) -> Body | None:
-        """A packed state to be sent: from disk without a copy, else from memory, which only what is
-        on offer is worth: each such answer holds a copy until its reader has it.
-        """
+        """Returns a packed state to send, from disk if possible. One in memory is served only if it
+        is on offer, because each such response holds a copy until it is sent."""
         self._note_reader(fragment, version)
         part = await self.disk.run(self.store.state_part, fragment, version, digest)
         if part:
@@ -325,23 +308,19 @@ class NodeStorage:
             return None
         try:
             await self.compute(require_sound, held)
-        except StateDamagedError as error:  # told when it is next built upon
+        except StateDamagedError as error:  # raised again by the next merge
             logger.warning("%s", error)
             return None
         return held
 
     def _note_reader(self, fragment: int, version: int) -> None:
-        """Somebody wants the state of this version, and then the merges after it; strangers may
-        name any.
-        """
+        """Leases this state and the merges after it. The version is untrusted input."""
         held = self.replica.state(fragment)
         if held and held.version - LEASE_MERGES_MAX <= version <= held.version:
             self._read_at[fragment][version] = asyncio.get_running_loop().time()
 
     def _leased(self, fragment: int, newest: int) -> tuple[int, ...]:
-        """Versions whose states, and the merges after them, are being read; the latest read
-        first.
-        """
+        """Expires old leases and returns the leased versions, most recently read first."""
         now, read_at = asyncio.get_running_loop().time(), self._read_at[fragment]
         for version in list(read_at):
             if now > read_at[version] + LEASE_S or version < newest - LEASE_MERGES_MAX:
@@ -358,9 +337,9 @@ class NodeStorage:
         *,
         unvouched: bool = False,
     ) -> list[Chain | None]:
-        """Loads what an earlier life left: states into the replica, and their chains. Blocks.
+        """Loads the saved states into the replica and returns their chains. Blocks.
 
-        An `unvouched` state at another version than 0 is of use where each node makes its own.
+        `unvouched` accepts states without a record, for runs in which each node computes its own.
         """
         return [
             self._resume(p, run_id, digest, signer, unvouched)
@@ -386,14 +365,14 @@ class NodeStorage:
         self.disk.save(name, self.store.save_json, name, dict(value))
 
     def load_json(self, name: str) -> Any:
-        """Blocks."""
+        """Reads what `save_json` wrote. Blocks."""
         return self.store.load_json(name)
 
     def save_peers(self, addresses: Mapping[PeerId, Sequence[str]]) -> None:
         self.save_json("peers", {peer: list(each) for peer, each in addresses.items()})
 
     def load_peers(self) -> dict[PeerId, tuple[str, ...]]:
-        """The addresses of other nodes that an earlier life knew. Blocks."""
+        """Returns the peer addresses that were saved before the restart. Blocks."""
         match self.store.load_json("peers"):
             case dict(kept):
                 lists = {p: each for p, each in kept.items() if isinstance(each, list)}
@@ -401,7 +380,7 @@ class NodeStorage:
         return {}
 
     async def measure_disk(self, directory: Path) -> None:
-        """Brings `bytes_on_disk` up to date, unless the disk refuses to be looked at."""
+        """Updates `bytes_on_disk`, unless the directory cannot be read."""
         with suppress(OSError):
             named = await self.disk.run(_bytes_below, directory)
             self.bytes_on_disk = named + self.store.scratch.num_bytes

@@ -1,27 +1,28 @@
-"""A state of which not all has arrived yet, on disk.
+"""The files of a partly downloaded state.
 
-    VERSION.part     its bytes, each chunk in its place
-    VERSION.chunks   which chunks those are, with their digests
+    VERSION.part     its bytes, each chunk at its offset
+    VERSION.chunks   the offsets and digests of the chunks written
 
-Unlike the files of the log it must survive a crash but is of no use half: each chunk is written
-into its place, then its digest is noted; what was noted and does not read is fetched again.
+A chunk is written before its digest. One that fails its digest after a crash is fetched again.
 
 All calls block.
 """
 
 import hashlib
-import logging
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pdiloco.errors import StoreError
-from p2pdiloco_daemon.storage.files import disk_access, read_small, versioned, versions_in
+from p2pdiloco_daemon.storage.files import (
+    disk_access,
+    logging_store_errors,
+    read_small,
+    versioned,
+    versions_in,
+)
 from p2pdiloco_daemon.storage.replica import Buffer
 from p2pdiloco_daemon.storage.scratch import release
-
-logger = logging.getLogger(__name__)
 
 _HEAD = struct.Struct("<4sQ32s")
 """Begins VERSION.chunks: magic, bytes of the whole, digest of the state."""
@@ -32,7 +33,7 @@ _NOTE = struct.Struct("<QI16s")
 
 @dataclass(frozen=True, slots=True)
 class PartInfo:
-    """A state of which something has arrived."""
+    """Identifies a partly downloaded state."""
 
     version: int
     state_digest: str
@@ -55,9 +56,7 @@ class PartFiles:
             notes.write_bytes(_HEAD.pack(_MAGIC, part.num_bytes, digest))
 
     def save_chunk(self, fragment: int, version: int, offset: int, chunk: Buffer) -> None:
-        """Keep a chunk of the state that was begun. Not synced: a power cut costs a second fetch
-        of what did not get there.
-        """
+        """Saves a chunk without syncing: a power cut only costs fetching it again."""
         body = self._body(fragment, version)
         note = _NOTE.pack(offset, len(chunk), _chunk_digest(chunk))
         with disk_access(body):
@@ -68,7 +67,7 @@ class PartFiles:
                 file.write(note)
 
     def info(self, fragment: int) -> PartInfo | None:
-        """Of which state something is kept."""
+        """Returns the state that is partly on disk, if any."""
         for version in reversed(versions_in(self._folders[fragment], "chunks")):
             notes = read_small(self._notes(fragment, version))
             if notes and len(notes) >= _HEAD.size:
@@ -77,31 +76,25 @@ class PartFiles:
                     return PartInfo(version, digest.hex(), num_bytes)
         return None
 
-    def read(self, fragment: int, part: PartInfo, place: memoryview) -> list[tuple[int, int]]:
-        """Put what is kept of the state into its place; returns (offset, bytes) of each chunk that
-        is as it was noted.
-        """
+    def read(self, fragment: int, part: PartInfo, buffer: memoryview) -> list[tuple[int, int]]:
+        """Reads the saved chunks into `buffer`. Returns (offset, size) of each intact one."""
         notes = read_small(self._notes(fragment, part.version)) or b""
         body = self._body(fragment, part.version)
         found: dict[int, int] = {}
         whole = (len(notes) - _HEAD.size) // _NOTE.size * _NOTE.size
-        try:
-            with disk_access(body), body.open("rb", buffering=0) as file:
-                for note in _NOTE.iter_unpack(notes[_HEAD.size :][: max(0, whole)]):
-                    offset, size, digest = note
-                    if offset + size > len(place):
-                        continue
-                    chunk = place[offset : offset + size]
-                    file.seek(offset)
-                    if file.readinto(chunk) == size and _chunk_digest(chunk) == digest:
-                        found[offset] = size
-                        release(chunk)
-        except StoreError as error:
-            logger.warning("%s", error)
+        with logging_store_errors(), disk_access(body), body.open("rb", buffering=0) as file:
+            for offset, size, digest in _NOTE.iter_unpack(notes[_HEAD.size :][: max(0, whole)]):
+                if offset + size > len(buffer):
+                    continue
+                chunk = buffer[offset : offset + size]
+                file.seek(offset)
+                if file.readinto(chunk) == size and _chunk_digest(chunk) == digest:
+                    found[offset] = size
+                    release(chunk)
         return sorted(found.items())
 
     def drop(self, fragment: int) -> None:
-        """Forget a state that was begun; the one who reads it has it open still."""
+        """Deletes the fragment's partial download. Open readers are not affected."""
         folder = self._folders[fragment]
         with disk_access(folder):
             for kind in ("part", "chunks"):

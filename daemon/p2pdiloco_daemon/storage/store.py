@@ -1,39 +1,39 @@
 """The node's directory: per fragment a log of merges with a snapshot now and then.
 
     DIR/lock                           the daemon that owns the directory (flock; holds its pid)
-    DIR/NAME.json                      small things of the node: the ledger, ...
+    DIR/NAME.json                      small node state, such as the ledger
     DIR/fragments/P/VERSION.snapshot   a packed state and the merge record that made it
     DIR/fragments/P/VERSION.merge      a merge payload and its record
     DIR/fragments/P/records            the newest records whose merges are gone
     DIR/fragments/P/VERSION.part, VERSION.chunks   a state that is arriving, see `part_files`
 
-Restart and join are the same thing: take the newest snapshot that reads, apply the merges after it.
-A file appears whole or not at all (written beside its place, synced, renamed). A file that was
-damaged later is noticed by its digests and skipped with a warning: the next older snapshot and a
-longer replay give the same state. Only merges after the oldest kept snapshot are kept, so the disk
-stays bounded: 2 snapshots and the merges since, beside what `leased` readers still want.
+Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
+atomic. A damaged file fails its digests and is skipped with a warning: an older snapshot and a
+longer replay give the same state. Disk use is bounded by 2 snapshots and the merges since the older
+one, plus what readers have leased.
 
 All calls block; the shell makes them in a thread. Records are opaque bytes here.
 """
 
 import json
-import logging
 import re
 import struct
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import MappingProxyType, TracebackType
+from types import MappingProxyType
 from typing import BinaryIO, Self, TypeAlias
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco_bootstrap.serving import FilePart
 from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,
     lock_directory,
+    logging_store_errors,
     read_body,
     read_head,
     read_large_body,
@@ -54,8 +54,6 @@ from p2pdiloco_daemon.storage.replica import (
     unpack_state,
 )
 from p2pdiloco_daemon.storage.scratch import Scratch
-
-logger = logging.getLogger(__name__)
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
@@ -83,20 +81,11 @@ class StoredFragment:
 
     state: FragmentState
     record: bytes | None
-    """Of the merge that made `state`; None at genesis."""
+    """The record of the merge that made `state`; None at genesis."""
     merges: tuple[StoredMerge, ...]
     earlier: tuple[bytes, ...] = ()
     """Records below `record`, oldest first, one for each version; not `record`. The caller checks
     that they lead to it."""
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotInfo:
-    """The newest snapshot, as a donor offers it."""
-
-    version: int
-    state_digest: str
-    record: bytes | None
 
 
 class Store:
@@ -130,9 +119,9 @@ class Store:
         if read_only:
             return
         kept = max_snapshots + LEASED_MAX
-        self._sound: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
-        """Digests of the states that were read and found whole last."""
-        self._sound_merges: deque[str] = deque(maxlen=kept * num_fragments)
+        self._verified: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
+        """The digests of the states that were verified most recently."""
+        self._verified_merges: deque[str] = deque(maxlen=kept * num_fragments)
         self._lock = None if is_locked else lock_directory(directory)
         try:
             self._prepare_folders()
@@ -158,12 +147,7 @@ class Store:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def save_snapshot(
@@ -173,10 +157,10 @@ class Store:
         leased: Sequence[int] = (),
         missed: Mapping[int, bytes] = MappingProxyType({}),
     ) -> None:
-        """Keep a state and the record that made it; then drop what is older than needed.
+        """Saves a state with its record, then prunes older files.
 
-        Of `leased` versions the merges after them stay, and of the first ones the snapshots.
-        `missed` are records of merges that could not be written, by version.
+        Merges after `leased` versions are kept, as are the snapshots of the first `LEASED_MAX`.
+        `missed` are the records of merges that could not be written, by version.
         """
         self._write_snapshot(state, record)
         if missed:
@@ -191,11 +175,10 @@ class Store:
         following: Mapping[int, bytes],
         missed: Mapping[int, bytes] = MappingProxyType({}),
     ) -> None:
-        """Begin the log anew at this state: another lineage has won, or the own state was damaged.
+        """Restarts the log at this state, after another lineage won or our state was damaged.
 
-        Of what is here and was `missed`, what lies on the lineage stays: records below those of
-        `earlier`, and merges that `following` has the records of, by version. A crash leaves the
-        log as it was, or this state.
+        Saved and `missed` records older than `earlier` are kept, as are merges whose records are in
+        `following`. A crash leaves either the old log or this state.
         """
         p = state.fragment
         known = self._records(p) | dict(missed)
@@ -251,9 +234,9 @@ class Store:
         return None
 
     def snapshots(self, fragment: int) -> list[SnapshotInfo]:
-        """The snapshots whose heads read, newest first."""
+        """Lists the snapshots with a readable head, newest first."""
         return [
-            SnapshotInfo(version, entry.digest, entry.record or None)
+            SnapshotInfo(version, entry.digest)
             for version in reversed(self._versions(fragment, "snapshot"))
             if (entry := self._entry(fragment, version, "snapshot"))
         ]
@@ -261,21 +244,18 @@ class Store:
     def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         """A kept state; None if that one is not here or is damaged."""
         entry = self._entry(fragment, version, "snapshot")
-        if entry is None or entry.digest != digest:
-            return None
-        return self._state(fragment, entry)
+        return self._state(fragment, entry) if entry and entry.digest == digest else None
 
     def state_part(self, fragment: int, version: int, digest: str) -> FilePart | None:
-        """Where a kept state lies, packed; None if that one is not here or is damaged. Reads all of
-        it the first time only: a large state is asked for in a thousand pieces.
-        """
+        """Locates a packed state, or returns None if it is missing or damaged. It is verified only
+        the first time, since a large state is requested in a thousand pieces."""
         entry = self._entry(fragment, version, "snapshot")
         if entry is None or entry.digest != digest:
             return None
-        if digest not in self._sound[fragment]:
+        if digest not in self._verified[fragment]:
             if self._state(fragment, entry) is None:
                 return None
-            self._sound[fragment].append(digest)
+            self._verified[fragment].append(digest)
         return FilePart(entry.path, entry.body_offset, entry.body_bytes)
 
     def merge_part(self, fragment: int, version: int, digest: str) -> FilePart | None:
@@ -283,10 +263,10 @@ class Store:
         entry = self._entry(fragment, version, "merge")
         if entry is None or entry.digest != digest:
             return None
-        if digest not in self._sound_merges:
+        if digest not in self._verified_merges:
             if self._payload(entry) is None:
                 return None
-            self._sound_merges.append(digest)
+            self._verified_merges.append(digest)
         return FilePart(entry.path, entry.body_offset, entry.body_bytes)
 
     def read_merge(self, fragment: int, version: int, digest: str) -> bytes | None:
@@ -294,23 +274,20 @@ class Store:
         entry = self._entry(fragment, version, "merge")
         return self._payload(entry) if entry and entry.digest == digest else None
 
-    # ---------------------------------------------------------------- small things
+    # ---------------------------------------------------------------- JSON files
 
     def save_json(self, name: str, value: Json) -> None:
-        """Keep a small thing under a name."""
         write_whole(self._json_path(name), json.dumps(value, indent=1).encode(), [])
 
     def load_json(self, name: str) -> Json:
-        """What was kept under the name; None if nothing was or it is damaged."""
+        """Returns the saved value, or None if it is missing or damaged."""
         path = self._json_path(name)
         try:
-            with disk_access(path):
+            with logging_store_errors(), disk_access(path):
                 loaded: Json = json.loads(path.read_bytes()) if path.exists() else None
                 return loaded
         except (ValueError, RecursionError) as error:
             warn_skipped(path, f"is not JSON ({error})")
-        except StoreError as error:
-            logger.warning("%s", error)
         return None
 
     def _json_path(self, name: str) -> Path:
@@ -339,16 +316,16 @@ class Store:
                 self._path(fragment, version, "merge").unlink()
 
     def _records(self, fragment: int) -> dict[int, bytes]:
-        """By version, of merges that are here or were."""
+        """Returns the records of saved and pruned merges, by version."""
         entry = self._read_entry(self._fragments[fragment] / "records", fragment, 0)
         body = entry and read_body(entry)
         records: dict[int, bytes] = {}
         if entry and body and payload_digest(body) == entry.digest:
-            place = 0
-            while place < len(body):
-                version, size = _RECORD_HEAD.unpack_from(body, place)
-                place += _RECORD_HEAD.size + size
-                records[version] = body[place - size : place]
+            offset = 0
+            while offset < len(body):
+                version, size = _RECORD_HEAD.unpack_from(body, offset)
+                offset += _RECORD_HEAD.size + size
+                records[version] = body[offset - size : offset]
         for version in self._versions(fragment, "merge"):
             if merge := self._entry(fragment, version, "merge"):
                 records[version] = merge.record
@@ -366,33 +343,25 @@ class Store:
         return self._read_entry(self._path(fragment, version, kind), fragment, version)
 
     def _read_entry(self, path: Path, fragment: int, version: int) -> Entry | None:
-        if not path.exists():
-            return None
-        try:
-            return read_head(path, fragment, version)
-        except StoreError as error:
-            logger.warning("%s", error)
-            return None
-
-    def _merge_entries(self, fragment: int, version: int) -> Iterator[Entry]:
-        """The merges from `version` + 1 on, until one is missing."""
-        while entry := self._entry(fragment, version + 1, "merge"):
-            yield entry
-            version += 1
+        with logging_store_errors():
+            return read_head(path, fragment, version) if path.exists() else None
+        return None
 
     def _records_before(self, fragment: int, version: int) -> tuple[bytes, ...]:
-        """Of the versions below, down to the first that is missing or damaged."""
+        """Returns the records below `version`, back to the first that is missing or damaged."""
         known, records = self._records(fragment), list[bytes]()
         while record := known.get(version - len(records) - 1):
             records.append(record)
         return tuple(reversed(records))
 
     def _merges_after(self, fragment: int, version: int) -> Iterator[StoredMerge]:
-        for entry in self._merge_entries(fragment, version):
+        """Yields the merges after `version`, until one is missing or damaged."""
+        while entry := self._entry(fragment, version + 1, "merge"):
             payload = self._payload(entry)
             if payload is None:
                 return
-            yield StoredMerge(entry.version, entry.record, payload)
+            version += 1
+            yield StoredMerge(version, entry.record, payload)
 
     def _payload(self, entry: Entry) -> bytes | None:
         payload = read_body(entry)

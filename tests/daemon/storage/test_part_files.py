@@ -13,8 +13,8 @@ def parts(tmp_path: Path) -> PartFiles:
 
 
 def kept_of(parts: PartFiles, part: PartInfo = PART) -> tuple[list[tuple[int, int]], bytes]:
-    place = bytearray(part.num_bytes)
-    return parts.read(0, part, memoryview(place)), bytes(place)
+    buffer = bytearray(part.num_bytes)
+    return parts.read(0, part, memoryview(buffer)), bytes(buffer)
 
 
 def test_chunks_of_a_state_come_back_after_a_crash(tmp_path: Path) -> None:
@@ -42,9 +42,9 @@ def test_a_chunk_that_was_half_written_is_fetched_again(
     parts.save_chunk(0, 8, 4, b"efgh")
     path = tmp_path / f"0000000008.{kind}"
     path.write_bytes(path.read_bytes()[:length])
-    found, place = kept_of(parts)
+    found, buffer = kept_of(parts)
     assert {(0, 4): b"abcd", (4, 4): b"efgh"}.keys() >= set(found)
-    assert all(place[offset : offset + size] in b"abcdefgh" for offset, size in found)
+    assert all(buffer[offset : offset + size] in b"abcdefgh" for offset, size in found)
 
 
 def test_another_state_takes_the_place_of_the_one_that_was_begun(parts: PartFiles) -> None:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco_daemon.storage.files import Entry, lock_directory
 from p2pdiloco_daemon.storage.replica import (
@@ -17,7 +18,7 @@ from p2pdiloco_daemon.storage.replica import (
     pack_state,
     payload_digest,
 )
-from p2pdiloco_daemon.storage.store import SnapshotInfo, Store
+from p2pdiloco_daemon.storage.store import Store
 
 SIZE = 50
 
@@ -84,7 +85,7 @@ def test_the_record_of_the_snapshot_comes_back(store: Store) -> None:
     store.save_snapshot(state_at(1), record_at(1))
     found = store.load(0)
     assert found is not None and found.record == record_at(1)
-    assert store.snapshots(0)[0] == SnapshotInfo(1, state_at(1).digest, record_at(1))
+    assert store.snapshots(0)[0] == SnapshotInfo(1, state_at(1).digest)
 
 
 def test_the_disk_stays_bounded(store: Store, tmp_path: Path) -> None:
