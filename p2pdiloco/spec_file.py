@@ -1,4 +1,4 @@
-"""The run spec as a person writes it, in TOML, and what is wrong with it in words."""
+"""Reads a run spec from TOML, and explains its errors."""
 
 import difflib
 import json
@@ -203,7 +203,7 @@ def _section_at(table: tuple[str | int, ...]) -> type[BaseModel]:
 
 
 def _section_type(section: type[BaseModel], name: str) -> type[BaseModel] | None:
-    """None also for a place in a list of tables."""
+    """Returns the model of a sub-table, or None for any other key or a list index."""
     field = section.model_fields.get(name)
     annotation = field.annotation if field else None
     for candidate in (annotation, *get_args(annotation)):

@@ -71,7 +71,7 @@ def fork_daemon(
     with open(told, "rb") as answer:
         with written_order(arguments, network, {**os.environ, **environment}) as asked:
             fds = [pid_fd, log_fd, asked.fileno(), log_fd, supervisor_pipe()]
-            order(_server()[1], "p2pdiloco_daemon.demo.forked_command", fds)
+            order(_server()[1], "p2pdiloco_daemon.cli.forked", fds)
         os.close(pid_fd)
         readable, _, _ = select.select([answer], [], [], FORK_S)
         assert readable, f"no daemon was forked within {FORK_S:.0f} s"

@@ -110,7 +110,7 @@ class Daemon:
         self.machine = machine
         self.log = directory.with_suffix(".log")
         home = directory.parent / "home"
-        environment = {"HOME": str(home), "PYTHONUNBUFFERED": "1"}
+        environment = {"HOME": str(home), "XDG_DATA_HOME": "", "PYTHONUNBUFFERED": "1"}
         self.process: ForkedDaemon | subprocess.Popen[bytes]
         with self.log.open("ab") as log:
             if sys.platform == "linux":

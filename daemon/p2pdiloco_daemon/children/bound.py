@@ -2,9 +2,9 @@
 
     python -P -m p2pdiloco_daemon.children.bound PARENT_PID MODULE ARGUMENTS...
 
-runs a module as `python -m` does. It binds itself first: to import torch takes seconds of a core,
-minutes on a busy machine, in which nothing else would tell it that its parent was killed. On Linux
-the kernel then ends it in the middle of anything; elsewhere the module itself must look.
+runs a module as `python -m` does. It binds itself first, because the parent may be killed during
+the import of torch, which takes minutes on a busy machine. On Linux the kernel then kills it with
+its parent; elsewhere the module itself must check.
 """
 
 import ctypes
@@ -17,9 +17,9 @@ _PR_SET_PDEATHSIG = 1
 
 
 def bound_command(module: str, *arguments: str) -> list[str]:
-    """What a process executes to have `module` run in a child that does not outlive it.
+    """Returns the command that runs `module` in a child that does not outlive this process.
 
-    The thread that starts the child must live as long as the child: the kernel goes by threads.
+    The starting thread must live as long as the child, because the kernel tracks the thread.
     """
     return [
         sys.executable,
@@ -30,14 +30,14 @@ def bound_command(module: str, *arguments: str) -> list[str]:
 
 
 def bind_to(parent: int) -> bool:
-    """This process to its parent; False if that was gone already."""
+    """Makes this process die with its parent. Returns False if the parent is already gone."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     return os.getppid() == parent
 
 
 def unbind() -> None:
-    """For a process that notices by itself that its parent is gone, and then has things to do."""
+    """Undoes `bind_to`, for a process that detects its parent's exit and then cleans up."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, 0, 0, 0, 0)
 
 

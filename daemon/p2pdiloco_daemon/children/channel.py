@@ -1,4 +1,4 @@
-"""How the daemon and a process of its own speak: frames over a socket pair.
+"""Frames the messages between the daemon and a child process, for a socket pair.
 
 A frame is four bytes big-endian length and a msgpack list `[name of the message, its fields in
 order]`. The messages themselves are dataclasses of `learner.messages` and `rollouts.messages`.
@@ -25,11 +25,10 @@ M = TypeVar("M")
 
 
 class ChannelError(P2PDilocoError):
-    """Bytes on the control socket that are no message: end the process at the other end."""
+    """The control socket carried an invalid message; the other process should be ended."""
 
 
 def pack(message: "DataclassInstance") -> bytes:
-    """One frame."""
     values = [getattr(message, field.name) for field in fields(message)]
     body = msgpack.packb([type(message).__name__, *values])
     assert len(body) <= MESSAGE_BYTES_MAX, f"{type(message).__name__} of {len(body)} bytes"

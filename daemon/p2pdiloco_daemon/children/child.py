@@ -1,7 +1,7 @@
-"""A child process of the daemon, with a control socket and shared memory: started, heard, ended.
+"""Starts and stops a child process that has a control socket and shared memory.
 
-It has a session of its own, so that a Ctrl-C in the terminal reaches the daemon only, and is killed
-with all that it started. Not here: what is said over the socket; `keeper` starts another one.
+It runs in its own session, so that Ctrl-C in the terminal reaches only the daemon, and it is killed
+together with its descendants. `keeper` restarts it.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ EXIT_S = 10.0
 """How long a process may take to end after it closed its socket; torch is slow to go, too."""
 
 STDERR_TAIL_BYTES = 8192
-"""What is kept of its last words; a traceback through torch is about 4 KB."""
+"""How much of the end of stderr is kept; a traceback through torch is about 4 KB."""
 
 C = TypeVar("C", bound="DataclassInstance")
 """The commands that it takes."""
@@ -38,10 +38,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Child(Generic[C]):
-    """One process: the daemon's end of its control socket, and its last words."""
+    """A process, the daemon's end of its control socket, and the tail of its stderr."""
 
     name: str
-    """As a sentence begins with it."""
+    """The subject of log messages, such as "the learner process"."""
     process: asyncio.subprocess.Process | ForkedProcess
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
@@ -53,7 +53,7 @@ class Child(Generic[C]):
 
     @property
     def num_unsent(self) -> int:
-        """Bytes of commands that wait for it to read those before them."""
+        """The bytes of commands in the socket's write buffer."""
         return self.writer.transport.get_write_buffer_size()
 
     def send(self, command: C) -> None:
@@ -67,10 +67,10 @@ class Child(Generic[C]):
             self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
 
     def last_words(self) -> str:
-        """How the process ended and the end of what it wrote."""
+        """Describes how the process ended, with the last lines of its stderr."""
         code = self.process.returncode
         if code is not None and code < 0:
-            how = f"killed by {_named(-code)}"
+            how = f"killed by {_signal_name(-code)}"
             if self.was_killed_here:
                 how += f" by its node, which it had left {EXIT_S:.0f} s before"
             elif -code == signal.SIGKILL:
@@ -88,7 +88,7 @@ class Child(Generic[C]):
         return True
 
     async def end(self, asked_s: float) -> None:
-        """Waits for a process that was asked to stop, then makes it."""
+        """Gives the process `asked_s` to exit, then terminates it, then kills it."""
         if not await self.ends_within(asked_s):
             with suppress(ProcessLookupError):
                 self.process.terminate()
@@ -96,13 +96,13 @@ class Child(Generic[C]):
                 self.kill()
 
     def kill(self) -> None:
-        """The process and all that it started."""
+        """Kills the whole process group."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
 
-def _named(number: int) -> str:
-    """A signal; most of the real-time ones have no name."""
+def _signal_name(number: int) -> str:
+    """Most real-time signals have no name, and are given by number."""
     try:
         return signal.Signals(number).name
     except ValueError:
@@ -112,9 +112,7 @@ def _named(number: int) -> str:
 async def start_child(
     name: str, module: str, threads: int, memory_fd: int, forkserver: Forkserver | None
 ) -> Child[C]:
-    """Has a new process run MODULE CONTROL_FD MEMORY_FD, bound to us: forked where that can be,
-    else executed. OSError if it can be neither.
-    """
+    """Runs MODULE CONTROL_FD MEMORY_FD in a bound child, forked if possible. Raises OSError."""
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     try:
@@ -130,11 +128,10 @@ async def start_child(
 async def _forked(
     name: str, module: str, fds: Sequence[int], forkserver: Forkserver | None
 ) -> ForkedProcess | None:
-    """None if that cannot be."""
     if forkserver is None:
         return None
-    said, stderr_end = socket.socketpair()
-    stderr = await reading(said)
+    read_end, stderr_end = socket.socketpair()
+    stderr = await reading(read_end)
     try:
         with stderr_end:
             process = await forkserver.fork(module, stderr_end.fileno(), fds)

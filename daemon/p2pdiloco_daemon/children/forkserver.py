@@ -1,12 +1,10 @@
-"""A process that has imported what a child needs, and forks: the next child is there at once.
+"""A process that preloads a child's imports and forks on request, so that children start at once.
 
-To import torch and transformers keeps a core busy for 5 s and more, at each start of a child and at
-each restart. The forkserver is forked from the daemon, which has imported the half of it for
-itself, before that has a loop or sockets; it imports the rest, and forks for each order.
+Importing torch and transformers takes a core 5 s or more at each start. The forkserver is forked
+from the daemon before that has a loop or sockets, and imports what the daemon has not.
 
-A child becomes the daemon's own: what forked it ends at once, and the daemon is a *subreaper*, to
-which Linux hands orphans. So it is bound to the daemon and waited for as any other. Elsewhere, and
-once the forkserver has died, children are executed instead (`child`).
+It forks twice, and Linux reparents the orphan to the daemon, a *subreaper*, which waits for it as
+for any child. On other systems, or once the forkserver has died, `child` uses exec instead.
 """
 
 import asyncio
@@ -40,10 +38,10 @@ COMMANDS = (
     *PRELOADED,
     "p2pdiloco_daemon.app",
     "p2pdiloco_daemon.rollouts.process",
-    "p2pdiloco_daemon.demo.forked_command",
+    "p2pdiloco_daemon.cli.forked",
     "p2pdiloco_bootstrap.app",
 )
-"""What nodes and first peers need, and what their own forkservers then find imported."""
+"""The modules to preload for forking whole nodes and first peers."""
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ORDER_BYTES = 256
@@ -52,7 +50,7 @@ _FDS_MAX = 8
 
 
 class ForkedProcess:
-    """A process that the forkserver made, with the face of an `asyncio.subprocess.Process`."""
+    """A forked process with the interface of `asyncio.subprocess.Process`."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -93,17 +91,15 @@ class Forkserver:
         self._orders = orders
 
     async def fork(self, module: str, stderr_fd: int, fds: Sequence[int]) -> ForkedProcess:
-        """Has a new process run MODULE FDS... in a session of its own; OSError if that cannot
-        be.
-        """
-        told, pid_end = socket.socketpair()
-        with told:
+        """Runs MODULE FDS... in a new process with its own session, or raises OSError."""
+        reply, pid_end = socket.socketpair()
+        with reply:
             with pid_end:
                 order(self._orders, module, [pid_end.fileno(), stderr_fd, *fds])
-            told.setblocking(False)
+            reply.setblocking(False)
             try:
                 async with asyncio.timeout(FORK_S):
-                    pid = await asyncio.get_running_loop().sock_recv(told, _PID_BYTES)
+                    pid = await asyncio.get_running_loop().sock_recv(reply, _PID_BYTES)
             except TimeoutError:
                 self._orders.close()  # it is not asked again: each would wait as long
                 raise TimeoutError(f"not done within {FORK_S:.0f} s") from None
@@ -113,7 +109,7 @@ class Forkserver:
 
 
 async def reading(source: socket.socket) -> asyncio.StreamReader:
-    """Closes it at its end."""
+    """Returns a reader of the socket, which is closed at EOF."""
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, source)
@@ -121,18 +117,14 @@ async def reading(source: socket.socket) -> asyncio.StreamReader:
 
 
 def order(orders: socket.socket, module: str, fds: Sequence[int]) -> None:
-    """What `serve` takes. `fds` are where the process id will be told, stderr, and those of which
-    the process itself will be told the numbers.
-    """
+    """Asks `serve` to fork. `fds` are a socket for the pid, stderr, and the child's arguments."""
     assert len(module) <= _ORDER_BYTES and len(fds) <= _FDS_MAX
     socket.send_fds(orders, [module.encode()], fds)
 
 
 @contextmanager
 def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkserver | None]:
-    """As long as the block lasts; None where there cannot be one. Before it, nothing may have been
-    opened that a child must not have.
-    """
+    """Yields a forkserver, or None if there can be none. Children inherit files already open."""
     if sys.platform != "linux":
         yield None
         return
@@ -145,7 +137,7 @@ def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkser
             pid = _fork_if_possible()
             if pid == 0:
                 ours.close()
-                _leave_with(partial(serve, theirs, me, preloaded))
+                _run_and_exit(partial(serve, theirs, me, preloaded))
         if pid is None:
             yield None
             return
@@ -158,24 +150,24 @@ def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkser
 
 
 def _fork_if_possible() -> int | None:
-    """Where there may be no more processes, whoever needs one can say so."""
+    """Returns None at the process limit; the error is reported when a child is needed."""
     with suppress(OSError):
         return os.fork()
     return None
 
 
 def adopt_orphans() -> None:
-    """From now on, of all that descend from this process."""
+    """Makes this process the subreaper of its descendants."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def order_sockets() -> tuple[socket.socket, socket.socket]:
-    """An order is a message, whole or not there."""
+    """Returns a socket pair that keeps message boundaries."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
 def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
-    """Until the other end is closed, or `parent`, for whom it forks, is gone."""
+    """Forks children for `parent` until it exits or closes the socket."""
     os.setsid()
     if not bind_to(parent):
         return
@@ -192,28 +184,28 @@ def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
             return
         module = message.decode()
         _import(module)
-        gc.freeze()  # what is here by now, children do not look through: they share its memory
+        gc.freeze()  # the children's collector skips these objects, so their pages stay shared
         if os.fork() == 0:
             orders.close()
-            _fork_for_adoption(partial(_be_child, parent, os.getpid(), module, *fds))
+            _fork_for_adoption(partial(_run_child, parent, os.getpid(), module, *fds))
         os.wait()
         for fd in fds:
             os.close(fd)
 
 
 def _import(module: str) -> None:
-    with suppress(Exception):  # which the child will meet, too, and can say
+    with suppress(Exception):  # the child gets the same error and reports it
         importlib.import_module(module)
 
 
 def _fork_for_adoption(run: Callable[[], None]) -> NoReturn:
-    """Ends at once, whereupon the parent of the forkserver adopts who is to run."""
+    """Forks and exits at once, so that the subreaper adopts the child."""
     if os.fork() == 0:
-        _leave_with(run)
+        _run_and_exit(run)
     os._exit(0)
 
 
-def _be_child(
+def _run_child(
     parent: int, middle: int, module: str, pid_fd: int, stderr_fd: int, *fds: int
 ) -> None:
     """What `python -m` does, once `parent` has adopted this process."""
@@ -238,8 +230,8 @@ def _until_ended(pid: int) -> None:
         os.close(pidfd)
 
 
-def _leave_with(run: Callable[[], None]) -> NoReturn:
-    """Ends this process as Python would, had it been executed for what it runs."""
+def _run_and_exit(run: Callable[[], None]) -> NoReturn:
+    """Calls `run` and exits with the code and output that the interpreter would give."""
     code = 1
     try:
         run()

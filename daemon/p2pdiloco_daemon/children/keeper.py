@@ -1,6 +1,6 @@
-"""Keeps a child process: starts it again whenever it died, until it is stopped.
+"""Supervises a child process, and restarts it with backoff until it is stopped.
 
-What is said to it, and what is to be done beside it, is the subclass's: `learner` and `rollouts`.
+The subclasses in `learner` and `rollouts` define the messages.
 """
 
 import asyncio
@@ -37,12 +37,10 @@ K = TypeVar("K", bound="ChildKeeper")  # type: ignore[type-arg]
 
 
 class ChildKeeper(ABC, Generic[C, M]):
-    """At most one process lives at a time. `goodbye` asks it to end, for which it has `asked_s`
-    seconds before it is made to.
-    """
+    """Runs one process at a time. After `goodbye` it has `asked_s` to exit before SIGTERM."""
 
     name: str
-    """As a sentence begins with it."""
+    """The subject of log messages, such as "the learner process"."""
     module: str
     messages: Sequence[type[M]]
     goodbye: C
@@ -53,18 +51,17 @@ class ChildKeeper(ABC, Generic[C, M]):
         self._memory_fd = memory_fd
         self._forkserver = forkserver
         self._child: Child[C] | None = None
-        self._given_up: str | None = None
-        """Why the present life was ended from here."""
+        self._kill_reason: str | None = None
+        """Why the daemon killed the current process."""
         self._stopping = asyncio.Event()
         self._ended = asyncio.Event()
 
     @property
     def pid(self) -> int | None:
-        """Of the living process."""
         return self._child.process.pid if self._child else None
 
     async def keep_alive(self) -> None:
-        """One life after the other, until `stop`."""
+        """Runs and restarts the process until `stop`."""
         deaths, delay_s, loop = 0, 0.0, asyncio.get_running_loop()
         try:
             while not self._stopping.is_set():
@@ -95,8 +92,8 @@ class ChildKeeper(ABC, Generic[C, M]):
                 self._child.kill()
 
     def _give_up(self, child: Child[C], reason: str) -> None:
-        """Ends a process that does not end by itself; then it counts as one that died of this."""
-        self._given_up = reason
+        """Kills a hung process, and reports `reason` as the cause of its death."""
+        self._kill_reason = reason
         child.kill()
 
     @abstractmethod
@@ -105,7 +102,7 @@ class ChildKeeper(ABC, Generic[C, M]):
 
     @abstractmethod
     async def _deliver(self, child: Child[C], message: M) -> None:
-        """A message came."""
+        """Handles a message from the process."""
 
     @abstractmethod
     async def _accompany(self, child: Child[C]) -> None:
@@ -113,14 +110,14 @@ class ChildKeeper(ABC, Generic[C, M]):
 
     @abstractmethod
     def _tell_death(self, reason: str, restart_in_s: float) -> None:
-        """It ended, and not because of `stop`."""
+        """Reports an exit that `stop` did not cause."""
 
     @abstractmethod
     def _life_over(self, reason: str) -> None:
-        """A life has ended, however."""
+        """Cleans up after any exit of the process."""
 
     async def _live(self) -> str:
-        """One life of the process; returns why it ended."""
+        """Runs the process once, and returns why it ended."""
         try:
             child = await self._started()
         except OSError as error:
@@ -128,7 +125,7 @@ class ChildKeeper(ABC, Generic[C, M]):
         reason = f"{self.name} was left"
         if child is None:
             return reason
-        self._child, self._given_up = child, None
+        self._child, self._kill_reason = child, None
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(child.keep_last_words(), name=f"{self.name}: stderr")
@@ -136,13 +133,13 @@ class ChildKeeper(ABC, Generic[C, M]):
                 child.send(self._greeting())
                 if self._stopping.is_set():
                     child.kill()
-                problem = await self._hear(child)
+                problem = await self._receive(child)
                 beside.cancel()
                 if problem is None:
                     child.was_killed_here = not await child.ends_within(EXIT_S)
                 child.kill()
             await child.process.wait()
-            reason = self._given_up or problem or await self._cause_of_death(child)
+            reason = self._kill_reason or problem or await self._cause_of_death(child)
         finally:
             child.kill()
             self._child = None
@@ -166,8 +163,8 @@ class ChildKeeper(ABC, Generic[C, M]):
             starting.cancel()
             stopping.cancel()
 
-    async def _hear(self, child: Child[C]) -> str | None:
-        """Until the process closes its socket, or says what cannot be understood (returned)."""
+    async def _receive(self, child: Child[C]) -> str | None:
+        """Delivers messages until the socket closes. Returns the error if one is invalid."""
         reader: MessageReader[M] = MessageReader(self.messages)
         try:
             while data := await child.reader.read(READ_BYTES):
@@ -182,9 +179,8 @@ class ChildKeeper(ABC, Generic[C, M]):
 
 @asynccontextmanager
 async def kept_alive(make: Callable[[int], K], sizes: Sequence[int]) -> AsyncIterator[K]:
-    """What `make` makes of a shared memory file for vectors of these sizes, with its process, as
-    long as the block lasts. An exception in the block or in an event leaves as an ExceptionGroup.
-    """
+    """Runs the keeper that `make` builds from a shared memory file for vectors of these sizes. An
+    exception in the block or in an event handler is raised as an ExceptionGroup."""
     memory_fd = open_memory_file(memory_bytes(sizes))
     try:
         keeper = make(memory_fd)

@@ -57,7 +57,7 @@ def memory_bytes(fragment_sizes: Sequence[int]) -> int:
 
 
 def open_memory_file(num_bytes: int) -> int:
-    """Descriptor of `num_bytes` zeros that no directory names and that end with their users."""
+    """Returns the descriptor of an anonymous file of `num_bytes` zeros."""
     if hasattr(os, "memfd_create"):
         fd = os.memfd_create("p2pdiloco-learner")
     else:

@@ -1,4 +1,4 @@
-"""`p2pdiloco bootstrap FILE`: makes a run of its description and runs its first peer."""
+"""`p2pdiloco bootstrap FILE`: signs a run's spec and runs its first peer."""
 
 import argparse
 import asyncio
@@ -24,7 +24,7 @@ from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 
 if TYPE_CHECKING:
-    from p2pdiloco_bootstrap.app import BootstrapOptions, FirstPeer
+    from p2pdiloco_bootstrap.app import BootstrapOptions
 
 PORT = 8600
 """TCP port of the first peer: one fixed number to open or forward."""
@@ -106,7 +106,7 @@ async def serve(
         files=files,
     )
     with stop_signals(arguments.supervisor_fd) as stop:
-        keeping = asyncio.create_task(_keep_up(options, owner, signed), name="first peer")
+        keeping = asyncio.create_task(_supervise(options, owner, signed), name="first peer")
         stopping = asyncio.create_task(stop.wait(), name="stop")
         await asyncio.wait((keeping, stopping), return_when=asyncio.FIRST_COMPLETED)
         keeping.cancel()
@@ -116,8 +116,8 @@ async def serve(
             keeping.result()
 
 
-async def _keep_up(options: "BootstrapOptions", owner: Identity, signed: SignedSpec) -> None:
-    """The first peer, and another one whenever its p2pd has ended; never returns."""
+async def _supervise(options: "BootstrapOptions", owner: Identity, signed: SignedSpec) -> None:
+    """Runs the first peer, and restarts it whenever its p2pd exits. It never returns."""
     from p2pdiloco_bootstrap.app import running_bootstrap
     from p2pdiloco_daemon.network import Deaths, first_start_failed, reason_of
 
@@ -135,32 +135,21 @@ async def _keep_up(options: "BootstrapOptions", owner: Identity, signed: SignedS
                 reason = reason_of(error)
             else:
                 was_up = True
-                for line in _welcome(signed, invite, addresses):
-                    print(line, flush=True)
-                # whoever has the invite looks for us at the same port
-                options = dataclasses.replace(options, port=_port_of(addresses[0]))
-                reason = await _end_of(peer)
+                print(*_welcome(signed, invite, addresses), sep="\n", flush=True)
+                # The invite names this port, so a restart must reuse it.
+                port = int(addresses[0].partition("/tcp/")[2].split("/")[0])
+                options = dataclasses.replace(options, port=port)
+                try:
+                    await peer.watch()
+                except OSError as error:
+                    reason = str(error)
         delay_s = deaths.one_more(reason, loop.time() - started)
         print(f"{reason}; it is started again", file=sys.stderr, flush=True)
         await asyncio.sleep(delay_s)
 
 
-async def _end_of(peer: "FirstPeer") -> str:
-    """Why it is over with it, once it is."""
-    try:
-        await peer.watch()
-    except OSError as error:
-        return str(error)
-
-
-def _port_of(address: str) -> int:
-    """/ip4/192.0.2.7/tcp/8600/p2p/... -> 8600"""
-    parts = address.split("/")
-    return int(parts[parts.index("tcp") + 1])
-
-
 def _welcome(signed: SignedSpec, invite: str, addresses: Sequence[str]) -> list[str]:
-    """What the owner needs to know; the invite alone on a line, to be copied."""
+    """Returns the start-up message. The invite has a line of its own, for copying."""
     own = " --data FOLDER" if signed.spec.data.source == "own" else ""
     return [
         f"run {signed.spec.name}, id {signed.run_id}",

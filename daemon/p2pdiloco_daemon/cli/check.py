@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import read_spec_file
+from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.genesis import Order, check_draft
 from p2pdiloco_daemon.libraries import quiet_libraries
 
@@ -29,7 +30,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
     parser.add_argument(
         "--examples",
-        type=_example_count,
+        type=count_of("examples"),
         metavar="N",
         help="only print the first N examples, as JSON lines with text, input_ids and labels",
     )
@@ -69,9 +70,3 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
         print(json.dumps(row, ensure_ascii=not sys.stdout.isatty()))
     for line in [*inputs.report.lines(), *(f"warning: {each}" for each in inputs.warnings)]:
         print(line, file=sys.stderr)
-
-
-def _example_count(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= sys.maxsize:
-        raise argparse.ArgumentTypeError(f"expected a number of examples from 1, got {text!r}")
-    return int(text)

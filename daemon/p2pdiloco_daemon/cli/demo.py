@@ -6,7 +6,6 @@ import json
 import os
 import shutil
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
@@ -15,6 +14,7 @@ from p2pdiloco_daemon.children.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.cli.directories import data_directory
 from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.cli.new import write_draft
+from p2pdiloco_daemon.cli.numbers import count_of, positive_number_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
 from p2pdiloco_daemon.demo.directory import claim_demo_directory
 from p2pdiloco_daemon.demo.display import Display
@@ -33,7 +33,7 @@ _SYNC: dict[str, dict[str, object]] = {
     "factored": {"strategy": "factored", "quorum": 2, "num_fragments": 1},
     "diloco": {"strategy": "diloco", "num_fragments": 1},
 }
-"""What a demo of each strategy begins with."""
+"""The sync settings of a new demo, by strategy."""
 
 GUESSING = RunSpec(
     name="demo",
@@ -43,22 +43,12 @@ GUESSING = RunSpec(
     sync=SyncSpec(num_fragments=1, inner_steps=4),
     rl=RlSpec(),
 )
-"""What a demo that learns from rollouts begins with."""
+"""The draft of `--task rl`."""
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 _WORD_PROBLEMS = DataSpec(source="files", paths=("word-problems.jsonl",))
 _SPEC_FILE = "run.toml"
-
-
-@dataclass(frozen=True, slots=True)
-class _Places:
-    """Where a demo keeps its things."""
-
-    work: Path
-    checkpoint: Path
-    temporary: bool
-    """Whether `work` goes when all was well."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -72,10 +62,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "again to hurry.",
     )
     parser.add_argument(
-        "--nodes", type=_node_count, default=3, help="how many nodes (default: %(default)s)"
+        "--nodes", type=count_of("nodes", NODES_MAX), default=3, help="how many nodes (default: 3)"
     )
     parser.add_argument(
-        "--minutes", type=_minutes, help="end after this many minutes (default: at Ctrl-C)"
+        "--minutes",
+        type=positive_number_of("minutes"),
+        help="end after this many minutes (default: at Ctrl-C)",
     )
     parser.add_argument(
         "--dir",
@@ -113,36 +105,36 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     for port in range(arguments.port, arguments.port + arguments.nodes):
         require_free("127.0.0.1", port, "--port")
-    places = _make_places(arguments.dir, _draft(arguments))
+    work, is_temporary = _prepare_directory(arguments.dir, _draft(arguments)), arguments.dir is None
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # as `join` has it
     display = Display()
     try:
         with running_forkserver(COMMANDS) as forkserver:
             options = DemoOptions(
-                spec_file=places.work / _SPEC_FILE,
-                directory=places.work,
-                checkpoint=places.checkpoint,
+                spec_file=work / _SPEC_FILE,
+                directory=work,
+                checkpoint=(work.parent if is_temporary else work) / "checkpoint",
                 num_nodes=arguments.nodes,
                 first_port=arguments.port,
                 minutes=arguments.minutes,
                 home=Home(forkserver=forkserver),
             )
             outcome = asyncio.run(run_demo(options, display))
-    except (KeyboardInterrupt, asyncio.CancelledError):  # broken off: nothing is to be looked into
-        if places.temporary:
-            shutil.rmtree(places.work)
+    except (KeyboardInterrupt, asyncio.CancelledError):  # aborted, so the logs are not needed
+        if is_temporary:
+            shutil.rmtree(work)
         raise
     well = all_is_well(outcome)
-    if places.temporary and well:
-        shutil.rmtree(places.work)
+    if is_temporary and well:
+        shutil.rmtree(work)
     else:
-        display.say(f"logs and directories of the nodes: {places.work}")
+        display.say(f"logs and directories of the nodes: {work}")
     print(json.dumps(outcome) if arguments.json else "\n".join(report(outcome)))
     return 0 if well else 1
 
 
 def report(outcome: JsonObject) -> list[str]:
-    """The outcome for a person."""
+    """Formats the outcome for the terminal."""
     tokens = outcome["tokens"]
     first_merge_s = outcome["first_merge_s"]
     first = f", the first after {first_merge_s:.0f} s" if first_merge_s else "; run it longer"
@@ -188,7 +180,7 @@ def _prompt(outcome: JsonObject) -> str:
 
 
 def _draft(arguments: argparse.Namespace) -> RunSpec | None:
-    """Of a new demo; None if nothing was said of it."""
+    """Returns the draft that the options ask for, or None if they ask for none."""
     strategy, task = arguments.strategy, arguments.task
     if task == "chat":
         data = data_of([arguments.data], None) if arguments.data else _WORD_PROBLEMS
@@ -206,51 +198,26 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     return RunSpec(name="demo", sync=SyncSpec.model_validate(_SYNC[strategy or "quorum"]))
 
 
-def _make_places(directory: Path | None, draft: RunSpec | None) -> _Places:
-    """Makes the directories; with a new spec where there is none yet."""
+def _prepare_directory(directory: Path | None, draft: RunSpec | None) -> Path:
+    """Creates the demo's directory, by default a temporary one, and its spec if it has none."""
     try:
-        if directory is None:
-            parent = data_directory() / "demo"
-            parent.mkdir(parents=True, exist_ok=True)
-            places = _Places(
-                Path(tempfile.mkdtemp(prefix="run-", dir=parent)), parent / "checkpoint", True
-            )
-        else:
-            directory.mkdir(parents=True, exist_ok=True)
-            work = directory.resolve()
-            places = _Places(work, work / "checkpoint", False)
-        continues = (places.work / _SPEC_FILE).exists()
-        if not continues and any(places.work.iterdir()):
+        work = directory or data_directory() / "demo"
+        work.mkdir(parents=True, exist_ok=True)
+        work = work.resolve() if directory else Path(tempfile.mkdtemp(prefix="run-", dir=work))
+        continues = (work / _SPEC_FILE).exists()
+        if not continues and any(work.iterdir()):
             raise UserError(
-                f"{places.work} is not empty and holds no demo; name an empty or a new directory"
+                f"{work} is not empty and holds no demo; name an empty or a new directory"
             )
         if continues and draft:
-            raise UserError(
-                f"{places.work} holds a demo already; --strategy and --task are for a new one"
-            )
+            raise UserError(f"{work} holds a demo already; --strategy and --task are for a new one")
         if not continues:
-            write_draft(places.work / _SPEC_FILE, draft or RunSpec(name="demo"))
+            write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo"))
         if draft and draft.data.paths == _WORD_PROBLEMS.paths:
-            write_word_problems(places.work / draft.data.paths[0])
-        claim_demo_directory(places.work, NODES_MAX)
+            write_word_problems(work / draft.data.paths[0])
+        claim_demo_directory(work, NODES_MAX)
     except OSError as error:
         raise UserError(
             f"{error.filename}: cannot be used for the demo ({error.strerror}); name another --dir"
         ) from error
-    return places
-
-
-def _node_count(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= NODES_MAX:
-        raise argparse.ArgumentTypeError(f"expected 1 to {NODES_MAX} nodes, got {text!r}")
-    return int(text)
-
-
-def _minutes(text: str) -> float:
-    try:
-        minutes = float(text)
-    except ValueError:
-        minutes = -1
-    if not 0 < minutes < 1e6:
-        raise argparse.ArgumentTypeError(f"expected a number of minutes above 0, got {text!r}")
-    return minutes
+    return work

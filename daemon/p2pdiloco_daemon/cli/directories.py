@@ -1,8 +1,11 @@
-"""Where things lie on disk when the person names no directory, and which run was joined last."""
+"""The default directories, and the record of which run was joined last."""
 
 import json
+import os
 import sys
 from pathlib import Path
+
+from platformdirs import user_data_path
 
 from p2pdiloco.errors import UserError
 
@@ -10,20 +13,25 @@ _LAST_NODE_FILE = "last-node.json"
 
 
 def data_directory() -> Path:
-    """The person's directory for everything p2pdiloco keeps."""
-    home = Path.home()
-    if sys.platform == "darwin":
-        return home / "Library" / "Application Support" / "p2pdiloco"
-    return home / ".local" / "share" / "p2pdiloco"
+    """Returns the platform's data directory, unless that of version 0.1.0 exists.
+
+    That version ignored XDG_DATA_HOME, and its keys and checkpoints must still be found.
+    """
+    base = "~/Library/Application Support" if sys.platform == "darwin" else "~/.local/share"
+    if os.path.lexists(released := os.path.expanduser(f"{base}/p2pdiloco")):
+        return Path(released)
+    try:
+        return user_data_path("p2pdiloco").expanduser()
+    except RuntimeError:
+        raise UserError("this user has no home directory; set HOME or XDG_DATA_HOME") from None
 
 
 def node_directory(run_id: str) -> Path:
-    """Of this person's node in a run; the run id, because names of runs are not unique."""
+    """Names a node's directory after the run id, because run names are not unique."""
     return data_directory() / "nodes" / run_id[:16]
 
 
 def bootstrap_directory(name: str) -> Path:
-    """Of the first peer of this person's run of that name."""
     return data_directory() / "bootstrap" / name
 
 

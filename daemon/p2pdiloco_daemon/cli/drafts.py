@@ -1,4 +1,4 @@
-"""From the options `--model` and `--data` to a draft.
+"""Builds a draft from the options `--model` and `--data`.
 
 `base` is the folder of the spec file: relative paths are rewritten to start there, and without one
 they become absolute.
@@ -53,7 +53,7 @@ def _exists(pattern: str) -> bool:
 
 
 def _hub_name(text: str) -> str | None:
-    """The address of its page counts too."""
+    """Extracts a hub name from the name itself or the URL of its page."""
     name = _HUB_URL.sub("", text.strip())
     return name if _HUB_NAME.fullmatch(name) else None
 
@@ -67,7 +67,7 @@ def _seen_from(base: Path | None, name: str) -> str:
 
 
 def _length_for(folder: Path) -> int:
-    """No more positions than the model knows. What is wrong with its config, `check` says."""
+    """Caps the sequence length at the model's limit. `check` reports an invalid config."""
     with suppress(OSError, ValueError):
         match json.loads((folder / "config.json").read_bytes()):
             case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:

@@ -21,7 +21,7 @@ MORE_COLOURS = ("#b2182b", "#762a83", "#1b7837", "#e08214")
 
 
 def require_plot(path: Path) -> None:
-    """UserError now rather than after minutes of simulation."""
+    """Fails before the simulation, which takes minutes, if the plot cannot be drawn."""
     if path.suffix not in FORMATS:
         raise UserError(f"--plot: expected a file that ends in .png or .svg, got {path}")
     if find_spec("matplotlib") is None:
@@ -70,13 +70,13 @@ def draw_goodput(cells: Sequence[Cell], path: Path) -> None:
             fontweight="bold",
             annotation_clip=False,
         )
-    _dress(axes, sorted({cell.chips for cell in cells}))
+    _style_axes(axes, sorted({cell.chips for cell in cells}))
     figure.tight_layout()
     figure.savefig(path, dpi=150, metadata={"Date": None} if path.suffix == ".svg" else None)
     pyplot.close(figure)
 
 
-def _dress(axes: "Axes", chips: Sequence[int]) -> None:
+def _style_axes(axes: "Axes", chips: Sequence[int]) -> None:
     axes.set_xscale("log")
     axes.set_xticks(chips, [short(count) for count in chips])
     axes.minorticks_off()

@@ -12,6 +12,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco_bootstrap.invite import parse_invite
 from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
+from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number, require_free
 from p2pdiloco_daemon.rollouts.backends import BACKENDS, TORCH, require_backend
 from p2pdiloco_daemon.signals import add_supervisor_option
@@ -50,7 +51,10 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="where to train: auto, cpu, cuda, cuda:1, mps (default: auto, the fastest there is)",
     )
     parser.add_argument(
-        "--threads", type=thread_count, default=1, help="CPU threads to train with (default: 1)"
+        "--threads",
+        type=count_of("threads"),
+        default=1,
+        help="CPU threads to train with (default: 1)",
     )
     parser.add_argument(
         "--rollouts",
@@ -108,7 +112,7 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--micro-batch",
-        type=_micro_batch_size,
+        type=count_of("examples"),
         metavar="N",
         help="examples to compute at once; fewer take less memory and give the same gradient",
     )
@@ -132,7 +136,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.dir is None:
         remember_last_node(directory)
 
-    # read once, as torch is imported, and children are forked from what has imported it
+    # torch reads these once, on import, and children are forked after that.
     os.environ.update(OMP_NUM_THREADS=str(arguments.threads), GOMP_SPINCOUNT="0")
 
     # imported late: hivemind and torch take seconds, and a wrong invite should be told at once
@@ -159,19 +163,6 @@ def run(arguments: argparse.Namespace) -> int:
         )
         asyncio.run(run_node(options))
     return 0
-
-
-def thread_count(text: str) -> int:
-    """argparse type: at least 1."""
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"expected a number of threads from 1, got {text!r}")
-    return int(text)
-
-
-def _micro_batch_size(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"expected a number of examples from 1, got {text!r}")
-    return int(text)
 
 
 def _preferences(arguments: argparse.Namespace) -> Preferences:

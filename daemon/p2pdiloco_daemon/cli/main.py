@@ -14,11 +14,10 @@ from p2pdiloco.errors import P2PDilocoError, UserError
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Exit codes: 0 done, 1 failed, 2 something the person typed or wrote has to be mended."""
-    # transformers imports torch's compiler, which makes this directory where there is none, and in
-    # it, since nothing is compiled here, nothing
+    """Returns the exit code: 0 for success, 1 for a failure, 2 for invalid input."""
+    # transformers imports torch's compiler, which would create an unused cache directory.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.sep)
-    _undo_what_was_inherited()
+    _reset_inherited_state()
     try:
         return _run(argv)
     except UserError as error:
@@ -35,10 +34,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _output_lost(error)
 
 
-def _undo_what_was_inherited() -> None:
-    """Of whoever started this: no stdin, stdout or stderr, for which the next file or socket would
-    be taken, and children that nobody can wait for.
-    """
+def _reset_inherited_state() -> None:
+    """Opens closed standard streams, whose descriptors the next file or socket would get, and
+    resets an ignored SIGCHLD, which would make it impossible to wait for children."""
     while (fd := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(fd)
@@ -50,12 +48,12 @@ def _undo_what_was_inherited() -> None:
 
 def _run(argv: Sequence[str] | None) -> int:
     try:
-        _require_a_place()
+        _require_working_directory()
         arguments = build_parser().parse_args(argv)
         code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code
-    except ExceptionGroup as group:  # of the tasks that ran beside the one that met the error
+    except ExceptionGroup as group:  # a TaskGroup wraps even a single error
         _, others = group.split(P2PDilocoError)
         if others:
             raise
@@ -68,8 +66,8 @@ def _first(group: ExceptionGroup[Exception]) -> Exception:
 
 
 def _output_lost(error: OSError) -> int:
-    """Where stdout goes there is no more room, or nobody who reads."""
-    # whatever Python still holds of the output would make it complain at its end
+    """Handles a stdout that is a full disk or a broken pipe."""
+    # Python would otherwise fail again when it flushes stdout at exit.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if error.errno == errno.ENOSPC:
         print("p2pdiloco: the output was not written: no space left on device", file=sys.stderr)
@@ -103,8 +101,8 @@ def build_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _require_a_place() -> None:
-    """UserError if the current directory is gone: torch would end the process with a riddle."""
+def _require_working_directory() -> None:
+    """Raises UserError if it was deleted, in which case torch would exit with an obscure error."""
     try:
         Path.cwd()
     except FileNotFoundError:

@@ -1,22 +1,21 @@
 """`p2pdiloco new FILE`: a commented run spec, and the owner's key beside it."""
 
 import argparse
-import json
 import re
 import textwrap
 from pathlib import Path
 
+import tomlkit
 from pydantic import BaseModel
-from pydantic.fields import FieldInfo
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import AdapterSpec, RlSpec, RunSpec
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
 
-_NOT_BY_HAND = ("genesis", "protocol_version")
-_LEFT_OUT: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
-"""Tables that a run need not have: in the draft as comments."""
+_GENERATED_KEYS = ("genesis", "protocol_version")
+_OPTIONAL_TABLES: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
+"""The defaults of optional tables, which a draft without them shows as comments."""
 _SECTION_COMMENTS = {
     "model": "Exactly one of preset, config, checkpoint.",
     "adapter": "LoRA: the checkpoint is frozen, and only the adapter is trained and sent.",
@@ -117,57 +116,37 @@ def write_draft(path: Path, draft: RunSpec) -> None:
 
 
 def draft_text(draft: RunSpec) -> str:
-    """TOML of the draft: every key with its meaning, keys without a value commented out."""
-    head = [
+    """Renders the draft as TOML, with each key's description. Unset keys are commented out."""
+    parts = [
         "# A p2pdiloco run, described once and signed by its owner. Defaults may be left out.",
-        "# Nothing can be changed after `p2pdiloco bootstrap` has started the run.",
-        "",
+        "# Nothing can be changed after `p2pdiloco bootstrap` has started the run.\n",
+        _table_text(draft, without=(*_GENERATED_KEYS, *_SECTION_COMMENTS)),
     ]
-    names = [name for name in RunSpec.model_fields if name not in _NOT_BY_HAND]
-    top = _table_lines(draft, [name for name in names if name not in _SECTION_COMMENTS])
-    sections = [
-        line
-        for name in names
-        if name in _SECTION_COMMENTS
-        for line in ["", *_section_lines(name, getattr(draft, name))]
-    ]
-    return "\n".join([*head, *top, *sections]) + "\n"
+    for name, comment in _SECTION_COMMENTS.items():
+        section = getattr(draft, name)
+        text = f"[{name}]\n# {comment}\n{_table_text(section or _OPTIONAL_TABLES[name])}"
+        parts.append(text if section else textwrap.indent(text, "# "))
+    return "\n".join(parts)
 
 
-def _section_lines(name: str, section: BaseModel | None) -> list[str]:
-    lines = [
-        f"[{name}]",
-        f"# {_SECTION_COMMENTS[name]}",
-        *_table_lines(section or _LEFT_OUT[name]),
-    ]
-    return lines if section else [f"# {line}" for line in lines]
-
-
-def _table_lines(table: BaseModel, names: list[str] | None = None) -> list[str]:
-    fields = type(table).model_fields
-    return [
-        line
-        for name in names or list(fields)
-        for line in _key_lines(name, getattr(table, name), fields[name])
-    ]
-
-
-def _key_lines(name: str, value: object, field: FieldInfo) -> list[str]:
-    comment = textwrap.wrap(" ".join((field.description or "").split()), 96)
-    lines = [f"# {line}" for line in comment]
-    if value is None or value == ():
-        return [*lines, f"# {name} ="]
-    if (name, value) == ("tokenizer", "bytes"):  # left out, so that a checkpoint brings its own
-        return [*lines, f"# {name} = {_toml(value)}"]
-    return [*lines, f"{name} = {_toml(value)}"]
-
-
-def _toml(value: object) -> str:
-    """JSON's strings, numbers, booleans and lists are TOML's; its objects are not."""
-    if not isinstance(value, dict):
-        return json.dumps(value, ensure_ascii=False)
-    items = (f"{json.dumps(key)} = {_toml(item)}" for key, item in value.items())
-    return f"{{ {', '.join(items)} }}"
+def _table_text(section: BaseModel, without: tuple[str, ...] = ()) -> str:
+    document = tomlkit.document()
+    for name, field in type(section).model_fields.items():
+        if name in without:
+            continue
+        for line in textwrap.wrap(" ".join((field.description or "").split()), 96):
+            document.add(tomlkit.comment(line))
+        match name, getattr(section, name):
+            case _, None | ():
+                document.add(tomlkit.comment(f"{name} ="))
+            case "tokenizer", "bytes":  # left out, so that a checkpoint brings its own
+                document.add(tomlkit.comment('tokenizer = "bytes"'))
+            case _, dict() as values:
+                document[name] = inline = tomlkit.inline_table()
+                inline.update(values)
+            case _, value:
+                document[name] = value
+    return document.as_string()
 
 
 def _name_from(path: Path) -> str:

@@ -1,13 +1,13 @@
-"""TCP ports that a person names, and whether they are free."""
+"""Parses port options and checks that the ports are free."""
 
 import argparse
 import errno
-import socket
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.ports import probe_port
 
 STATUS_PORT = 8700
-"""Of the status page, always on loopback."""
+"""The default port of the status page, which is always on loopback."""
 PORT_MAX = 65535
 
 
@@ -33,16 +33,11 @@ def host_and_port(text: str) -> tuple[str, int]:
 
 
 def require_free(host: str, port: int, option: str) -> None:
-    """UserError naming the port and the option that chooses another, if it is in use, or, counted
-    up from the one that was named, there is none."""
+    """Raises a UserError that names `option` if the port is in use or out of range."""
     if port > PORT_MAX:
         raise UserError(f"there is no port {port}; choose a lower one with {option}")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            # as the server will: a port left by a stopped node in TIME_WAIT is free
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind((host, port))
+        probe_port(host, port)
     except OSError as error:
         remedy = f"stop the program that holds it, or choose another port with {option}"
         if error.errno != errno.EADDRINUSE:

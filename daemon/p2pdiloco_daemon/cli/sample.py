@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.libraries import quiet_libraries
 
 
@@ -22,7 +23,10 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--prompt", type=_valid_text, default="", help="a message, or text to go on from"
     )
     parser.add_argument(
-        "--tokens", type=_token_count, default=300, help="the most to write (default: %(default)s)"
+        "--tokens",
+        type=count_of("tokens", 100_000),
+        default=300,
+        help="the most to write (default: %(default)s)",
     )
     parser.add_argument("--seed", type=int, default=0, help="another one gives another text")
     parser.add_argument(
@@ -74,9 +78,3 @@ def _temperature(text: str) -> float:
         if float(text) == 0 or 0.001 <= float(text) <= 10:
             return float(text)
     raise argparse.ArgumentTypeError(f"expected 0, or 0.001 to 10, got {text!r}")
-
-
-def _token_count(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= 100_000:
-        raise argparse.ArgumentTypeError(f"expected 1 to 100000 tokens, got {text!r}")
-    return int(text)

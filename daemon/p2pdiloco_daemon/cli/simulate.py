@@ -11,20 +11,13 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.simulation.goodput import (
-    CHIPS,
-    LEARNERS,
-    RIGID,
-    Cell,
-    Question,
-    run_table,
-    to_json,
-)
+from p2pdiloco.simulation.goodput import CHIPS, LEARNERS, RIGID, Cell, Question, run_table, to_json
 from p2pdiloco.simulation.goodput_failures import YEAR_S, Cluster
 from p2pdiloco.simulation.goodput_mixed import Mixed, run_mixed
 from p2pdiloco.simulation.goodput_parallel import RESOLUTION_S
 from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, require_plot, short
+from p2pdiloco_daemon.cli.numbers import positive_number_of
 
 VOLUNTEERS_MIN, VOLUNTEERS_MAX = 2, 4000
 HOURS_MAX = 1000.0
@@ -65,7 +58,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--interruption-years",
-        type=_years,
+        type=positive_number_of("years"),
         default=1.0,
         metavar="YEARS",
         help="mean time between interruptions of one chip (default: %(default)s)",
@@ -131,16 +124,6 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _years(text: str) -> float:
-    try:
-        years = float(text)
-    except ValueError:
-        years = float("nan")
-    if not 0 < years <= 1e6:
-        raise argparse.ArgumentTypeError(f"expected a number of years above 0, got {text!r}")
-    return years
-
-
 def _cluster(arguments: argparse.Namespace) -> Cluster:
     values = {name: getattr(arguments, name) for name in _CLUSTER_OPTIONS}
     return Cluster(interruption_s=arguments.interruption_years * YEAR_S, **values)
@@ -150,7 +133,7 @@ def _cluster(arguments: argparse.Namespace) -> Cluster:
 
 
 def _require_writable(option: str, path: Path) -> None:
-    """UserError now rather than after minutes of simulation."""
+    """Fails before the simulation, which takes minutes, if the file cannot be written."""
     if path.is_dir():
         raise UserError(f"{option}: {path} is a directory; name a file")
     if not path.parent.is_dir():

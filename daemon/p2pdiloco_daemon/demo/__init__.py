@@ -1,5 +1,5 @@
-"""Several real nodes on one machine, supervised: what `p2pdiloco demo` runs.
+"""Runs and supervises several real nodes on one machine, for `p2pdiloco demo`.
 
-`processes` starts and stops them, `polling` reads what they say about themselves, `table` shows it,
-`evaluation` (a child process) reads what they left on disk, `verdict` says whether all is well.
+`processes` starts and stops them, `polling` reads their status, `display` shows it, `evaluation` (a
+child process) reads their directories, and `verdict` judges the outcome.
 """

@@ -5,11 +5,11 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 
 from rich.console import Console, Group, RenderableType
+from rich.filesize import decimal as in_bytes
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from p2pdiloco_daemon.cli.status import in_bytes
 from p2pdiloco_daemon.demo.processes import NodeProcess
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -24,11 +24,11 @@ _TEXT_COLUMNS = ("step", "loss", "held out", "tokens/s", "merges", "up", "down",
 _RL_COLUMNS = ("step", "reward", "drift", "tokens/s", "merges", "up", "down", "stall")
 
 PLAIN_REPORT_EVERY_S = 10.0
-"""Between lines where the output is no terminal."""
+"""The interval between lines when the output is not a terminal."""
 
 
 class Display:
-    """On stderr, because stdout belongs to the outcome."""
+    """Writes to stderr, because stdout is for the outcome."""
 
     def __init__(self) -> None:
         self._console = Console(stderr=True)

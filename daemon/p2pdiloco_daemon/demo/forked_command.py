@@ -1,9 +1,4 @@
-"""What a forked node or first peer runs, instead of `python -m p2pdiloco_daemon.cli.main`.
-
-    forked_command ORDER_FD OUTPUT_FD SUPERVISOR_FD
-
-The order is what `written_order` has written. Not here: who forks (`children.forkserver`).
-"""
+"""Passes arguments, environment and network namespace to a forked command (`cli.forked`)."""
 
 import ctypes
 import json
@@ -13,10 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from setproctitle import setproctitle
-
 from p2pdiloco_daemon.children.bound import unbind
-from p2pdiloco_daemon.cli import main as command
 
 _CLONE_NEWNET = 0x40000000
 
@@ -24,14 +16,14 @@ _CLONE_NEWNET = 0x40000000
 def written_order(
     arguments: Sequence[str], network: Path | None, environment: Mapping[str, str]
 ) -> IO[str]:
-    """A file with all that the process has to know; `network` is a namespace to enter."""
-    told = {
+    """Returns a file for `receive_order`; `network` is a namespace to enter."""
+    order = {
         "arguments": arguments,
         "environment": dict(environment),
         "network": str(network) if network else None,
     }
     file = open(os.memfd_create("p2pdiloco order"), "w+")  # noqa: SIM115  # the caller closes it
-    json.dump(told, file)
+    json.dump(order, file)
     file.seek(0)
     return file
 
@@ -45,9 +37,9 @@ def enter_network(namespace: Path) -> None:
             raise OSError(error, os.strerror(error), str(namespace))
 
 
-def main() -> int:
-    order_fd, output_fd, supervisor_fd = map(int, sys.argv[1:])
-    unbind()  # it leaves in order when the supervisor's pipe closes
+def receive_order(order_fd: int, output_fd: int, supervisor_fd: int) -> list[str]:
+    """Sets this process up as `written_order` describes, and returns the command's arguments."""
+    unbind()  # it shuts down cleanly when the supervisor's pipe closes
     with open(order_fd) as file:
         order = json.load(file)
     os.dup2(output_fd, 1)
@@ -57,10 +49,4 @@ def main() -> int:
     os.environ.update(order["environment"])
     if order["network"]:
         enter_network(Path(order["network"]))
-    arguments = [*order["arguments"], "--supervisor-fd", str(supervisor_fd)]
-    setproctitle(" ".join([sys.executable, "-m", command.__name__, *arguments]))
-    return command.main(arguments)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return [*order["arguments"], "--supervisor-fd", str(supervisor_fd)]

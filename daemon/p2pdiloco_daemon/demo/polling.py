@@ -1,7 +1,8 @@
-"""What the nodes say about themselves, read over their loopback pages."""
+"""Polls the status API of the demo's nodes."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 
 import aiohttp
 
@@ -22,16 +23,11 @@ class StatusReader:
         self._nodes = nodes
 
     async def refresh(self) -> None:
-        """Asks every node once, all at the same time."""
-        async with asyncio.TaskGroup() as tasks:
-            for node in self._nodes:
-                tasks.create_task(self._read(node), name=f"status of {node.name}")
+        await self._for_each_living(self._read)
 
     async def settle(self) -> None:
-        """Asks every living node to stop training and come to rest."""
-        async with asyncio.TaskGroup() as tasks:
-            for node in self._nodes:
-                tasks.create_task(self._settle(node), name=f"settle {node.name}")
+        """Asks every living node to stop training and finish its merges."""
+        await self._for_each_living(self._settle)
 
     def settled(self) -> bool:
         """Whether all living nodes rest on the same, newest version of every fragment."""
@@ -39,25 +35,25 @@ class StatusReader:
         heads = [_heads(status) for status in living if status and status["state"] == "settled"]
         return len(heads) == len(living) and all(head == heads[0] for head in heads)
 
+    async def _for_each_living(
+        self, request: Callable[[NodeProcess], Coroutine[None, None, None]]
+    ) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for node in self._nodes:
+                if node.end is None:
+                    tasks.create_task(request(node), name=f"request to {node.name}")
+
     async def _read(self, node: NodeProcess) -> None:
-        if node.end is not None:
-            return
-        try:
+        with suppress(aiohttp.ClientError, TimeoutError, ValueError):  # starting, busy or dying
             async with self._session.get(_url(node, "status"), timeout=_READ_TIMEOUT) as response:
                 if response.status == 200:
                     self.latest[node.name] = await response.json()
-        except (aiohttp.ClientError, TimeoutError, ValueError):
-            return  # starting, busy or dying: the table goes on showing the last status
 
     async def _settle(self, node: NodeProcess) -> None:
-        if node.end is not None:
-            return
-        try:
-            url, headers = _url(node, "settle"), {ACTION_HEADER: "1"}
+        url, headers = _url(node, "settle"), {ACTION_HEADER: "1"}
+        with suppress(aiohttp.ClientError, TimeoutError):  # the verdict reports it as unsettled
             async with self._session.post(url, headers=headers, timeout=_READ_TIMEOUT):
                 pass
-        except (aiohttp.ClientError, TimeoutError):
-            return  # `settled` will not see it settled, and the verdict says so
 
 
 def _heads(status: JsonObject) -> list[tuple[int, int, str | None]]:

@@ -1,10 +1,7 @@
-"""The demo's processes: one bootstrap peer and N nodes, each as one that a person has started.
+"""Starts the demo's bootstrap peer and nodes as ordinary commands, forked where possible.
 
-Where it can be they are forked from a process that has imported what all of them need.
-
-Each runs in a session of its own, so that Ctrl-C in the terminal reaches the supervisor alone. Each
-holds the reading end of a pipe whose other end the supervisor has: when that closes, even by a
-`kill -9`, they leave in order.
+Each runs in its own session, so that Ctrl-C reaches only the supervisor. Each holds the read end of
+the supervisor's pipe, and shuts down cleanly when that closes, even after a `kill -9`.
 """
 
 import asyncio
@@ -44,7 +41,7 @@ class NodeProcess:
 
     directory: Path
     port: int
-    """Of its status page."""
+    """The port of its status page."""
     process: Process | ForkedProcess
 
     @property
@@ -68,7 +65,7 @@ class Home:
     prefix: tuple[str, ...] = ()
     """What to put before a command, to execute it elsewhere than here."""
     forkserver: Forkserver | None = None
-    """Of `COMMANDS`, where there is one; what cannot be forked is executed."""
+    """A forkserver that has preloaded `COMMANDS`. Without one, commands are executed."""
     network: Path | None = None
     """The namespace that a forked process enters."""
 
@@ -111,7 +108,7 @@ async def start_node(
 
 
 async def end(nodes: Sequence[NodeProcess]) -> None:
-    """Stops those that still run, and takes away what those that were killed left behind."""
+    """Stops the running nodes, and removes the sockets that killed ones left behind."""
     await stop([node.process for node in nodes])
     for node in nodes:
         remove_leftovers(node.directory / IDENTITY_FILE)
@@ -128,17 +125,11 @@ async def stop(processes: Sequence[Process | ForkedProcess]) -> None:
             for process in running:
                 await process.wait()
     except TimeoutError:
-        kill(running)
         for process in running:
-            await process.wait()
-
-
-def kill(processes: Sequence[Process | ForkedProcess]) -> None:
-    """SIGKILL for those that still run."""
-    for process in processes:
-        if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
+        for process in running:
+            await process.wait()
 
 
 @functools.cache
@@ -172,7 +163,7 @@ async def _fork(
     with said, output, written_order(arguments, home.network, os.environ) as order:
         written = (output if reads_output else log).fileno()
         fds = (order.fileno(), written, supervisor_pipe())
-        process = await forkserver.fork("p2pdiloco_daemon.demo.forked_command", log.fileno(), fds)
+        process = await forkserver.fork("p2pdiloco_daemon.cli.forked", log.fileno(), fds)
         if reads_output:
             process.stdout = await reading(said.dup())
         return process

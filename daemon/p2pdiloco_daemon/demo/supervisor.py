@@ -19,16 +19,15 @@ from p2pdiloco_daemon.demo.verdict import NodeOutcome, result
 from p2pdiloco_daemon.status.view import JsonObject
 
 SETTLE_TIMEOUT_S = 60.0
-"""For rounds in flight to end and merges to reach everybody, once training has stopped, on a
-machine that may be slow and busy."""
+"""The time for open rounds to end and reach every node after training, even on a busy machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoOptions:
     spec_file: Path
-    """With the owner's key beside it."""
+    """The owner's key is beside it."""
     directory: Path
-    """Of the bootstrap peer, the nodes and their logs."""
+    """It holds the bootstrap peer, the nodes and their logs."""
     checkpoint: Path
     """The exported model; replaced."""
     num_nodes: int
@@ -38,9 +37,8 @@ class DemoOptions:
 
 
 class StopRequests:
-    """Ctrl-C and SIGTERM, counted: to stop training, then not to wait, then to drop everything,
-    which no more of them may disturb.
-    """
+    """Counts signals: the first stops training, the second skips settling, the third cancels. Later
+    ones are ignored, so that they do not interrupt the cleanup."""
 
     def __init__(self, cancel: Callable[[], object]) -> None:
         self.stop = asyncio.Event()
@@ -85,7 +83,7 @@ async def run_demo(options: DemoOptions, display: Display) -> JsonObject:
         if not outcomes:
             if requests.stop.is_set():
                 raise asyncio.CancelledError
-            raise UserError(f"no node came up; {_last_words(options.directory)}")
+            raise UserError(f"no node came up; {_last_log_line(options.directory)}")
         display.say("evaluating what came out ...")
         requests.hurry.set()  # nothing to hurry from here on: the next one drops the evaluation
         return result(await evaluate(_request(options, outcomes)), outcomes)
@@ -127,9 +125,9 @@ async def _train(
         ]
 
 
-def has_model(told: JsonObject) -> bool:
-    """Whether the node has received all of the model; before, there is nothing to look into."""
-    return bool(told["fragments"]) and all(part["version"] >= 0 for part in told["fragments"])
+def has_model(status: JsonObject) -> bool:
+    """Whether the node has received every fragment, so that it can be evaluated."""
+    return bool(status["fragments"]) and all(part["version"] >= 0 for part in status["fragments"])
 
 
 @contextlib.asynccontextmanager
@@ -166,9 +164,8 @@ async def _watch(
 
 
 async def _settle(reader: StatusReader, requests: StopRequests) -> bool:
-    """Whether all living nodes came to rest at the same versions in time. They are asked again and
-    again: one that was busy has not heard it.
-    """
+    """Returns whether all living nodes settled on the same versions in time. The request is
+    repeated, because a busy node may have missed it."""
     now = asyncio.get_running_loop().time
     deadline = now() + SETTLE_TIMEOUT_S
     while True:
@@ -193,8 +190,8 @@ def _headline(elapsed_s: float, minutes: float | None) -> str:
     return f"{minute}:{second:02d} of training; {end}"
 
 
-def _last_words(directory: Path) -> str:
-    """The last line of the first node's log that says something, and where the logs are."""
+def _last_log_line(directory: Path) -> str:
+    """Quotes the last non-empty line of the first node's log."""
     log = directory / "node-1.log"
     lines = log.read_text(errors="replace").split("\n") if log.exists() else []
     last = next((line.strip() for line in reversed(lines) if line.strip()), "its log is empty")

@@ -1,7 +1,4 @@
-"""What a demo came to, as the JSON object it prints, and whether all is well.
-
-Pure: from the nodes' last statuses and from what was read of their directories afterwards.
-"""
+"""Computes a demo's JSON outcome and verdict from the nodes' last statuses and the evaluation."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -24,19 +21,13 @@ class NodeOutcome:
 
 
 APART_MAX = 0.5
-"""Nodes that gossip differ by design: by this share of the length of their parameters at most, or
-they have gone different ways.
-"""
+"""Gossiping nodes differ by design. Beyond this share of the parameters' norm they diverged."""
 
 
 def result(findings: Findings, nodes: Sequence[NodeOutcome]) -> JsonObject:
     """The demo's JSON object."""
     tokens = add_ledgers(nodes)
-    first_merges = [
-        float(node.status["first_merge_s"])
-        for node in nodes
-        if node.status["first_merge_s"] is not None
-    ]
+    first_merges = [node.status["first_merge_s"] for node in nodes]
     return {
         "loss_before": findings.loss_before,
         "loss_after": findings.loss_after,
@@ -46,7 +37,7 @@ def result(findings: Findings, nodes: Sequence[NodeOutcome]) -> JsonObject:
         "gossips": any(node.status["disagreement"] is not None for node in nodes),
         "disagreement": findings.disagreement,
         "merges": max(_lineage_length(node.status) for node in nodes),
-        "first_merge_s": min(first_merges, default=None),
+        "first_merge_s": min((float(s) for s in first_merges if s is not None), default=None),
         "stall_share": max(float(node.status["learner"]["stall_share"]) for node in nodes),
         "tokens": tokens,
         "ledger_adds_up": ledger_adds_up(nodes),

@@ -19,7 +19,7 @@ def write_word_problems(path: Path, count: int = 600) -> None:
 
 def _problem(rng: random.Random) -> dict[str, str]:
     things, a, b = rng.choice(_THINGS), rng.randint(10, 30), rng.randint(2, 9)
-    story, sign, result = rng.choice(
+    problem, sign, result = rng.choice(
         [
             (f"{a} {things} and buys {b} more. How many {things} are there now?", "+", a + b),
             (f"{a} {things} and sells {b}. How many {things} are left?", "-", a - b),
@@ -27,6 +27,6 @@ def _problem(rng: random.Random) -> dict[str, str]:
         ]
     )
     return {
-        "question": f"A {rng.choice(_PEOPLE)} has {story}",
+        "question": f"A {rng.choice(_PEOPLE)} has {problem}",
         "answer": f"Work: {a} {sign} {b} = {result}\nAnswer: {result} {things}",
     }

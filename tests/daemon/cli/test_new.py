@@ -64,7 +64,7 @@ def test_the_draft_reads_back() -> None:
 
 
 def test_a_model_configuration_reads_back() -> None:
-    rope: JsonValue = {"theta": 1e4, "kinds": ["a", "b"]}
+    rope: JsonValue = {"theta": 1e4, "kinds": ["a", "b"], "layers": [{"a.b": {"c": 1}}]}
     config: dict[str, JsonValue] = {"model_type": "llama", "rope": rope, "tied": True}
     draft = RunSpec(name="a", model=ModelSpec(config=config))
     assert parse_spec(draft_text(draft), "draft") == draft

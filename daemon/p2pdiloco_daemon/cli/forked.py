@@ -1,0 +1,13 @@
+"""The entry point of a forked command; its arguments are ORDER_FD OUTPUT_FD SUPERVISOR_FD."""
+
+import sys
+
+from setproctitle import setproctitle
+
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.demo.forked_command import receive_order
+
+if __name__ == "__main__":
+    arguments = receive_order(*map(int, sys.argv[1:]))
+    setproctitle(" ".join([sys.executable, "-m", main.__module__, *arguments]))
+    sys.exit(main(arguments))

@@ -1,0 +1,66 @@
+"""The default directories follow the platform, and those of version 0.1.0 are still found."""
+
+import json
+import pwd
+from pathlib import Path
+from types import SimpleNamespace
+
+import platformdirs
+import pytest
+from platformdirs.macos import MacOS
+from platformdirs.unix import Unix
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli import directories
+
+PLATFORMS = {"linux": (Unix, ".local/share"), "darwin": (MacOS, "Library/Application Support")}
+
+
+@pytest.fixture(params=PLATFORMS)
+def released(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Path:
+    """Simulates a platform, and returns the directory that version 0.1.0 uses on it."""
+    implementation, base = PLATFORMS[request.param]
+    monkeypatch.setattr(platformdirs, "PlatformDirs", implementation)
+    monkeypatch.setattr(directories, "sys", SimpleNamespace(platform=request.param))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    return tmp_path / base / "p2pdiloco"
+
+
+def test_the_default_is_that_of_the_release(released: Path) -> None:
+    assert directories.data_directory() == released
+
+
+def test_a_new_user_gets_xdg_data_home(
+    released: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "xdg"))
+    directories.remember_last_node(tmp_path)
+    assert directories.data_directory() == tmp_path / "xdg" / "p2pdiloco"
+    assert not released.exists()
+
+
+def test_what_the_release_created_is_found_despite_xdg_data_home(
+    released: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = released / "nodes" / ("a" * 16)
+    node.mkdir(parents=True)
+    (released / "last-node.json").write_text(json.dumps({"directory": str(node)}))
+    (tmp_path / "xdg" / "p2pdiloco").mkdir(parents=True)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "xdg"))
+    assert directories.node_directory("a" * 64) == directories.last_node() == node
+    assert directories.bootstrap_directory("run") == released / "bootstrap" / "run"
+
+
+@pytest.mark.usefixtures("released")
+def test_a_user_without_a_home_is_told_what_to_set(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("HOME")
+    monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
+    with pytest.raises(UserError, match="set HOME or XDG_DATA_HOME"):
+        directories.data_directory()
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    assert directories.data_directory() == tmp_path / "p2pdiloco"
