@@ -9,6 +9,7 @@ import tomlkit
 from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES
 from p2pdiloco.spec import AdapterSpec, RlSpec, RunSpec
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
@@ -16,6 +17,13 @@ from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
 _GENERATED_KEYS = ("genesis", "protocol_version")
 _OPTIONAL_TABLES: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
 """The defaults of optional tables, which a draft without them shows as comments."""
+_REGISTERED = {
+    "task": DATA_TASKS,
+    "merge": MERGE_RULES,
+    "wire": CODECS,
+    "mix_wire": CODECS,
+    "environment": ENVIRONMENTS,
+}
 _SECTION_COMMENTS = {
     "model": "Exactly one of preset, config, checkpoint.",
     "adapter": "LoRA: the checkpoint is frozen, and only the adapter is trained and sent.",
@@ -64,7 +72,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="lora: train and send only a small adapter (default: the whole model)",
     )
     parser.add_argument(
-        "--task", choices=("text", "chat"), help="what to learn (default: as the data suggests)"
+        "--task", choices=DATA_TASKS, help="what to learn (default: as the data suggests)"
     )
     parser.set_defaults(run=run)
 
@@ -136,6 +144,8 @@ def _table_text(section: BaseModel, without: tuple[str, ...] = ()) -> str:
             continue
         for line in textwrap.wrap(" ".join((field.description or "").split()), 96):
             document.add(tomlkit.comment(line))
+        if name in _REGISTERED:
+            document.add(tomlkit.comment(f"One of: {', '.join(_REGISTERED[name])}."))
         match name, getattr(section, name):
             case _, None | ():
                 document.add(tomlkit.comment(f"{name} ="))

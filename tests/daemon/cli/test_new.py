@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from pydantic import JsonValue
 
+from p2pdiloco import registry
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, OuterSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec_file import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli.main import main
@@ -115,3 +116,14 @@ def test_a_wrong_option_leaves_no_file(
     assert main(["new", str(tmp_path / "run.toml"), *options]) == 2
     assert cause in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
+
+
+def test_it_offers_what_is_registered(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for table in (registry.MERGE_RULES, registry.CODECS, registry.ENVIRONMENTS):
+        monkeypatch.setitem(table.data, "added", "some:where")
+        assert f"# One of: {', '.join(table)}.\n" in draft_text(RunSpec(name="a"))
+    with pytest.raises(SystemExit):
+        main(["new", "--help"])
+    assert f"--task {{{','.join(registry.DATA_TASKS)}}}" in capsys.readouterr().out
