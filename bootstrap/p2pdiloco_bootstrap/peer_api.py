@@ -210,12 +210,12 @@ class _Server:
         return await send_body(request, page.pack(), "records", self.traffic)
 
     async def merge(self, request: web.Request) -> web.StreamResponse:
-        body: Body = _or_404(await self.content.merge(*_content_key(request)))
-        return await send_body(request, body, "merge", self.traffic)
+        body = await self.content.merge(*_content_key(request))
+        return await send_body(request, cast(Body, _or_404(body)), "merge", self.traffic)
 
     async def state(self, request: web.Request) -> web.StreamResponse:
-        body: Body = _or_404(await self.content.state(*_content_key(request)))
-        return await send_body(request, body, "state", self.traffic)
+        body = await self.content.state(*_content_key(request))
+        return await send_body(request, cast(Body, _or_404(body)), "state", self.traffic)
 
     async def contribution(self, request: web.Request) -> web.StreamResponse:
         path = request.match_info

@@ -11,8 +11,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import read_spec_file
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.genesis import Order, check_draft
 from p2pdiloco_daemon.libraries import quiet_libraries
+from p2pdiloco_daemon.preflight.launch import Order, check_draft
 
 IGNORED_LABEL = -100
 """The label of a token without loss, as in transformers."""
