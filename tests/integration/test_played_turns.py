@@ -24,9 +24,9 @@ from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.children.shared_memory import Vector
-from p2pdiloco_daemon.rollouts.held_turns import Played
+from p2pdiloco_daemon.rollouts.interface import Played, RolloutsBusy, TurnRefused
 from p2pdiloco_daemon.rollouts.messages import Installed, Speeds
-from p2pdiloco_daemon.rollouts.trajectories import ROWS_MAX, RolloutsBusy, TurnRefused
+from p2pdiloco_daemon.rollouts.trajectories import ROWS_MAX
 from p2pdiloco_daemon.rollouts.worker import (
     Policy,
     RolloutEvent,
@@ -91,7 +91,7 @@ class Worker:
     async def serve(self, policy: Policy) -> None:
         """Waits until it is the worker's, measured."""
         self.newest = policy
-        while self.rollouts.version != policy.version or self.rollouts.load() is None:
+        while self.rollouts.version != policy.version or not self.rollouts.is_ready:
             self.news.clear()
             await self.news.wait()
 
@@ -117,7 +117,7 @@ async def trajectory(number: int, *workers: Worker) -> list[Played]:
     for turn, worker in zip(range(4), cycle(workers)):
         turns.append(await worker.rollouts.play(TurnId(STEP, number, turn), history))
         history = turns[-1].episode
-        if turns[-1].holding is Holding.ENDED:
+        if turns[-1].held.holding is Holding.ENDED:
             break
     return turns
 
@@ -155,14 +155,15 @@ async def check_them(worker: Worker, episodes: list[bytes]) -> None:
 async def move_on(worker: Worker) -> None:
     """What a worker says of itself, and what a new policy does to what it holds."""
     rollouts = worker.rollouts
-    load = rollouts.load()
-    assert load is not None and load.num_rows == ROWS_MAX
+    load = (await rollouts.load()).load
+    assert load.num_rows == ROWS_MAX
     assert {held.turn.trajectory for held in load.held} == {0, 1, 2, 3}
     assert [number for number, _seconds in load.token_s] == [1, 2, 4, 8, 16, 32]
     assert all(seconds > 0 for _number, seconds in load.token_s)
     assert load.prefill_tokens_per_s > 0
     await worker.serve(Policy(STEP + 1, [weights()]))
-    assert rollouts.held(STEP, 0) is None
+    with pytest.raises(RolloutsBusy):
+        await rollouts.held(STEP, 0)
     with pytest.raises(TurnRefused, match="is none of step 4"):
         await rollouts.play(TurnId(STEP, 0, 0), b"")
     with pytest.raises(RolloutsBusy, match="no policy of step 5 yet"):
@@ -183,7 +184,7 @@ def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
             for waiting in (playing, checking):
                 with pytest.raises(RolloutsBusy):
                     await waiting
-            assert worker.rollouts.load() is None
+            assert not worker.rollouts.is_ready
             await worker.serve(worker.newest or Policy(STEP, []))
             [refusal] = await worker.rollouts.check(STEP, [b"garbage"])
             assert refusal is not None and "malformed episode" in refusal

@@ -8,8 +8,8 @@ from two_hosts import two_hosts
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_bootstrap.serving import Traffic, new_application
 from p2pdiloco_daemon.exchange import Unreachable
-from p2pdiloco_daemon.rollouts.held_turns import Played
-from p2pdiloco_daemon.tasks.rl.client import asking_workers
+from p2pdiloco_daemon.rollouts.interface import Played, WorkerLoad
+from p2pdiloco_daemon.tasks.rl.client import RemoteWorker, worker_client
 from p2pdiloco_daemon.tasks.rl.routes import RolloutRoutes
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
@@ -22,7 +22,7 @@ NUM_TURNS = 40
 class Worker:
     """Answers a turn with its history once all are there; those of step 6 never."""
 
-    version = 5
+    is_ready = True
     num_unsent = 0
 
     def __init__(self) -> None:
@@ -30,13 +30,9 @@ class Worker:
         self._num_asked = 0
         self.hangs, self.withdrawn = asyncio.Event(), asyncio.Event()
 
-    def load(self) -> Load:
-        return Load(
-            num_rows=1, cache_tokens=1, prefill_tokens_per_s=1.0, token_s=((1, 0.5),), held=()
-        )
-
-    def held(self, step: int, trajectory: int) -> None:
-        return None
+    async def load(self) -> WorkerLoad:
+        load = Load(num_rows=1, cache_tokens=1, prefill_tokens_per_s=1.0, token_s=((1, 0.5),))
+        return WorkerLoad(5, load)
 
     async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played:
         self._num_asked += 1
@@ -63,15 +59,16 @@ def test_many_turns_go_over_one_stream_and_end_with_it() -> None:
             routes = RolloutRoutes(lambda: worker, Traffic(), lambda: asking.peer_id)
             routes.add_to(app)
             async with serving.serving(app):
-                async with asking_workers(asking.session(), Traffic()) as workers:
-                    assert (await workers.load(peer)).version == 5
+                async with worker_client(asking.session(), Traffic()) as client:
+                    remote = RemoteWorker(client, peer)
+                    assert (await remote.load()).version == 5
                     async with asyncio.TaskGroup() as tasks:
                         plays = [
-                            tasks.create_task(workers.play(peer, TurnId(5, i, 0), HISTORY))
+                            tasks.create_task(remote.play(TurnId(5, i, 0), HISTORY))
                             for i in range(NUM_TURNS)
                         ]
                     assert all(play.result().episode == HISTORY for play in plays)
-                    last = asyncio.create_task(workers.play(peer, TurnId(6, 0, 0), b""))
+                    last = asyncio.create_task(remote.play(TurnId(6, 0, 0), b""))
                     await worker.hangs.wait()
                 await worker.withdrawn.wait()
                 with pytest.raises(Unreachable):

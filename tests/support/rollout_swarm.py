@@ -1,5 +1,4 @@
-"""Nodes that roll out and share steps, without processes: real dispatchers, desks and decisions,
-over workers and learners that play a part, in virtual time.
+"""A swarm in virtual time: real dispatchers and share receivers, fake workers and learners.
 
 The policy is a function: each trajectory has one true episode, and a worker gives it turn by turn.
 """
@@ -24,12 +23,11 @@ from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.share_assignment import ShareRecipient
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, Step, TurnId
-from p2pdiloco.tasks.rl.environments import Guess
+from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.episode_buffer import until
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco_daemon.exchange import Busy, Refused, Unreachable
-from p2pdiloco_daemon.rollouts.held_turns import Played
-from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy, TurnRefused
+from p2pdiloco_daemon.rollouts.interface import Played, RolloutsBusy, TurnRefused, WorkerLoad
 from p2pdiloco_daemon.tasks.rl.checker import Checker
 from p2pdiloco_daemon.tasks.rl.dispatcher import Dispatcher
 from p2pdiloco_daemon.tasks.rl.share_receiver import (
@@ -41,7 +39,6 @@ from p2pdiloco_daemon.tasks.rl.share_receiver import (
     pack_groups,
     unpack_share,
 )
-from p2pdiloco_daemon.tasks.rl.worker_pool import Heard, WorkerPool
 
 ANNA, BERT, CLEO = (PeerId(name) for name in ("anna", "bert", "cleo"))
 NUM_GROUPS, GROUP_SIZE = 4, 3
@@ -105,7 +102,7 @@ class Worker:
     kept: dict[int, tuple[int, bool]] = field(default_factory=dict)
     """By trajectory of the present step: turns that it holds, and whether that is the end."""
     handed: set[int] = field(default_factory=set)
-    """Of those, what a liar handed it to go on from."""
+    """Of those, what a cheater handed it to go on from."""
     played: Counter[TurnId] = field(default_factory=Counter)
     num_running: int = 0
     num_running_max: int = 0
@@ -115,19 +112,24 @@ class Worker:
         self.kept.clear()
         self.handed.clear()
 
-    def load(self) -> Load | None:
+    @property
+    def is_ready(self) -> bool:
+        return self.is_up
+
+    async def load(self) -> WorkerLoad:
         if not self.is_up:
-            return None
+            raise RolloutsBusy("the rollout worker is starting")
         held = tuple(self._held(trajectory) for trajectory in sorted(self.kept))
         if self.manner == "claims ends":
             held = tuple(replace(of, holding=Holding.ENDED, turn=_before(of)) for of in held)
-        return Load(
+        load = Load(
             num_rows=4,
             cache_tokens=1 << 16,
             prefill_tokens_per_s=1e4,
             token_s=((1, self.turn_s),),
             held=held,
         )
+        return WorkerLoad(self.version, load)
 
     async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played:
         if not self.is_up:
@@ -154,12 +156,12 @@ class Worker:
         elif history:
             self.handed.add(turn.trajectory)
         played = self._given(turn.trajectory, turn.turn + 1)
-        self.kept[turn.trajectory] = (turn.turn + 1, played.holding is Holding.ENDED)
+        self.kept[turn.trajectory] = (turn.turn + 1, played.held.holding is Holding.ENDED)
         return played
 
-    def held(self, step: int, trajectory: int) -> Played | None:
+    async def held(self, step: int, trajectory: int) -> Played:
         if not self.is_up or step != self.version or trajectory not in self.kept:
-            return None
+            raise RolloutsBusy("not held")
         return self._given(trajectory, self.kept[trajectory][0])
 
     async def check(
@@ -231,7 +233,7 @@ class Node:
             replayed_share=world.replayed_shares.get(name, world.replayed_share),
             rng=random.Random(name),
         )
-        self.desk = ShareReceiver(
+        self.receiver = ShareReceiver(
             self,
             GROUP_SIZE,
             checker,
@@ -239,8 +241,8 @@ class Node:
         )
         self.dispatcher_ = Dispatcher(
             self,
-            WorkerPool(name, lambda: self.worker, world.peers_of(name)),
-            self.desk,
+            lambda peer: self.worker if peer == name else Remote(world.peers_of(name), peer),
+            self.receiver,
             world.peers_of(name),
             step_of,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
@@ -268,8 +270,8 @@ class Node:
     def blame(self, peer: PeerId, reason: str) -> None:
         self.blamed.append((peer, reason))
 
-    def heard(self, peer: PeerId) -> None:
-        self.dispatcher_.heard(peer)
+    def on_request(self, peer: PeerId) -> None:
+        self.dispatcher_.on_request(peer)
 
     def skip_synchronizer(self, reason: str) -> None:
         self.world.passed_over.append(self.me)
@@ -299,10 +301,10 @@ class Reached(Protocol):
     """Of a node, what others ask."""
 
     worker: Worker
-    desk: ShareReceiver
+    receiver: ShareReceiver
 
     def blame(self, peer: PeerId, reason: str) -> None: ...
-    def heard(self, peer: PeerId) -> None: ...
+    def on_request(self, peer: PeerId) -> None: ...
 
 
 class Around(Protocol):
@@ -321,45 +323,25 @@ class Peers:
 
     def __init__(self, me: PeerId, world: Around) -> None:
         self._me = me
-        self._world = world
+        self.world = world
 
-    async def _reach(self, peer: str) -> Reached:
+    async def reach(self, peer: str) -> Reached:
         await asyncio.sleep(LATENCY_S)
         name = PeerId(peer)
-        if name in self._world.dead or name not in self._world.nodes:
+        if name in self.world.dead or name not in self.world.nodes:
             raise Unreachable(f"{peer} is not there")
-        if name in self._world.deaf:
+        if name in self.world.deaf:
             await asyncio.sleep(60)
             raise Unreachable(f"{peer} is silent")
-        node = self._world.nodes[name]
-        node.heard(self._me)
+        node = self.world.nodes[name]
+        node.on_request(self._me)
         return node
 
-    async def load(self, peer: str) -> Heard:
-        worker = (await self._reach(peer)).worker
-        load = worker.load()
-        if load is None:
-            raise Busy(peer, 503, "no worker")
-        return Heard(worker.version, load, LATENCY_S)
-
-    async def play(self, peer: str, turn: TurnId, history: bytes) -> Played:
-        node = await self._reach(peer)
-        played = await node.worker.play(turn, history)
-        if node is not self._world.nodes[PeerId(peer)] or peer in self._world.dead:
-            raise Unreachable(f"{peer} broke off")
-        return played
-
-    async def held(self, peer: str, step: int, trajectory: int) -> Played:
-        held = (await self._reach(peer)).worker.held(step, trajectory)
-        if held is None:
-            raise Refused(peer, 404, "not held")
-        return held
-
     async def hand(self, peer: str, path: str, body: bytes) -> None:
-        node = await self._reach(peer)
+        node = await self.reach(peer)
         step = int(path.split("/")[-1])
         try:
-            await node.desk.take(self._me, step, unpack_share(body))
+            await node.receiver.take(self._me, step, unpack_share(body))
         except NotYet as error:
             raise Busy(peer, 503, str(error)) from error
         except ShareDoubted as error:
@@ -371,11 +353,38 @@ class Peers:
             raise Refused(peer, 409, str(error)) from error
 
     async def get(self, peer: str, path: str, max_bytes: int) -> bytearray:
-        node = await self._reach(peer)
-        groups = node.desk.groups(int(path.split("/")[-1]))
+        node = await self.reach(peer)
+        groups = node.receiver.groups(int(path.split("/")[-1]))
         if groups is None:
             raise Refused(peer, 404, "no share was taken here")
         return bytearray(pack_groups(groups))
+
+
+@dataclass
+class Remote:
+    """A peer's worker behind the simulated network."""
+
+    peers: Peers
+    peer: PeerId
+
+    async def load(self) -> WorkerLoad:
+        worker = (await self.peers.reach(self.peer)).worker
+        if not worker.is_ready:
+            raise Busy(self.peer, 503, "no worker")
+        return replace(await worker.load(), rtt_s=LATENCY_S)
+
+    async def play(self, turn: TurnId, history: bytes) -> Played:
+        node, world = await self.peers.reach(self.peer), self.peers.world
+        played = await node.worker.play(turn, history)
+        if node is not world.nodes[self.peer] or self.peer in world.dead:
+            raise Unreachable(f"{self.peer} broke off")
+        return played
+
+    async def held(self, step: int, trajectory: int) -> Played:
+        try:
+            return await (await self.peers.reach(self.peer)).worker.held(step, trajectory)
+        except RolloutsBusy as error:
+            raise Refused(self.peer, 404, "not held") from error
 
 
 @dataclass

@@ -12,8 +12,7 @@ BACKENDS = (TORCH, VLLM)
 
 
 def require_backend(backend: str) -> None:
-    """UserError if it is not installed: now, rather than from a worker that is started again and
-    again. Loads nothing."""
+    """Raises UserError if the backend is not installed, which would crash-loop the worker."""
     if backend == VLLM and find_spec("vllm") is None:
         raise UserError(
             "--rollout-backend vllm needs vLLM, which is not installed: "

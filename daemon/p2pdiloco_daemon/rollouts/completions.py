@@ -1,16 +1,16 @@
-"""`POST /v1/completions`: the model that this node trains, in the dialect of OpenAI's completions.
+"""`POST /v1/completions` serves the model in training, compatibly with OpenAI's completions API.
 
-One prompt, one choice. Beyond the dialect: `top_k`; `trajectory`, which with seed and position
-names the noise, so that the same question has the same answer at any time under one policy;
-`token_ids` and `policy_versions` beside the text, for those who train on it. Log-probabilities are
-in the trainer's convention (`p2pdiloco.rollout.sampling`).
+It takes one prompt and returns one choice. The extensions are `top_k`; `trajectory`, which keys the
+sampling noise together with seed and position, so that responses are reproducible under one policy;
+and `token_ids` and `policy_versions` in the response. Log-probabilities follow the trainer's
+convention (`p2pdiloco.rollout.sampling`).
 
     200    the answer, or with `stream` a stream of server-sent events, ended by `[DONE]`
-    400    what is wrong with the question     413   too large     415   not JSON
-    408    the question does not arrive
+    400    invalid request     413   too large     415   not JSON
+    408    the body timed out
     503    too busy, or the worker is starting; `Retry-After` says when to ask again
 
-A client that goes away ends its answer.
+A disconnect cancels the request.
 """
 
 import asyncio
@@ -24,23 +24,19 @@ from typing import Annotated, Literal
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from p2pdiloco_daemon.rollouts.messages import Finished, Progressed, Refused
-from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy
-from p2pdiloco_daemon.rollouts.worker import (
-    Answer,
-    AnswerEvent,
-    Died,
-    Question,
-    Rollouts,
+from p2pdiloco_daemon.rollouts.interface import (
+    RolloutsBusy,
 )
+from p2pdiloco_daemon.rollouts.messages import Finished, Progressed, Refused
+from p2pdiloco_daemon.rollouts.worker import Answer, AnswerEvent, Died, Question, Rollouts
 from p2pdiloco_daemon.status.view import JsonObject
 
-LOOK_S = 0.5
-"""Between looks at whether the client is still there, when nothing comes."""
+POLL_S = 0.5
+"""How often a waiting handler checks that its client is still connected."""
 READ_TIMEOUT_S = 30.0
-"""For a question to arrive whole; it has a place of others until then."""
+"""The timeout for the request body, which occupies a request slot meanwhile."""
 WRITE_TIMEOUT_S = 10.0
-"""A client that takes no byte for this long has gone."""
+"""A client that reads nothing for this long is disconnected."""
 RETRY_AFTER_S = 2
 
 TEMPERATURE_MIN = 0.001
@@ -50,7 +46,7 @@ StopText = Annotated[str, Field(min_length=1, max_length=256)]
 
 
 class CompletionRequest(BaseModel):
-    """The body. What the dialect has and we have not may be said only with its neutral value."""
+    """The request body. Unsupported OpenAI parameters accept only their neutral value."""
 
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
@@ -63,7 +59,7 @@ class CompletionRequest(BaseModel):
     top_k: int = Field(default=0, ge=0, lt=1 << 31)
     """0 for all."""
     seed: int | None = Field(default=None, ge=-(1 << 63), lt=1 << 63)
-    """None draws one, which the answer names."""
+    """None picks a random seed, which the response reports."""
     trajectory: str = Field(default="", max_length=256)
     stop: StopText | Annotated[list[StopText], Field(max_length=4)] | None = Field(
         default=None, description="a text of 1 to 256 characters, or at most 4 of them"
@@ -85,7 +81,7 @@ class CompletionRequest(BaseModel):
     @field_validator("temperature")
     @classmethod
     def _divides(cls, temperature: float) -> float:
-        """Logits are divided by it; far below, that is infinite, which JSON has no word for."""
+        """Dividing logits by a tiny temperature gives infinity, which JSON cannot encode."""
         if 0 < temperature < TEMPERATURE_MIN:
             raise ValueError(f"expected 0, or at least {TEMPERATURE_MIN}")
         return temperature
@@ -107,7 +103,7 @@ class CompletionRequest(BaseModel):
 
 
 class ClientGone(Exception):
-    """Nobody reads the answer any more."""
+    """The client has disconnected or stopped reading."""
 
 
 class Completions:
@@ -130,46 +126,46 @@ class Completions:
         except web.HTTPRequestEntityTooLarge as error:
             return _error(413, error.text or "the question is too large")
         try:
-            wanted = CompletionRequest.model_validate_json(question)
+            body = CompletionRequest.model_validate_json(question)
         except ValidationError as error:
-            return _error(400, _described(error))
-        if not wanted.prompt:
+            return _error(400, _describe(error))
+        if not body.prompt:
             return _error(400, "prompt: it is empty; the model needs one token at least")
         if self.rollouts is None:
             return _error(503, "the node is starting; ask again in some seconds")
-        seed = secrets.randbits(63) if wanted.seed is None else wanted.seed
+        seed = secrets.randbits(63) if body.seed is None else body.seed
         try:
-            with self.rollouts.answering(wanted.question(seed)) as answer:
-                return await self._answered(request, wanted, seed, answer)
+            with self.rollouts.answering(body.question(seed)) as answer:
+                return await self._respond(request, body, seed, answer)
         except RolloutsBusy as error:
             return _error(503, str(error))
         except ClientGone:
-            if request.transport is not None:  # it may be there, and take nothing
+            if request.transport is not None:  # It may be connected but not reading.
                 request.transport.abort()
             return web.Response(status=499, reason="Client Closed Request")
 
-    async def _answered(
-        self, request: web.Request, wanted: CompletionRequest, seed: int, answer: Answer
+    async def _respond(
+        self, request: web.Request, body: CompletionRequest, seed: int, answer: Answer
     ) -> web.StreamResponse:
         first = await _next(request, answer)
         if isinstance(first, Refused):
             return _error(503 if first.is_busy else 400, first.reason)
-        reply = _Reply(self.model, wanted, seed)
-        if wanted.stream:
-            return await _streamed(request, reply, first, answer)
+        reply = _Reply(self.model, body, seed)
+        if body.stream:
+            return await _stream(request, reply, first, answer)
         event: AnswerEvent = first
         while isinstance(event, Progressed):
             reply.add(event)
             event = await _next(request, answer)
         if isinstance(event, Finished):
             return web.json_response(reply.document(event))
-        return _error(503, _ended(event))
+        return _error(503, _failure(event))
 
 
 class _Reply:
-    """An answer as documents of the dialect."""
+    """Builds the JSON documents of one response."""
 
-    def __init__(self, model: str, wanted: CompletionRequest, seed: int) -> None:
+    def __init__(self, model: str, body: CompletionRequest, seed: int) -> None:
         self._head: JsonObject = {
             "id": f"cmpl-{secrets.token_hex(12)}",
             "object": "text_completion",
@@ -177,7 +173,7 @@ class _Reply:
             "model": model,
             "seed": seed,
         }
-        self._with_logprobs = wanted.logprobs is not None
+        self._with_logprobs = body.logprobs is not None
         self._num_tokens = 0
         self._parts: list[Progressed] = []
 
@@ -186,12 +182,12 @@ class _Reply:
         self._num_tokens += len(part.tokens) // 4
 
     def chunk(self, part: Progressed) -> JsonObject:
-        """What is new."""
+        """Returns one event of a stream."""
         self._num_tokens += len(part.tokens) // 4
         return self._head | {"choices": [self._choice([part], None)]}
 
     def document(self, end: Finished) -> JsonObject:
-        """All that was added, and how it ended."""
+        """Returns the added parts, with finish reason and usage."""
         return self._head | {
             "choices": [self._choice(self._parts, end.reason)],
             "usage": {
@@ -221,7 +217,7 @@ class _Reply:
         return choice
 
 
-async def _streamed(
+async def _stream(
     request: web.Request, reply: _Reply, event: AnswerEvent, answer: Answer
 ) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
@@ -231,23 +227,20 @@ async def _streamed(
         event = await _next(request, answer)
     if isinstance(event, Finished):
         await _write(response, reply.document(event))
-        await _write_line(response, "[DONE]")
+        await _write(response, "[DONE]")
     else:
-        await _write(response, _error_document(503, _ended(event)))
-    await _taken(response.write_eof())
+        await _write(response, _error_document(503, _failure(event)))
+    await _flush(response.write_eof())
     return response
 
 
-async def _write(response: web.StreamResponse, document: JsonObject) -> None:
-    await _write_line(response, json.dumps(document, separators=(",", ":")))
+async def _write(response: web.StreamResponse, event: JsonObject | str) -> None:
+    data = event if isinstance(event, str) else json.dumps(event, separators=(",", ":"))
+    await _flush(response.write(f"data: {data}\n\n".encode()))
 
 
-async def _write_line(response: web.StreamResponse, data: str) -> None:
-    await _taken(response.write(f"data: {data}\n\n".encode()))
-
-
-async def _taken(sending: Awaitable[None]) -> None:
-    """Until the client has taken it, or has gone (ClientGone)."""
+async def _flush(sending: Awaitable[None]) -> None:
+    """Waits for a write, or raises ClientGone."""
     try:
         async with asyncio.timeout(WRITE_TIMEOUT_S):
             await sending
@@ -256,25 +249,24 @@ async def _taken(sending: Awaitable[None]) -> None:
 
 
 async def _next(request: web.Request, answer: Answer) -> AnswerEvent:
-    """The next event; ClientGone once nobody waits for it."""
+    """Waits for the next event, or raises ClientGone."""
     while True:
         if request.transport is None or request.transport.is_closing():
             raise ClientGone
         try:
-            async with asyncio.timeout(LOOK_S):
+            async with asyncio.timeout(POLL_S):
                 return await answer.get()
         except TimeoutError:
             pass
 
 
-def _ended(event: AnswerEvent) -> str:
+def _failure(event: AnswerEvent) -> str:
     assert isinstance(event, Died | Refused)
     return f"{event.reason}; it is started again: ask again in some seconds"
 
 
-def _described(error: ValidationError) -> str:
-    """The first mistake: where, and what was expected. Of what may have several forms pydantic
-    tells a mistake of each."""
+def _describe(error: ValidationError) -> str:
+    """Describes the first error. Unions use their description, as pydantic has one per member."""
     first = error.errors(include_url=False, include_input=False)[0]
     field = CompletionRequest.model_fields.get(str(first["loc"][0])) if first["loc"] else None
     if field and field.description and first["type"] != "missing":

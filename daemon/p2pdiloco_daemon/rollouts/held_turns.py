@@ -1,36 +1,23 @@
-"""What a rollout worker has played of the present step: for whoever takes the dispatching over."""
+"""Keeps a worker's results of the current step, for a dispatcher that takes over."""
 
 from collections import OrderedDict
-from dataclasses import dataclass
 
 from p2pdiloco.protocol.wire import HELD_MAX
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
+from p2pdiloco_daemon.rollouts.interface import (
+    Played,
+)
 
 HELD_BYTES_MAX = 64 << 20
-"""Of packed episodes; an hour of turns of a small model. The oldest give way."""
-
-
-@dataclass(frozen=True, slots=True)
-class Played:
-    """Where a trajectory stands after a turn: the next turn is READY, or this one ENDED it."""
-
-    held: Held
-    num_reused: int
-    """Of the turn's prompt, tokens that did not have to be computed."""
-    episode: bytes
-    """Packed; so far, with what the environment said to the last answer, if it goes on."""
-
-    @property
-    def holding(self) -> Holding:
-        return self.held.holding
+"""This is about an hour of a small model's episodes. The oldest are evicted."""
 
 
 class HeldTurns:
-    """The newest of each trajectory, within `HELD_MAX` and `HELD_BYTES_MAX`."""
+    """Holds the last result of each trajectory, within `HELD_MAX` and `HELD_BYTES_MAX`."""
 
     def __init__(self) -> None:
         self._played: OrderedDict[int, Played] = OrderedDict()
-        """By trajectory; those of one step."""
+        """Keyed by trajectory."""
         self._num_bytes = 0
 
     def all(self) -> tuple[Held, ...]:
@@ -41,17 +28,15 @@ class HeldTurns:
         return played if played and played.held.turn.step == step else None
 
     def history_of(self, turn: TurnId) -> bytes:
-        """From which the turn goes on; empty if it is not what comes next."""
+        """Returns the episode that this turn continues, or empty bytes if it is not held."""
         played = self.of(turn.step, turn.trajectory)
-        is_next = played is not None and played.held == Held(
-            turn, Holding.READY, played.held.num_tokens
-        )
+        is_next = played and played.held.turn == turn and played.held.holding is Holding.READY
         return played.episode if played and is_next else b""
 
     def begins(self, turn: TurnId) -> None:
-        """Who wants a turn anew does not count on what came of it before."""
+        """Drops the earlier result of a turn that is requested again."""
         played = self._played.get(turn.trajectory)
-        if played and (played.held.turn > turn or played.holding is Holding.ENDED):
+        if played and (played.held.turn > turn or played.held.holding is Holding.ENDED):
             self._forget(turn.trajectory)
 
     def keep(self, played: Played) -> None:
@@ -63,7 +48,6 @@ class HeldTurns:
             self._forget(next(iter(self._played)))
 
     def clear(self) -> None:
-        """The step is over."""
         self._played.clear()
         self._num_bytes = 0
 

@@ -1,9 +1,6 @@
-"""What the daemon and its rollout worker say to each other.
+"""The messages between the daemon (`worker`) and its rollout process (`process`).
 
-As between daemon and learner (`learner.messages`), and one float32 vector per fragment in shared
-memory, here for weights on their way to the worker. Columns of numbers travel as their bytes.
-
-Not here: when to say what. That is `rollouts` (the daemon's side) and `rollouts.process`.
+Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes.
 """
 
 from dataclasses import dataclass
@@ -31,21 +28,21 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """A prompt to go on from; answered by `Progressed` and at last by `Finished` or `Refused`."""
+    """Requests a completion; answered by `Progressed` and finally `Finished` or `Refused`."""
 
-    id: int
-    prompt: str
-    """As text; empty if `prompt_tokens` are given."""
-    prompt_tokens: bytes
+    id: int = 0
+    prompt: str = ""
+    """Empty if `prompt_tokens` are given."""
+    prompt_tokens: bytes = b""
     """int32, little-endian."""
-    trajectory: str
-    num_tokens_max: int
-    seed: int
-    temperature: float
-    top_k: int
+    trajectory: str = ""
+    num_tokens_max: int = 16
+    seed: int = 0
+    temperature: float = 1.0
+    top_k: int = 0
     """0 for all."""
-    top_p: float
-    stops: str
+    top_p: float = 1.0
+    stops: str = "[]"
     """JSON list of texts: the first that the answer contains ends it, and is not part of it."""
 
 
@@ -54,7 +51,7 @@ class Play:
     """A turn of a trajectory; answered by `Played` or `Refused`."""
 
     id: int
-    """Of the same numbers as those of `Submit` and `Check`."""
+    """Shares one sequence with the ids of `Submit` and `Check`."""
     step: int
     trajectory: int
     turn: int
@@ -64,34 +61,34 @@ class Play:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Wanted: whether a packed episode of a step may be believed; answered by `Checked`."""
+    """Requests verification of a packed episode; answered by `Checked`."""
 
     id: int
     step: int
     episode: bytes
     ended: bool
-    """Whether it must have ended, or must not."""
+    """Whether the episode must be complete or partial."""
     replayed: bool
-    """Whether its tokens are to be looked at, too."""
+    """Whether its tokens are recomputed too."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Nobody wants the answer any more; it may cross this on the way, else none comes."""
+    """Cancels a request. A response may already be in flight."""
 
     id: int
 
 
 @dataclass(frozen=True, slots=True)
 class InstallWeights:
-    """The shared vectors hold a whole policy; answered by `Installed`, until then not written."""
+    """The shared vectors hold a policy. The daemon does not write them until `Installed`."""
 
     version: int
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Leave."""
+    """Asks the process to exit."""
 
 
 Command = Start | Submit | Play | Check | Cancel | InstallWeights | Stop
@@ -109,7 +106,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class Progressed:
-    """What was added to an answer. Stops and half characters hold text back, not tokens."""
+    """New tokens of a completion. Text is held back at a partial character or stop string."""
 
     id: int
     text: str
@@ -118,7 +115,7 @@ class Progressed:
     logprobs: bytes
     """float32, little-endian."""
     versions: bytes
-    """Of the policy that chose each token: int64, little-endian."""
+    """The policy version of each token: int64, little-endian."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,14 +134,14 @@ class Played:
 
     id: int
     turn: int
-    """The one that is next, or that was the last."""
+    """The next turn, or the last one if the trajectory has ended."""
     has_ended: bool
     num_tokens: int
-    """Of the trajectory now."""
+    """The trajectory's length."""
     num_reused: int
-    """Of the prompt, tokens that did not have to be computed."""
+    """Prompt tokens that came from the cache."""
     episode: bytes
-    """Packed; so far, if it has not ended."""
+    """The packed episode so far."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +154,7 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A request that cannot be, or cannot be now."""
+    """A request was rejected."""
 
     id: int
     reason: str
@@ -175,24 +172,24 @@ class Installed:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """How busy the worker is; the counts go on from its start."""
+    """The engine's utilization. Counters run from the start of the process."""
 
     running: int
     waiting: int
     cache_share: float
     version: int
     tokens: int
-    """Generated."""
+    """Generated tokens."""
     drafted: int
     held: int
-    """Of the drafted tokens, those that the model confirmed."""
+    """Accepted draft tokens."""
     busy_s: float
-    """Spent in steps."""
+    """Time spent in steps."""
 
 
 @dataclass(frozen=True, slots=True)
 class Speeds:
-    """What the engine can do, as `turns.Load` has it; measured on this policy, or one before it."""
+    """The fields of `turns.Load`, measured on this policy or an earlier one."""
 
     num_rows: int
     cache_tokens: int
@@ -200,7 +197,7 @@ class Speeds:
     batches: bytes
     """int32, little-endian."""
     token_s: bytes
-    """One for each of them: float32, little-endian."""
+    """One value per batch size: float32, little-endian."""
 
 
 Message = Ready | Progressed | Finished | Played | Checked | Refused | Installed | Load | Speeds

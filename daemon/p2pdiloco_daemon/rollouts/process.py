@@ -1,11 +1,8 @@
-"""The rollout worker: generates with the policy it was given, one step after the other.
+"""The rollout process, which generates with the policy that the daemon gives it.
 
-Between two steps it takes commands: new requests, cancellations, new weights. Without work it waits
-for the next command. It leaves when told to, or when the control socket closes because the daemon
-is gone.
-
-Started by `rollouts` as `p2pdiloco_daemon.rollouts.process CONTROL_FD MEMORY_FD`, bound to it (see
-`bound`); the first message on the control socket is `Start`.
+It handles commands between engine steps, and blocks on them when idle. It exits on `Stop`, or when
+the control socket closes. `worker` starts it with the arguments `CONTROL_FD MEMORY_FD`, and sends
+`Start` first.
 """
 
 import json
@@ -63,25 +60,24 @@ from p2pdiloco_daemon.rollouts.turns import Turns
 
 LOAD_PERIOD_S = 0.2
 SPEEDS_PERIOD_S = 1.0
-_NEWEST = 0.1
+_SMOOTHING = 0.1
 """Weight of a new measurement."""
 READ_BYTES = 1 << 16
 NO_VERSION = -1
-"""Of the policy before the first weights."""
+"""The policy version before the first weights."""
 
 Clock = Callable[[], float]
 
 
 class Control:
-    """The worker's end of the socket. Sending waits for the daemon, which always reads; so what is
-    kept here stays small."""
+    """The process's end of the socket. Sends block, which is safe as the daemon always reads."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._reader: MessageReader[Command] = MessageReader(get_args(Command))
 
     def commands(self, *, wait: bool) -> list[Command]:
-        """Those that have arrived; `wait` for some. EOFError once the daemon is gone."""
+        """Returns the received commands. Raises EOFError once the daemon is gone."""
         if not select.select([self._socket], [], [], None if wait else 0)[0]:
             return []
         try:
@@ -100,7 +96,7 @@ class Control:
 
 
 class OpenCompletion:
-    """The text of one request as it grows: what may be shown of it, and where it stops."""
+    """Decodes a completion incrementally, and finds its stop strings."""
 
     def __init__(self, tokenizer: Tokenizer, stops: Sequence[str], prompt_tokens: int) -> None:
         self.prompt_tokens = prompt_tokens
@@ -108,20 +104,20 @@ class OpenCompletion:
         self._stops = stops
         self._tokens: list[int] = []
         self._shown = 0
-        """Characters."""
+        """Characters emitted so far."""
         self.is_stopped = False
 
     def extend(self, tokens: Sequence[int], *, is_last: bool) -> tuple[int, str]:
-        """-> (how many of the tokens belong to the answer, the text that may be shown now)."""
+        """Returns how many of the tokens belong to the completion, and the text to emit."""
         before = len(self._tokens)
         self._tokens += tokens
         text = self._tokenizer.decode(self._tokens) if tokens else ""
         if any(stop in text for stop in self._stops):
             return self._stop_in(before)
-        return len(tokens), self._show(text if is_last else text[: self._certain(text)])
+        return len(tokens), self._show(text if is_last else text[: self._stable_length(text)])
 
     def _stop_in(self, before: int) -> tuple[int, str]:
-        """At the first token after `before` with which a stop is there."""
+        """Cuts at the first token after `before` that completes a stop string."""
         for end in range(before + 1, len(self._tokens) + 1):
             text = self._tokenizer.decode(self._tokens[:end])
             ends = [place for stop in self._stops if (place := text.find(stop)) >= 0]
@@ -135,8 +131,8 @@ class OpenCompletion:
         self._shown = max(self._shown, len(text))
         return new
 
-    def _certain(self, text: str) -> int:
-        """Characters that neither the rest of a character nor a stop can still take back."""
+    def _stable_length(self, text: str) -> int:
+        """Returns the length without a trailing partial character or partial stop string."""
         end = len(text.rstrip("\N{REPLACEMENT CHARACTER}"))
         for stop in self._stops:
             for length in range(min(len(stop) - 1, end), 0, -1):
@@ -146,16 +142,15 @@ class OpenCompletion:
         return end
 
 
-class Stretch:
-    """How much longer steps take by the wall's clock than by the engine's, which may count the time
-    of this process alone."""
+class WallClockRatio:
+    """The smoothed ratio of wall time to the engine's clock, which may be CPU time."""
 
     def __init__(self) -> None:
         self._wall_s = self._engine_s = 0.0
 
     def observe(self, wall_s: float, engine_s: float) -> None:
-        self._wall_s += _NEWEST * (wall_s - self._wall_s)
-        self._engine_s += _NEWEST * (engine_s - self._engine_s)
+        self._wall_s += _SMOOTHING * (wall_s - self._wall_s)
+        self._engine_s += _SMOOTHING * (engine_s - self._engine_s)
 
     @property
     def factor(self) -> float:
@@ -177,8 +172,8 @@ class RolloutProcess:
         clock: Clock = time.perf_counter,
         start_tokens: tuple[int, ...] = (),
     ) -> None:
-        """`length_max` is what the model is trained on: beyond it, it babbles. `turns` are of an rl
-        run only. `start_tokens` go before a prompt that is given as text."""
+        """`length_max` is the sequence length of training. Only rl runs have `turns`.
+        `start_tokens` are prepended to text prompts."""
         self._length_max = length_max
         self._control = control
         self._memory = memory
@@ -189,16 +184,16 @@ class RolloutProcess:
         self._turns = turns
         self._clock = clock
         self._answers: dict[str, OpenCompletion] = {}
-        """By id of the request."""
+        """Keyed by request id."""
         self._num_tokens = 0
         self._busy_s = 0.0
-        self._stretch = Stretch()
+        self._wall_ratio = WallClockRatio()
         self._load_at = self._speeds_at = clock()
-        self._told: Load | None = None
+        self._last_load: Load | None = None
         self._stopping = False
 
     def run(self) -> None:
-        """Until `Stop` or until the daemon is gone."""
+        """Runs until `Stop`, or until the daemon is gone."""
         try:
             while not self._stopping:
                 self.turn()
@@ -206,22 +201,25 @@ class RolloutProcess:
             pass
 
     def turn(self) -> None:
-        """What has been asked, waited for if there is no work; then a step."""
-        self._tell_load()
+        """Handles commands, waiting for one if idle, then runs one step and one check."""
+        self._report_load()
         has_checks = self._turns is not None and self._turns.has_checks
         for command in self._control.commands(wait=not (self._engine.has_work or has_checks)):
-            self._take(command)
+            self._handle(command)
         if self._engine.has_work:
             self._step()
         if self._turns is not None and self._turns.has_checks:
             self._turns.check_next()
 
-    def _take(self, command: Command) -> None:
+    def _handle(self, command: Command) -> None:
         match command:
             case Submit():
                 self._submit(command)
+            case Play() | Check() if self._turns is not None:
+                self._turns.submit(command)
             case Play() | Check():
-                self._take_up(command)
+                reason = "the run learns from text; it has no trajectories"
+                self._control.post(Refused(command.id, reason, is_busy=False))
             case Cancel():
                 if self._answers.pop(str(command.id), None):
                     self._engine.cancel(str(command.id))
@@ -236,55 +234,44 @@ class RolloutProcess:
             case _:
                 assert_never(command)
 
-    def _take_up(self, wanted: Play | Check) -> None:
-        if self._turns is None:
-            reason = "the run learns from text; it has no trajectories"
-            self._control.post(Refused(wanted.id, reason, is_busy=False))
-        elif isinstance(wanted, Play):
-            self._turns.play(wanted)
-        else:
-            self._turns.check(wanted)
-
-    def _submit(self, wanted: Submit) -> None:
+    def _submit(self, command: Submit) -> None:
         if self._engine.version == NO_VERSION:
             reason = "the worker has no weights yet; ask again in some seconds"
-            self._control.post(Refused(wanted.id, reason, is_busy=True))
+            self._control.post(Refused(command.id, reason, is_busy=True))
             return
         try:
-            request = self._request(wanted)
+            request = self._request(command)
             self._engine.submit(request)
-        except QueueFull as error:
-            self._control.post(Refused(wanted.id, str(error), is_busy=True))
-        except ValueError as error:
-            self._control.post(Refused(wanted.id, str(error), is_busy=False))
+        except (QueueFull, ValueError) as error:
+            self._control.post(Refused(command.id, str(error), isinstance(error, QueueFull)))
         else:
             self._answers[request.id] = OpenCompletion(
-                self._tokenizer, json.loads(wanted.stops), len(request.prompt)
+                self._tokenizer, json.loads(command.stops), len(request.prompt)
             )
 
-    def _request(self, wanted: Submit) -> Request:
-        if wanted.prompt:
-            prompt = tuple(int(t) for t in self._tokenizer.encode(wanted.prompt.encode()))
+    def _request(self, command: Submit) -> Request:
+        if command.prompt:
+            prompt = tuple(int(t) for t in self._tokenizer.encode(command.prompt.encode()))
             if prompt[:1] != self._start_tokens:
                 prompt = self._start_tokens + prompt
         else:
-            prompt = tuple(_numbers("i", wanted.prompt_tokens))
-        if len(prompt) + wanted.num_tokens_max > self._length_max:
+            prompt = tuple(_numbers("i", command.prompt_tokens))
+        if len(prompt) + command.num_tokens_max > self._length_max:
             raise ValueError(
                 f"the model is trained on {self._length_max} tokens; the prompt has {len(prompt)}"
-                f" and the answer may get {wanted.num_tokens_max}: shorten one of them"
+                f" and the answer may get {command.num_tokens_max}: shorten one of them"
             )
         sampling = Sampling(
-            seed=wanted.seed,
-            temperature=wanted.temperature,
-            top_k=wanted.top_k or None,
-            top_p=wanted.top_p,
+            seed=command.seed,
+            temperature=command.temperature,
+            top_k=command.top_k or None,
+            top_p=command.top_p,
         )
         return Request(
-            id=str(wanted.id),
-            trajectory=wanted.trajectory,
+            id=str(command.id),
+            trajectory=command.trajectory,
             prompt=prompt,
-            num_tokens_max=wanted.num_tokens_max,
+            num_tokens_max=command.num_tokens_max,
             sampling=sampling,
         )
 
@@ -301,7 +288,7 @@ class RolloutProcess:
             self._engine.calibrate()
         if self._turns is not None:
             self._turns.policy_changed()
-        self._tell_speeds()
+        self._report_speeds()
         self._control.post(Installed(command.version, self._clock() - started))
 
     def _step(self) -> None:
@@ -309,18 +296,18 @@ class RolloutProcess:
         for progress in self._engine.step():
             answer = self._answers.get(progress.id)
             if answer is not None:
-                self._tell(progress, answer)
+                self._report_progress(progress, answer)
             elif self._turns is not None:
                 self._num_tokens += len(progress.tokens)
                 self._turns.take(progress)
         busy_s = self._clock() - started
         self._busy_s += busy_s
-        self._stretch.observe(busy_s, self._engine.busy_s - engine_s)
+        self._wall_ratio.observe(busy_s, self._engine.busy_s - engine_s)
         if self._clock() >= self._speeds_at + SPEEDS_PERIOD_S:
-            self._tell_speeds()
+            self._report_speeds()
 
-    def _tell(self, progress: Progress, answer: OpenCompletion) -> None:
-        """Its tokens, up to a stop; and the end, if that is reached."""
+    def _report_progress(self, progress: Progress, answer: OpenCompletion) -> None:
+        """Sends the new tokens up to a stop string, and `Finished` at the end."""
         number, finish = int(progress.id), progress.finish
         tokens = [token.token for token in progress.tokens]
         num_tokens, text = answer.extend(tokens, is_last=finish is not None)
@@ -334,8 +321,8 @@ class RolloutProcess:
             reason = Finish.STOP if answer.is_stopped else finish
             self._control.post(Finished(number, reason.value, answer.prompt_tokens))
 
-    def _tell_load(self) -> None:
-        """At most every `LOAD_PERIOD_S`, and before it falls silent; only what is news."""
+    def _report_load(self) -> None:
+        """Sends a changed load every `LOAD_PERIOD_S`, and before going idle."""
         now, engine = self._clock(), self._engine
         if now < self._load_at and engine.has_work:
             return
@@ -349,12 +336,12 @@ class RolloutProcess:
             held=engine.num_held,
             busy_s=self._busy_s,
         )
-        if load != self._told:
+        if load != self._last_load:
             self._control.post(load)
-        self._told, self._load_at = load, now + LOAD_PERIOD_S
+        self._last_load, self._load_at = load, now + LOAD_PERIOD_S
 
-    def _tell_speeds(self) -> None:
-        engine, factor = self._engine, self._stretch.factor
+    def _report_speeds(self) -> None:
+        engine, factor = self._engine, self._wall_ratio.factor
         pace = engine.pace.token_s
         self._control.post(
             Speeds(
@@ -449,7 +436,7 @@ def _backend(name: str, model: PreTrainedModel, limits: Limits, length_max: int)
         return Engine(model, limits, clock, drafter=SuffixDrafter(), version=NO_VERSION)
     if has_adapter(model):
         raise UserError("vLLM cannot follow an adapter here; use --rollout-backend torch")
-    from p2pdiloco.rollout.vllm_engine import VllmEngine  # not there unless asked for
+    from p2pdiloco.rollout.vllm_engine import VllmEngine  # vLLM is optional.
 
     return VllmEngine(model, limits, clock, length_max=length_max, version=NO_VERSION)
 

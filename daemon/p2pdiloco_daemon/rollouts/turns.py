@@ -1,10 +1,9 @@
-"""What the rollout process of an rl run does for trajectories: plays turns, checks episodes.
+"""Plays turns and checks episodes inside the rollout process.
 
-A turn belongs to the step of the policy that plays it. When the policy changes, what is being
-generated is void: its tokens would be of two policies.
+A policy change aborts the turns in progress, whose tokens would otherwise mix two policies.
 
-What is checked comes from the whole swarm, so drafts are made from it, too: the dispatcher's worker
-sees all episodes of a step, every other one those that its learner gets.
+Verified episodes feed the drafter: the dispatcher's worker sees all episodes of a step, and every
+other worker its learner's share.
 """
 
 from collections import deque
@@ -38,24 +37,21 @@ class Turns:
 
     @property
     def has_checks(self) -> bool:
-        """Whether `check_next` has something to do."""
         return bool(self._checks)
 
-    def play(self, wanted: Play) -> None:
-        if self._player is None or wanted.step > self._engine.version:
-            self._post(Refused(wanted.id, _not_yet(wanted.step), is_busy=True))
+    def submit(self, command: Play | Check) -> None:
+        """Checks are queued, and run one per engine step so that they do not stall generation."""
+        if isinstance(command, Check):
+            self._checks.append(command)
             return
-        turn = TurnId(wanted.step, wanted.trajectory, wanted.turn)
+        if self._player is None or command.step > self._engine.version:
+            self._post(Refused(command.id, _not_yet(command.step), is_busy=True))
+            return
+        turn = TurnId(command.step, command.trajectory, command.turn)
         try:
-            self._player.begin(wanted.id, turn, wanted.history)
-        except QueueFull as error:
-            self._post(Refused(wanted.id, str(error), is_busy=True))
-        except (P2PDilocoError, ValueError) as error:
-            self._post(Refused(wanted.id, str(error), is_busy=False))
-
-    def check(self, wanted: Check) -> None:
-        """It comes to its turn: one between two steps of the engine, that nobody waits long."""
-        self._checks.append(wanted)
+            self._player.begin(command.id, turn, command.history)
+        except (QueueFull, P2PDilocoError, ValueError) as error:
+            self._post(Refused(command.id, str(error), is_busy=isinstance(error, QueueFull)))
 
     def cancel(self, number: int) -> None:
         """Unknown numbers are ignored."""
@@ -72,36 +68,33 @@ class Turns:
         self._player = Player(self._engine, self._rulebook(version))
 
     def take(self, progress: Progress) -> None:
-        """What a step of the engine did to a request, perhaps not of a turn."""
-        turned = self._player.take(progress) if self._player else None
-        if turned is not None:
-            self._post(_played(turned))
+        """Records the engine's progress on a request, if that is a turn."""
+        completed = self._player.take(progress) if self._player else None
+        if completed is not None:
+            self._post(_played(completed))
 
     def check_next(self) -> None:
-        wanted = self._checks.popleft()
-        if self._player is None or wanted.step > self._engine.version:
-            self._post(Refused(wanted.id, _not_yet(wanted.step), is_busy=True))
+        command = self._checks.popleft()
+        if self._player is None or command.step > self._engine.version:
+            self._post(Refused(command.id, _not_yet(command.step), is_busy=True))
             return
         try:
-            episode = unpack(wanted.episode)
-            refusal = self._refusal(wanted, episode)
+            episode = unpack(command.episode)
+            refusal = self._refusal(command, episode)
         except (PeerError, ValueError) as error:
-            self._post(Checked(wanted.id, str(error)))
+            self._post(Checked(command.id, str(error)))
             return
-        self._post(Checked(wanted.id, "" if refusal is None else str(refusal)))
-        if refusal is None and wanted.ended:
+        self._post(Checked(command.id, "" if refusal is None else str(refusal)))
+        if refusal is None and command.ended:
             for answer in episode.answers:
                 self._engine.learn(episode.tokens[answer.start : answer.end])
 
     @torch.inference_mode()
-    def _refusal(self, wanted: Check, episode: Episode) -> Refusal | None:
-        rules = self._rulebook(wanted.step)
-        if not wanted.ended:
-            resumed = resume(episode, rules)
-            refusal = resumed if isinstance(resumed, Refusal) else None
-        else:
-            refusal = check_transcript(episode, rules)
-        if refusal is None and wanted.replayed:
+    def _refusal(self, command: Check, episode: Episode) -> Refusal | None:
+        rules = self._rulebook(command.step)
+        result = (check_transcript if command.ended else resume)(episode, rules)
+        refusal = result if isinstance(result, Refusal) else None
+        if refusal is None and command.replayed:
             models = {self._engine.version: self._engine.model}
             refusal = replay(episode, rules, models, self._engine.referee.margin)
         return refusal
@@ -111,14 +104,14 @@ def _not_yet(step: int) -> str:
     return f"the worker has no policy of step {step} yet; ask again in some seconds"
 
 
-def _played(turned: Turned) -> Played:
-    conversation = turned.conversation
+def _played(completed: Turned) -> Played:
+    conversation = completed.conversation
     ended = conversation.episode
     return Played(
-        id=turned.number,
+        id=completed.number,
         turn=conversation.turn if ended is None else conversation.turn - 1,
         has_ended=ended is not None,
         num_tokens=len(conversation.tokens),
-        num_reused=turned.num_reused,
+        num_reused=completed.num_reused,
         episode=pack(conversation.so_far() if ended is None else ended),
     )

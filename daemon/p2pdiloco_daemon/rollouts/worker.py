@@ -1,30 +1,29 @@
-"""The daemon's handle on its rollout worker: starts it, keeps its policy new, passes answers on.
+"""Supervises the rollout process, keeps its policy current, and relays completions.
 
-The worker is a process like the learner's (`child`), restarted whenever it dies, or hangs, as it
-does in an environment that never returns. Who waits for an answer is then told so: nothing is asked
-twice behind anybody's back. In an rl run it plays turns of trajectories, too (`trajectories`).
+The process is restarted when it dies or hangs, for example in an environment that never returns.
+Pending requests then fail, and are not retried. Turns of rl runs are in `trajectories`.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import get_args
 
 import numpy as np
 
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.tasks.rl.dispatch import turns
-from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco_daemon.children.child import Child
 from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.children.keeper import ChildKeeper, kept_alive
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.rollouts.backends import TORCH
-from p2pdiloco_daemon.rollouts.held_turns import Played
+from p2pdiloco_daemon.rollouts.interface import (
+    RolloutsBusy,
+)
 from p2pdiloco_daemon.rollouts.messages import (
     Cancel,
     Command,
@@ -39,42 +38,42 @@ from p2pdiloco_daemon.rollouts.messages import (
     Stop,
     Submit,
 )
-from p2pdiloco_daemon.rollouts.trajectories import ROWS_MAX, TURNS_MAX, RolloutsBusy, Trajectories
+from p2pdiloco_daemon.rollouts.trajectories import ROWS_MAX, TURNS_MAX, LocalWorker
 
 WAITING_MAX = 32
-"""Questions that wait for the worker, beside those that it runs. One more is refused as busy."""
+"""Completions that may queue behind the running ones. More are refused as busy."""
 
 CACHE_BYTES = 1 << 28
-"""For the worker's keys and values."""
+"""The size of the KV cache."""
 
 REFRESH_S = 5.0
-"""Shortest time between two policies: each change voids all keys and values."""
+"""The shortest time between policy updates, each of which clears the KV cache."""
 REFRESH_SHARE_MAX = 0.05
-"""Part of the time that changes of the policy may take."""
-LOOK_S = 0.5
-"""Between looks for a newer policy."""
-RL_LOOK_S = 0.1
-"""In an rl run, where nothing is generated before the newest is there. It is installed at once."""
+"""The fraction of time that policy updates may take."""
+POLL_S = 0.5
+"""The interval between checks for a newer policy."""
+RL_POLL_S = 0.1
+"""An rl run generates nothing until the newest policy is installed, so it checks more often."""
 
 HUNG_S = 300.0
-"""A worker that owes a word and says none for so long hangs. Between two words lies one step, one
-check or one new policy at most. On a busy machine a replay in float64 or the first calibration of a
-big model takes minutes, and a worker killed in it would begin it again for ever."""
-HUNG_LOOKS = 30
-"""How often it is looked after in this time."""
+"""A process that has work and sends nothing for this long is hung. It sends after each step, check
+and policy update, but on a busy machine a float64 replay or a large model's first calibration takes
+minutes, and killing it then would repeat forever."""
+HUNG_POLLS = 30
+"""The number of watchdog polls within `HUNG_S`."""
 
 STOP_ASKED_S = 1.0
-"""How long a stop waits for the step in hand, before SIGTERM."""
+"""How long a stop waits for the current step before SIGTERM."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A whole model: one float32 vector per fragment, none of which changes any more."""
+    """A whole model, as one immutable float32 vector per fragment."""
 
     version: int
-    """Merges in it: the sum of the fragments' versions."""
+    """The sum of the fragments' versions."""
     values: Sequence[Vector]
 
     def is_same(self, other: "Policy") -> bool:
@@ -84,30 +83,17 @@ class Policy:
 
 @dataclass(frozen=True, slots=True)
 class Died:
-    """The process ended by itself, and with it all answers."""
+    """The process exited unexpectedly, and all pending requests failed."""
 
     reason: str
     restart_in_s: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Question:
-    """What a client asks for; see `messages.Submit`."""
-
-    prompt: str = ""
-    prompt_tokens: bytes = b""
-    trajectory: str = ""
-    num_tokens_max: int = 16
-    seed: int = 0
-    temperature: float = 1.0
-    top_k: int = 0
-    top_p: float = 1.0
-    stops: str = "[]"
-
-
+Question = Submit
+"""A completion request; `Rollouts.answering` assigns its id."""
 AnswerEvent = Progressed | Finished | Refused | Died
 Answer = asyncio.Queue[AnswerEvent]
-"""Every event but `Progressed` is the last. No longer than the tokens asked for, and one."""
+"""Any event but `Progressed` is the last, so the requested tokens bound the queue."""
 
 RolloutEvent = Message | Died
 OnEvent = Callable[[RolloutEvent], None]
@@ -132,15 +118,15 @@ class RolloutOptions:
 def running_rollouts(
     options: RolloutOptions, on_event: OnEvent, executor: Executor
 ) -> AbstractAsyncContextManager["Rollouts"]:
-    """A worker that lives as long as the block. `executor` copies the weights."""
+    """Runs a worker for the duration of the block. `executor` copies the weights."""
     return kept_alive(
         lambda memory_fd: Rollouts(options, on_event, executor, memory_fd),
         [fragment.size for fragment in options.fragments],
     )
 
 
-class Rollouts(ChildKeeper[Command, Message]):
-    """Questions to the worker; made by `running_rollouts`."""
+class Rollouts(ChildKeeper[Command, Message], LocalWorker):
+    """The supervised rollout worker; made by `running_rollouts`."""
 
     name = "the rollout worker"
     module = "p2pdiloco_daemon.rollouts.process"
@@ -151,119 +137,39 @@ class Rollouts(ChildKeeper[Command, Message]):
     def __init__(
         self, options: RolloutOptions, on_event: OnEvent, executor: Executor, memory_fd: int
     ) -> None:
-        super().__init__(options.threads, memory_fd, options.forkserver)
+        ChildKeeper.__init__(self, options.threads, memory_fd, options.forkserver)
+        LocalWorker.__init__(self)
         self._options = options
         self._on_event = on_event
         self._executor = executor
         self._memory = SharedTensors(memory_fd, [f.size for f in options.fragments])
         self._answers: dict[int, Answer] = {}
-        self._last_id = 0
-        self._version: int | None = None
         self._policy: Policy | None = None
-        """The newest that a worker was given, perhaps in an earlier life."""
-        self._trajectories = Trajectories(self._serving_child, self._next_id)
+        """The last installed policy, kept across restarts."""
         self._installed: asyncio.Queue[Installed] = asyncio.Queue()
-        self._num_owed = 0
-        """Words that the worker owes, beside `_answers`."""
-        self._has_spoken = False
-        """Since the last look of `_end_if_hung`."""
-
-    @property
-    def version(self) -> int | None:
-        """Of the policy that generates; None while there is none."""
-        return self._version
-
-    @property
-    def num_unsent(self) -> int:
-        """Bytes of what was asked here that wait for the worker to read them."""
-        return self._child.num_unsent if self._child else 0
+        self._is_installing = False
+        self._got_message = False
+        """Reset by each poll of `_watchdog`."""
 
     @contextmanager
     def answering(self, question: Question) -> Iterator[Answer]:
-        """The answer as it comes; leaving the block ends it. RolloutsBusy if none can begin."""
+        """Streams a completion, or raises RolloutsBusy. Leaving the block cancels it."""
         child = self._serving_child()
         if len(self._answers) >= ROWS_MAX + WAITING_MAX:
             raise RolloutsBusy(f"{len(self._answers)} requests are in work; ask again later")
-        number = self._next_id()
+        number = next(self._ids)
         self._answers[number] = answer = Answer()
-        child.send(
-            Submit(
-                id=number,
-                prompt=question.prompt,
-                prompt_tokens=question.prompt_tokens,
-                trajectory=question.trajectory,
-                num_tokens_max=question.num_tokens_max,
-                seed=question.seed,
-                temperature=question.temperature,
-                top_k=question.top_k,
-                top_p=question.top_p,
-                stops=question.stops,
-            )
-        )
+        child.send(replace(question, id=number))
         try:
             yield answer
         finally:
             if self._answers.pop(number, None) is not None:
                 child.send(Cancel(number))
 
-    def load(self) -> turns.Load | None:
-        """How the worker is, and what it holds of the present step. None while it has no policy."""
-        return self._trajectories.load() if self._version is not None else None
-
-    def held(self, step: int, trajectory: int) -> Played | None:
-        """What it played last of a trajectory of the present step."""
-        return self._trajectories.held(step, trajectory)
-
-    async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played:
-        """Generates a turn and lets the environment act. `history` is the packed episode so far; it
-        may be empty before the first turn, and for the turn that is next after what is `held`.
-
-        What others than the dispatcher ask for goes on from nothing that is held, and is not held:
-        its history may be another than what the policy chose, and the dispatcher, who need not send
-        one, would get an answer to that.
-
-        RolloutsBusy or TurnRefused. Cancelling withdraws the turn, unless others wait for the same.
-        """
-        with self._owing():
-            return await self._trajectories.play(turn, history, dispatched=dispatched)
-
-    async def check(
-        self,
-        step: int,
-        episodes: Sequence[bytes],
-        replayed: Collection[int] = (),
-        *,
-        ended: bool = True,
-    ) -> list[str | None]:
-        """What is wrong with each of these packed episodes of a step, as a sentence; None where
-        nothing was found. Those at the indices `replayed` are computed again, too, as far as the
-        worker has the policy that chose their tokens: it has the newest.
-
-        Without `ended` they must be episodes so far. RolloutsBusy if it cannot be said now,
-        TurnRefused in a run that has no trajectories.
-        """
-        with self._owing():
-            return await self._trajectories.check(step, episodes, replayed, ended=ended)
-
     def _serving_child(self) -> Child[Command]:
-        if self._child is None or self._version is None:
+        if self._child is None or self.version is None:
             raise RolloutsBusy("the rollout worker is starting; ask again in some seconds")
         return self._child
-
-    def _next_id(self) -> int:
-        self._last_id += 1
-        return self._last_id
-
-    @contextmanager
-    def _owing(self) -> Iterator[None]:
-        """The worker owes a word as long as the block lasts."""
-        self._num_owed += 1
-        try:
-            yield
-        finally:
-            self._num_owed -= 1
-
-    # ---------------------------------------------------------------- its lives
 
     def _tell_death(self, reason: str, restart_in_s: float) -> None:
         logger.warning("%s; started again in %.0f s", reason, restart_in_s)
@@ -283,14 +189,13 @@ class Rollouts(ChildKeeper[Command, Message]):
         )
 
     def _life_over(self, reason: str) -> None:
-        self._version = None
-        self._trajectories.life_over(reason)
+        self._fail_pending(reason)
         for answer in self._answers.values():
             answer.put_nowait(Died(reason, 0.0))
         self._answers.clear()
 
     async def _deliver(self, child: Child[Command], message: Message) -> None:
-        self._has_spoken = True
+        self._got_message = True
         match message:
             case Progressed():
                 if answer := self._answers.get(message.id):
@@ -299,64 +204,63 @@ class Rollouts(ChildKeeper[Command, Message]):
                 if answer := self._answers.pop(message.id, None):
                     answer.put_nowait(message)
             case Installed():
-                self._version = message.version
                 self._installed.put_nowait(message)
             case Ready():
                 child.is_ready = True
             case _:
                 pass
-        self._trajectories.take(message)
+        self._on_message(message)
         self._on_event(message)
 
     async def _accompany(self, child: Child[Command]) -> None:
-        """Keeps its policy new and looks whether it hangs, as long as it lives."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._renew_policy(child), name=f"{self.name}: policies")
-            tasks.create_task(self._end_if_hung(child), name=f"{self.name}: watchdog")
+            tasks.create_task(self._watchdog(child), name=f"{self.name}: watchdog")
 
-    async def _end_if_hung(self, child: Child[Command]) -> None:
-        """Counts the looks at which the worker owed a word and had said none since the last.
+    async def _watchdog(self, child: Child[Command]) -> None:
+        """Kills the process after `HUNG_POLLS` polls at which it had work and was silent.
 
-        Without work it is silent by right. Withdrawn work clears nothing: whoever waits loses
-        patience before we do. And looks, not seconds: a daemon that stood still blames nobody.
+        Withdrawn work does not reset the count, because callers time out sooner. Counting polls
+        instead of seconds keeps a suspended daemon from blaming the process.
         """
         num_silent = 0
-        while num_silent < HUNG_LOOKS:
-            self._has_spoken = False
-            await asyncio.sleep(HUNG_S / HUNG_LOOKS)
-            if self._has_spoken:
+        while num_silent < HUNG_POLLS:
+            self._got_message = False
+            await asyncio.sleep(HUNG_S / HUNG_POLLS)
+            if self._got_message:
                 num_silent = 0
-            elif self._answers or self._num_owed:
+            elif self._answers or self._waiting or self._is_installing:
                 num_silent += 1
         reason = f"{self.name} hung: it had work and said nothing for {HUNG_S:.0f} s"
         self._give_up(child, f"{reason}, so its node killed it")
 
     async def _renew_policy(self, child: Child[Command]) -> None:
-        """Hands the worker the newest policy, not too often."""
-        self._installed = asyncio.Queue()
+        """Installs the newest policy, at a limited rate."""
+        self._installed, self._is_installing = asyncio.Queue(), False
         served: Policy | None = None
         is_rl = self._options.spec.rl is not None
-        look_s = RL_LOOK_S if is_rl else LOOK_S
+        poll_s = RL_POLL_S if is_rl else POLL_S
         while True:
             policy = self._options.newest() if child.is_ready else None
-            pause_s = look_s
+            pause_s = poll_s
             if policy is not None and (served is None or not policy.is_same(served)):
-                self._void_if_replaced_by(policy)
+                self._invalidate_on_fork(policy)
                 loop = asyncio.get_running_loop()
                 await loop.run_in_executor(self._executor, self._copy, policy)
                 child.send(InstallWeights(policy.version))
-                with self._owing():
-                    installed = await self._installed.get()
+                self._is_installing = True
+                installed = await self._installed.get()
+                self._is_installing = False
                 served = self._policy = policy
                 if not is_rl:
                     pause_s = max(REFRESH_S, installed.seconds / REFRESH_SHARE_MAX)
             await asyncio.sleep(pause_s)
 
-    def _void_if_replaced_by(self, policy: Policy) -> None:
-        """Another one of the same version is that of another lineage."""
+    def _invalidate_on_fork(self, policy: Policy) -> None:
+        """Different weights with the same version belong to another lineage."""
         before = self._policy
         if before and before.version == policy.version and not policy.is_same(before):
-            self._trajectories.void()
+            self._invalidate()
 
     def _copy(self, policy: Policy) -> None:
         for target, source in zip(self._memory.incoming, policy.values, strict=True):

@@ -15,8 +15,8 @@ from yarl import URL
 from p2pdiloco_bootstrap.serving import serving_on_tcp
 from p2pdiloco_daemon.rollouts import completions
 from p2pdiloco_daemon.rollouts.completions import Completions
+from p2pdiloco_daemon.rollouts.interface import RolloutsBusy
 from p2pdiloco_daemon.rollouts.messages import Finished, Progressed, Refused
-from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy
 from p2pdiloco_daemon.rollouts.worker import Answer, AnswerEvent, Died, Question, Rollouts
 from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, COMPLETIONS_PATH
 

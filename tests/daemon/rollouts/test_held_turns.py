@@ -4,7 +4,8 @@ import pytest
 
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
 from p2pdiloco_daemon.rollouts import held_turns
-from p2pdiloco_daemon.rollouts.held_turns import HeldTurns, Played
+from p2pdiloco_daemon.rollouts.held_turns import HeldTurns
+from p2pdiloco_daemon.rollouts.interface import Played
 
 
 def played(

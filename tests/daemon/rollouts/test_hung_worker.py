@@ -1,4 +1,4 @@
-"""A rollout worker that hangs is started again; one that is slow or idle is left alone."""
+"""A rollout worker that hangs is started again; one that is slow or idle keeps running."""
 
 import asyncio
 from array import array
@@ -17,6 +17,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco_daemon.children import keeper
 from p2pdiloco_daemon.children.channel import pack
 from p2pdiloco_daemon.children.child import Child
+from p2pdiloco_daemon.rollouts.interface import RolloutsBusy
 from p2pdiloco_daemon.rollouts.messages import (
     Command,
     Installed,
@@ -28,7 +29,6 @@ from p2pdiloco_daemon.rollouts.messages import (
     Stop,
 )
 from p2pdiloco_daemon.rollouts.report import RolloutReport
-from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy
 from p2pdiloco_daemon.rollouts.worker import (
     HUNG_S,
     Policy,
@@ -84,7 +84,7 @@ class Process(Child[Command]):
         """It has none."""
 
 
-class Stage:
+class Harness:
     """Workers that follow each other, and what the page says of them."""
 
     def __init__(self) -> None:
@@ -111,80 +111,80 @@ class Stage:
         self._serves.clear()
 
 
-Story = Callable[[Stage, Rollouts], Awaitable[None]]
-Tell = Callable[[Story], None]
+Scenario = Callable[[Harness, Rollouts], Awaitable[None]]
+Run = Callable[[Scenario], None]
 
 
 @pytest.fixture
-def tell(monkeypatch: pytest.MonkeyPatch) -> Tell:
-    """Has a story happen, from the first policy on."""
+def run(monkeypatch: pytest.MonkeyPatch) -> Run:
+    """Has a scenario happen, from the first policy on."""
 
-    async def happen(story: Story) -> None:
-        stage, policy = Stage(), Policy(TURN.step, [np.zeros(4, np.float32)])
-        monkeypatch.setattr(keeper, "start_child", stage.start)
+    async def happen(scenario: Scenario) -> None:
+        harness, policy = Harness(), Policy(TURN.step, [np.zeros(4, np.float32)])
+        monkeypatch.setattr(keeper, "start_child", harness.start)
         options = RolloutOptions(
             spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: policy
         )
         with CountedExecutor(asyncio.get_running_loop()) as executor:
-            async with running_rollouts(options, stage.hear, executor) as rollouts:
-                await stage.serves()
-                await story(stage, rollouts)
+            async with running_rollouts(options, harness.hear, executor) as rollouts:
+                await harness.serves()
+                await scenario(harness, rollouts)
 
-    return lambda story: run_virtual(happen(story))
+    return lambda scenario: run_virtual(happen(scenario))
 
 
-def test_a_worker_that_hangs_in_a_turn_is_started_again_and_the_page_says_why(tell: Tell) -> None:
-    async def story(stage: Stage, rollouts: Rollouts) -> None:
+def test_a_worker_that_hangs_in_a_turn_is_started_again_and_the_page_says_why(run: Run) -> None:
+    async def scenario(harness: Harness, rollouts: Rollouts) -> None:
         began = asyncio.get_running_loop().time()
         with pytest.raises(RolloutsBusy, match="hung: it had work and said nothing for 300 s"):
             await rollouts.play(TURN, b"")
         assert HUNG_S <= asyncio.get_running_loop().time() - began < 1.1 * HUNG_S
-        await stage.serves()
-        assert len(stage.processes) == 2
-        assert stage.num_restarts == 1
-        assert "the rollout worker hung" in str(stage.report.status(0.0).last_error)
+        await harness.serves()
+        assert len(harness.processes) == 2
+        assert harness.num_restarts == 1
+        assert "the rollout worker hung" in str(harness.report.status(0.0).last_error)
 
-    tell(story)
+    run(scenario)
 
 
-def test_who_is_sooner_out_of_patience_does_not_save_a_worker_that_hangs(tell: Tell) -> None:
-    async def story(stage: Stage, rollouts: Rollouts) -> None:
+def test_who_is_sooner_out_of_patience_does_not_save_a_worker_that_hangs(run: Run) -> None:
+    async def scenario(harness: Harness, rollouts: Rollouts) -> None:
         for trajectory in range(10):
             with suppress(TimeoutError, RolloutsBusy):
                 async with asyncio.timeout(HUNG_S / 5):
                     await rollouts.play(TurnId(TURN.step, trajectory, 0), b"")
-        assert stage.num_restarts == 1
+        assert harness.num_restarts == 1
 
-    tell(story)
+    run(scenario)
 
 
-def test_a_question_without_an_answer_shows_that_a_worker_hangs(tell: Tell) -> None:
-    async def story(stage: Stage, rollouts: Rollouts) -> None:
+def test_a_question_without_an_answer_shows_that_a_worker_hangs(run: Run) -> None:
+    async def scenario(harness: Harness, rollouts: Rollouts) -> None:
         with rollouts.answering(Question(prompt="In")) as answer:
             await answer.get()
-        await stage.serves()
-        assert stage.num_restarts == 1
+        await harness.serves()
+        assert harness.num_restarts == 1
 
-    tell(story)
+    run(scenario)
 
 
-def test_an_idle_worker_may_be_silent_for_an_hour(tell: Tell) -> None:
-    async def story(stage: Stage, rollouts: Rollouts) -> None:
+def test_an_idle_worker_may_be_silent_for_an_hour(run: Run) -> None:
+    async def scenario(harness: Harness, rollouts: Rollouts) -> None:
         await asyncio.sleep(12 * HUNG_S)
-        assert not stage.num_restarts
+        assert not harness.num_restarts
 
-    tell(story)
+    run(scenario)
 
 
-def test_a_worker_that_is_slow_but_speaks_is_left_alone(tell: Tell) -> None:
-    async def story(stage: Stage, rollouts: Rollouts) -> None:
-        [process] = stage.processes
+def test_a_worker_that_is_slow_but_speaks_keeps_running(run: Run) -> None:
+    async def scenario(harness: Harness, rollouts: Rollouts) -> None:
+        [process] = harness.processes
         playing = asyncio.create_task(rollouts.play(TURN, b""))
         for _ in range(10):
             await asyncio.sleep(0.9 * HUNG_S)
             process.says(SPEEDS)
-        assert not stage.num_restarts
+        assert not harness.num_restarts
         playing.cancel()
         await asyncio.wait((playing,))
 
-    tell(story)
+    run(scenario)

@@ -17,6 +17,7 @@ from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco_daemon.children.child import Child
 from p2pdiloco_daemon.children.shared_memory import memory_bytes, open_memory_file
+from p2pdiloco_daemon.rollouts.interface import RolloutsBusy
 from p2pdiloco_daemon.rollouts.messages import (
     Command,
     Installed,
@@ -98,21 +99,22 @@ def memory() -> Iterator[int]:
 
 
 def test_turns_are_held_as_long_as_their_policy_and_not_its_version(memory: int) -> None:
-    async def story(worker: Worker) -> None:
+    async def scenario(worker: Worker) -> None:
         async with worker.living():
             await worker.rollouts.play(TURN, b"")
-            assert worker.rollouts.held(TURN.step, 0)
+            assert await worker.rollouts.held(TURN.step, 0)
         async with worker.living():
-            assert worker.rollouts.held(TURN.step, 0)
+            assert await worker.rollouts.held(TURN.step, 0)
             worker.newest = policy(TURN.step)
             await worker.installs()
-            assert not worker.rollouts.held(TURN.step, 0)
-            load = worker.rollouts.load()
-            assert load and not load.held
+            with pytest.raises(RolloutsBusy):
+                await worker.rollouts.held(TURN.step, 0)
+            load = (await worker.rollouts.load()).load
+            assert not load.held
 
     async def main() -> None:
         with ThreadPoolExecutor(1) as executor:
             async with asyncio.timeout(300):
-                await story(Worker(executor, memory))
+                await scenario(Worker(executor, memory))
 
     asyncio.run(main())

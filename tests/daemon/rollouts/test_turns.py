@@ -55,7 +55,7 @@ class Worker:
         self, *episodes: bytes, ended: bool = True, replayed: Collection[int] = ()
     ) -> list[str]:
         for number, data in enumerate(episodes):
-            self.turns.check(Check(number, STEP, data, ended, number in replayed))
+            self.turns.submit(Check(number, STEP, data, ended, number in replayed))
         return [message.refusal for message in self.work() if isinstance(message, Checked)]
 
 
@@ -66,7 +66,7 @@ def play(number: int = 1, step: int = STEP, turn: int = 0, history: bytes = b"")
 def test_a_trajectory_is_played_to_its_end() -> None:
     worker, history = Worker(), b""
     for turn in range(3):
-        worker.turns.play(play(turn, turn=turn, history=history))
+        worker.turns.submit(play(turn, turn=turn, history=history))
         played = worker.work()[-1]
         assert isinstance(played, Played) and played.id == turn
         history = played.episode
@@ -78,8 +78,8 @@ def test_a_trajectory_is_played_to_its_end() -> None:
 
 def test_a_turn_of_a_later_step_is_for_later_and_of_an_older_one_for_nobody() -> None:
     worker = Worker()
-    worker.turns.play(play(1, step=STEP + 1))
-    worker.turns.play(play(2, step=STEP - 1))
+    worker.turns.submit(play(1, step=STEP + 1))
+    worker.turns.submit(play(2, step=STEP - 1))
     later, older = worker.told
     assert isinstance(later, Refused) and later.is_busy
     assert isinstance(older, Refused) and not older.is_busy
@@ -88,7 +88,7 @@ def test_a_turn_of_a_later_step_is_for_later_and_of_an_older_one_for_nobody() ->
 
 def test_without_a_policy_nothing_is_played_or_checked() -> None:
     worker = Worker(version=None)
-    worker.turns.play(play())
+    worker.turns.submit(play())
     assert worker.checked(pack(made())) == []
     assert all(isinstance(told, Refused) and told.is_busy for told in worker.told)
     assert len(worker.told) == 2
@@ -96,20 +96,20 @@ def test_without_a_policy_nothing_is_played_or_checked() -> None:
 
 def test_a_new_policy_voids_what_is_being_generated() -> None:
     worker = Worker()
-    worker.turns.play(play())
+    worker.turns.submit(play())
     worker.engine.step()
     worker.install(STEP + 1)
     [refused] = worker.work()
     assert isinstance(refused, Refused) and not refused.is_busy
     assert "is that of step 6 now" in refused.reason
-    worker.turns.play(play(2, step=STEP + 1))
+    worker.turns.submit(play(2, step=STEP + 1))
     assert isinstance(worker.work()[-1], Played)
 
 
 def test_a_withdrawn_turn_and_a_withdrawn_check_are_not_answered() -> None:
     worker = Worker()
-    worker.turns.play(play(1))
-    worker.turns.check(Check(2, STEP, pack(made()), ended=True, replayed=True))
+    worker.turns.submit(play(1))
+    worker.turns.submit(Check(2, STEP, pack(made()), ended=True, replayed=True))
     worker.turns.cancel(1)
     worker.turns.cancel(2)
     assert worker.work() == []
@@ -161,7 +161,7 @@ def test_drafts_are_made_from_the_episodes_of_others_that_are_true() -> None:
     for data in (lying, pack(honest)):
         worker = Worker()
         worker.checked(*[data] * 10)
-        worker.turns.play(play())
+        worker.turns.submit(play())
         worker.work()
         held.append(worker.engine.num_held)
     assert held[0] < held[1]

@@ -1,1 +1,1 @@
-"""Learning from rollouts: who plays which turn, whether it is true, and who learns from it."""
+"""The I/O of rl runs: dispatching turns, verifying episodes, and sending shares to learners."""

@@ -1,7 +1,7 @@
-"""Looks through what peers say that they generated, with this node's own rollout worker.
+"""Verifies peers' episodes with this node's rollout worker.
 
-While the worker is being started again, what needs no model is checked without it: a node whose
-worker is down holds nobody up, and a lie in a token that it misses, others find.
+While the worker is down, only transcripts are checked, which needs no model. The node then delays
+nobody, and relies on the other nodes to find forged tokens.
 """
 
 import asyncio
@@ -11,39 +11,40 @@ from dataclasses import dataclass, replace
 
 from p2pdiloco.tasks.rl.checks import Refusal, Rulebook, check_transcript, resume
 from p2pdiloco.tasks.rl.episodes import unpack
-from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy
-from p2pdiloco_daemon.tasks.rl.worker_pool import OwnWorker
+from p2pdiloco_daemon.rollouts.interface import (
+    RolloutsBusy,
+)
+from p2pdiloco_daemon.rollouts.trajectories import LocalWorker
 
-PATIENCE_S = 5.0
-"""For the worker to have the policy of the step: it takes each version at once."""
+POLICY_WAIT_S = 5.0
+"""How long a check waits for the worker to install the step's policy."""
 RETRY_S = 0.5
 HUNG_S = 120.0
-"""For each episode; a worker that has not looked through them by then counts as down."""
+"""The timeout per episode, after which the worker counts as down."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checker:
-    """`own` gives the worker, None while there is none; `rng` is this node's secret."""
+    """`own` returns the local worker, if any. Peers must not be able to predict `rng`."""
 
-    own: Callable[[], OwnWorker | None]
+    own: Callable[[], LocalWorker | None]
     rulebook_of: Callable[[int], Rulebook]
     replayed_share: float
     rng: random.Random
 
-    def closely(self) -> "Checker":
-        """One that looks at all tokens."""
+    def replaying_all(self) -> "Checker":
         return replace(self, replayed_share=1.0)
 
-    def draw(self) -> bool:
-        """Whether to look at an episode's tokens, too."""
+    def should_replay(self) -> bool:
+        """Decides at random whether an episode's tokens are recomputed."""
         return self.rng.random() < self.replayed_share
 
     async def refusals(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool
     ) -> Sequence[str | None]:
-        """What is wrong with each of these well-formed episodes, or episodes so far."""
-        give_up_at = asyncio.get_running_loop().time() + PATIENCE_S
-        while (own := self.own()) and own.load():
+        """Returns why each well-formed episode, complete or partial, is invalid, or None."""
+        give_up_at = asyncio.get_running_loop().time() + POLICY_WAIT_S
+        while (own := self.own()) and own.is_ready:
             try:
                 async with asyncio.timeout(HUNG_S * max(1, len(episodes))):
                     return await own.check(step, episodes, replayed, ended=ended)
@@ -53,14 +54,9 @@ class Checker:
                 if asyncio.get_running_loop().time() >= give_up_at:
                     break
             await asyncio.sleep(RETRY_S)
-        return await asyncio.to_thread(self._stories, step, episodes, ended)
+        return await asyncio.to_thread(self._transcripts, step, episodes, ended)
 
-    def _stories(self, step: int, episodes: Sequence[bytes], ended: bool) -> Sequence[str | None]:
-        rules = self.rulebook_of(step)
-        return [_refusal(data, rules, ended) for data in episodes]
-
-
-def _refusal(data: bytes, rules: Rulebook, ended: bool) -> str | None:
-    check = check_transcript if ended else resume
-    refusal = check(unpack(data), rules)
-    return str(refusal) if isinstance(refusal, Refusal) else None
+    def _transcripts(self, step: int, episodes: Sequence[bytes], ended: bool) -> list[str | None]:
+        rules, check = self.rulebook_of(step), check_transcript if ended else resume
+        results = (check(unpack(data), rules) for data in episodes)
+        return [str(result) if isinstance(result, Refusal) else None for result in results]

@@ -1,235 +1,188 @@
-"""What a node's rollout worker does for others: the routes, and the websocket of turns.
+"""Serves this node's rollout worker to its peers.
 
     GET /v1/rollouts/load                          -> LoadReport; 503 while there is no policy
-    GET /v1/rollouts/held/{step}/{trajectory}      -> Answer, of what the dispatcher had played
-                                                      last; 404
+    GET /v1/rollouts/held/{step}/{trajectory}      -> TurnResponse, the last result; 404
     GET /v1/rollouts/turns                         a websocket: see `turn_wire`; 503 as above
 
-All are added to the application that the node serves to its peers, with its limits on requests.
+The routes are part of the node's peer API, and share its request limits.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
 
 import aiohttp
 from aiohttp import web
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import sentence
-from p2pdiloco.tasks.rl.dispatch.turns import Load, TurnId
 from p2pdiloco_bootstrap.serving import Traffic, send_body, sender
-from p2pdiloco_daemon.rollouts.held_turns import Played
-from p2pdiloco_daemon.rollouts.trajectories import (
-    TURNS_MAX,
-    UNSENT_BYTES_MAX,
+from p2pdiloco_daemon.rollouts.interface import (
+    Played,
     RolloutsBusy,
     TurnRefused,
 )
+from p2pdiloco_daemon.rollouts.trajectories import TURNS_MAX, UNSENT_BYTES_MAX, LocalWorker
+from p2pdiloco_daemon.tasks.rl import turn_wire as wire
 from p2pdiloco_daemon.tasks.rl.turn_wire import (
-    FRAME_BYTES_MAX,
-    LOAD_PATH,
-    TURNS_PATH,
-    Answered,
     Ask,
     LoadReport,
     Refusal,
+    Response,
     TurnResponse,
     Withdraw,
-    pack,
-    unpack_asked,
 )
 
-HEARTBEAT_S = 20.0
-"""Between pings; an asker that leaves one unanswered for half of it has gone."""
-WRITE_TIMEOUT_S = 30.0
-"""For an answer to leave."""
 REASON_BYTES_MAX = 123
-"""Of the frame that closes a websocket (RFC 6455, 5.5)."""
-CLOSE_TIMEOUT_S = 2.0
-"""For the last words; the connection of a peer that does not read them is cut."""
+"""The limit of a websocket's close frame (RFC 6455, 5.5)."""
 OTHERS_MAX = TURNS_MAX // 4
-"""Turns for all who are not the dispatcher in our eyes: nodes may differ about who is for a moment,
-but nobody is to keep the dispatcher from a worker."""
+"""Concurrent turns for all peers but the dispatcher. Nodes may briefly disagree about who that is,
+but no peer may crowd it out."""
 UNSENT_OTHERS_MAX = UNSENT_BYTES_MAX // 4
-"""Of what waits for the worker to read it: turns that are withdrawn free their places at once."""
-_KIND = "rollouts"
-"""Of the bytes in `Traffic`."""
-
-
-class ServedWorker(Protocol):
-    """Of a `p2pdiloco_daemon.rollouts.worker.Rollouts`, what is asked here."""
-
-    @property
-    def version(self) -> int | None: ...
-    @property
-    def num_unsent(self) -> int: ...
-    def load(self) -> Load | None: ...
-    def held(self, step: int, trajectory: int) -> Played | None: ...
-    async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played: ...
+"""Their limit on unread commands, which outlast the slot of a withdrawn turn."""
 
 
 class RolloutRoutes:
-    """`rollouts` gives the node's worker, or None while there is none; `dispatcher` whose step it
-    is in the eyes of this node."""
+    """The callables return the local worker and the elected dispatcher, if any."""
 
     def __init__(
         self,
-        rollouts: Callable[[], ServedWorker | None],
+        worker: Callable[[], LocalWorker | None],
         traffic: Traffic,
         dispatcher: Callable[[], str | None],
     ) -> None:
-        self._rollouts = rollouts
+        self._worker = worker
         self._traffic = traffic
         self._dispatcher = dispatcher
         self._num_others = 0
-        """Turns in work that others than the dispatcher asked for."""
-        self._open: set[_Desk] = set()
+        """Turns in progress for peers other than the dispatcher."""
+        self._open: set[_Connection] = set()
 
     def add_to(self, app: web.Application) -> None:
-        app.router.add_get(LOAD_PATH, self.load)
+        app.router.add_get(wire.LOAD_PATH, self.load)
         app.router.add_get(r"/v1/rollouts/held/{step:\d{1,16}}/{trajectory:\d{1,16}}", self.held)
-        app.router.add_get(TURNS_PATH, self.turns)
+        app.router.add_get(wire.TURNS_PATH, self.turns)
         app.on_shutdown.append(self._close)
 
     async def load(self, request: web.Request) -> web.StreamResponse:
-        rollouts, load = self._serving()
-        assert rollouts.version is not None
-        body = pack(LoadReport(rollouts.version, load))
-        return await send_body(request, body, _KIND, self._traffic)
+        status = await self._serving().load()
+        body = wire.pack(LoadReport(status.version, status.load))
+        return await send_body(request, body, wire.TRAFFIC_KIND, self._traffic)
 
     async def held(self, request: web.Request) -> web.StreamResponse:
-        rollouts, _load = self._serving()
-        place = request.match_info
-        played = rollouts.held(int(place["step"]), int(place["trajectory"]))
-        if played is None:
-            raise web.HTTPNotFound(text="nothing is held of this trajectory")
-        return await send_body(request, pack(_answer(0, played)), _KIND, self._traffic)
+        path = request.match_info
+        try:
+            played = await self._serving().held(int(path["step"]), int(path["trajectory"]))
+        except RolloutsBusy:
+            raise web.HTTPNotFound(text="nothing is held of this trajectory") from None
+        body = wire.pack(_response(0, played))
+        return await send_body(request, body, wire.TRAFFIC_KIND, self._traffic)
 
     async def turns(self, request: web.Request) -> web.StreamResponse:
-        rollouts, _load = self._serving()
+        worker = self._serving()
         socket = web.WebSocketResponse(
-            heartbeat=HEARTBEAT_S, max_msg_size=FRAME_BYTES_MAX, compress=False
+            heartbeat=wire.HEARTBEAT_S, max_msg_size=wire.FRAME_BYTES_MAX, compress=False
         )
         await socket.prepare(request)
-        async with asyncio.TaskGroup() as plays:
-            place = partial(self._place, sender())
-            desk = _Desk(request, socket, rollouts, self._traffic, plays, place)
-            self._open.add(desk)
+        async with asyncio.TaskGroup() as tasks:
+            serve = partial(self._serve, worker, sender())
+            connection = _Connection(request, socket, self._traffic, tasks, serve)
+            self._open.add(connection)
             try:
-                await desk.listen()
+                await connection.listen()
             finally:
-                self._open.remove(desk)
-                desk.withdraw_all()
+                self._open.remove(connection)
+                connection.withdraw_all()
         return socket
 
-    @contextmanager
-    def _place(self, asker: str) -> Iterator[bool]:
-        """For a turn of an asker; whether it is the dispatcher. RolloutsBusy if there is none."""
-        if asker == self._dispatcher():
-            yield True
-            return
-        rollouts = self._rollouts()
-        num_unsent = rollouts.num_unsent if rollouts else 0
-        if self._num_others >= OTHERS_MAX or num_unsent > UNSENT_OTHERS_MAX:
+    async def _serve(self, worker: LocalWorker, peer: str, ask: Ask) -> Played:
+        """Plays a turn. Peers other than the dispatcher share a quota."""
+        if peer == self._dispatcher():
+            return await worker.play(ask.turn, ask.history, dispatched=True)
+        if self._num_others >= OTHERS_MAX or worker.num_unsent > UNSENT_OTHERS_MAX:
             raise RolloutsBusy("too many ask for turns who do not dispatch them; ask again later")
         self._num_others += 1
         try:
-            yield False
+            return await worker.play(ask.turn, ask.history, dispatched=False)
         finally:
             self._num_others -= 1
 
-    def _serving(self) -> tuple[ServedWorker, Load]:
-        rollouts = self._rollouts()
-        load = rollouts.load() if rollouts else None
-        if rollouts is None or load is None:
+    def _serving(self) -> LocalWorker:
+        worker = self._worker()
+        if worker is None or not worker.is_ready:
             raise web.HTTPServiceUnavailable(text="no rollout worker has a policy here")
-        return rollouts, load
+        return worker
 
     async def _close(self, _app: web.Application) -> None:
         async with asyncio.TaskGroup() as closing:
-            for desk in self._open:
-                closing.create_task(desk.hang_up(aiohttp.WSCloseCode.GOING_AWAY))
+            for connection in self._open:
+                closing.create_task(connection.close(aiohttp.WSCloseCode.GOING_AWAY))
 
 
-class _Desk:
-    """The turns of one asker, for as long as its websocket is open."""
+@dataclass(eq=False)
+class _Connection:
+    """Serves one peer's turns while its websocket is open."""
 
-    def __init__(
-        self,
-        request: web.Request,
-        socket: web.WebSocketResponse,
-        rollouts: ServedWorker,
-        traffic: Traffic,
-        plays: asyncio.TaskGroup,
-        place: Callable[[], AbstractContextManager[bool]],
-    ) -> None:
-        self._request = request
-        self._socket = socket
-        self._rollouts = rollouts
-        self._traffic = traffic
-        self._plays = plays
-        self._place = place
-        self._asked: dict[int, asyncio.Task[None]] = {}
+    _request: web.Request
+    _socket: web.WebSocketResponse
+    _traffic: Traffic
+    _tasks: asyncio.TaskGroup
+    _serve: Callable[[Ask], Awaitable[Played]]
+    _pending: dict[int, asyncio.Task[None]] = field(default_factory=dict)
 
     async def listen(self) -> None:
-        """Until the asker closes, goes, or says what cannot be understood."""
+        """Runs until the peer disconnects or violates the protocol."""
         async for message in self._socket:
             if message.type is not aiohttp.WSMsgType.BINARY:
                 break
-            self._traffic.down[_KIND] += len(message.data)
+            self._traffic.down[wire.TRAFFIC_KIND] += len(message.data)
             try:
-                asked = unpack_asked(message.data)
-                self._take(asked)
+                self._handle(wire.unpack(wire.REQUEST, message.data))
             except PeerError as error:
                 reason = str(error).encode()[:REASON_BYTES_MAX].decode(errors="ignore").encode()
-                await self.hang_up(aiohttp.WSCloseCode.POLICY_VIOLATION, reason)
+                await self.close(aiohttp.WSCloseCode.POLICY_VIOLATION, reason)
 
-    async def hang_up(self, code: int, reason: bytes = b"") -> None:
+    async def close(self, code: int, reason: bytes = b"") -> None:
         try:
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            async with asyncio.timeout(wire.CLOSE_TIMEOUT_S):
                 await self._socket.close(code=code, message=reason)
         except TimeoutError:
             if self._request.transport is not None:
                 self._request.transport.abort()
 
     def withdraw_all(self) -> None:
-        for task in self._asked.values():
+        for task in self._pending.values():
             task.cancel()
 
-    def _take(self, asked: Ask | Withdraw) -> None:
-        if isinstance(asked, Withdraw):
-            if task := self._asked.get(asked.id):
+    def _handle(self, ask: Ask | Withdraw) -> None:
+        if isinstance(ask, Withdraw):
+            if task := self._pending.get(ask.id):
                 task.cancel()
             return
-        if asked.id in self._asked:
-            raise PeerError(f"two turns with the id {asked.id}")
-        if len(self._asked) >= TURNS_MAX:
-            raise PeerError(f"{len(self._asked)} turns at once; at most {TURNS_MAX} may be asked")
-        task = self._plays.create_task(self._play(asked), name=str(asked.turn))
-        self._asked[asked.id] = task
-        task.add_done_callback(lambda _task: self._asked.pop(asked.id))
+        if ask.id in self._pending:
+            raise PeerError(f"two turns with the id {ask.id}")
+        if len(self._pending) >= TURNS_MAX:
+            raise PeerError(f"{len(self._pending)} turns at once; at most {TURNS_MAX} may be asked")
+        task = self._tasks.create_task(self._respond(ask), name=str(ask.turn))
+        self._pending[ask.id] = task
+        task.add_done_callback(lambda _task: self._pending.pop(ask.id))
 
-    async def _play(self, asked: Ask) -> None:
-        answered: Answered
+    async def _respond(self, ask: Ask) -> None:
+        response: Response
         try:
-            with self._place() as dispatched:
-                play = self._rollouts.play(asked.turn, asked.history, dispatched=dispatched)
-                played = await play
-            answered = _answer(asked.id, played)
+            response = _response(ask.id, await self._serve(ask))
         except (RolloutsBusy, TurnRefused) as error:
             is_busy = isinstance(error, RolloutsBusy)
-            answered = Refusal(asked.id, sentence(str(error)), is_busy)
-        data = pack(answered)
+            response = Refusal(ask.id, sentence(str(error)), is_busy)
+        data = wire.pack(response)
         try:
-            async with asyncio.timeout(WRITE_TIMEOUT_S):
+            async with asyncio.timeout(wire.WRITE_TIMEOUT_S):
                 await self._socket.send_bytes(data)
-        except (ConnectionError, TimeoutError):  # the asker has gone, as `listen` finds out
+        except (ConnectionError, TimeoutError):  # `listen` notices the disconnect.
             return
-        self._traffic.up[_KIND] += len(data)
+        self._traffic.up[wire.TRAFFIC_KIND] += len(data)
 
 
-def _answer(number: int, played: Played) -> TurnResponse:
+def _response(number: int, played: Played) -> TurnResponse:
     return TurnResponse(number, played.held, played.num_reused, played.episode)

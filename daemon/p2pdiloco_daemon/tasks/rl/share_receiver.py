@@ -1,23 +1,20 @@
-"""Where a member's share of a step arrives: checked, and passed to its learner.
+"""Receives this node's share of a step, verifies it, and passes it to the learner.
 
-    POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 taken, by now or before;
-                                     409 refused; 422 the policy would not have chosen one of its
-                                     tokens: look through it again; 503 not yet: ask again; 413
-    GET  /v1/rollouts/share/{step}   {"groups": [...]} in msgpack: what was taken of this step; 404
+    POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 accepted, now or before;
+                                     409 refused; 422 invalid token: recheck; 503 retry; 413
+    GET  /v1/rollouts/share/{step}   {"groups": [...]} in msgpack: the accepted groups; 404
 
-Only the synchronizer, as seen from here or nearly so, hands out shares, and only of the version
-held here. An episode counts once, whoever brings it. If the learner is started again, it gets its
-share again.
+A share is accepted only for our version, and from a peer that may dispatch it. Each trajectory
+counts once, whoever sends it. A restarted learner gets its share again.
 
-A share with another story than its tasks' is its giver's fault, who has looked at all of it. Of the
-tokens it has looked at a sample: one that it missed is first told to it, then held against it.
+The sender checks every transcript, so it is blamed for an invalid one at once. It replays only a
+sample of the tokens, so the first invalid token is reported to it, and the second is blamed on it.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, TypeVar
 
 import msgpack
 from aiohttp import web
@@ -27,56 +24,37 @@ from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, unpack
 from p2pdiloco_bootstrap.serving import sender
+from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.tasks.rl.checker import Checker
+from p2pdiloco_daemon.tasks.rl.swarm_view import SwarmView
 
 SHARE_PATH = r"/v1/rollouts/share/{step:\d{1,16}}"
 SHARE_BYTES_MAX = 64 << 20
-"""Of a share on its way; bounds what a peer can make us keep."""
+"""This bounds the memory that one peer's upload can take."""
 EPISODES_MAX = 4096
 GROUPS_BYTES_MAX = 16 * EPISODES_MAX
 BODY_S = 120.0
-"""For a share to arrive whole."""
+"""The timeout for receiving a share."""
 DOUBTED = 422
 CHECK_S = 60.0
-"""For the checks; a share that is not checked by then comes again."""
+"""The timeout for verifying a share. The sender retries after it."""
 
 
 class NotYet(P2PDilocoError):
-    """A share that may be taken later."""
+    """The share may be accepted later."""
 
 
 class ShareRefused(P2PDilocoError):
-    """A share that will not be taken."""
+    """The share will not be accepted."""
 
 
 class ShareDoubted(ShareRefused):
-    """A share in which a token is wrong that its giver may have missed."""
-
-
-class Standpoint(Protocol):
-    """Of a `swarm_view.SwarmView`, what is asked here."""
-
-    @property
-    def me(self) -> PeerId: ...
-    @property
-    def version(self) -> int: ...
-    @property
-    def head(self) -> str | None: ...
-    @property
-    def dispatcher(self) -> PeerId | None: ...
-    def may_dispatch(self, peer: PeerId) -> bool: ...
-    def blame(self, peer: PeerId, reason: str) -> None: ...
-
-
-class Learns(Protocol):
-    """Of a `p2pdiloco_daemon.learner.learner.Learner`, what is asked here."""
-
-    def learn(self, step: int, episodes: Sequence[bytes]) -> bool: ...
+    """The share has an invalid token that its sender may have missed."""
 
 
 @dataclass(slots=True)
 class Share:
-    """What was taken of one step, rolled out with the state `head`, part by part."""
+    """The accepted episodes of one step, generated with the state `head`."""
 
     step: int
     head: str | None
@@ -84,14 +62,7 @@ class Share:
     trajectories: set[int] = field(default_factory=set)
 
 
-@dataclass(frozen=True, slots=True)
-class _Lie:
-    reason: str
-    is_token: bool
-    """Else it is in the story."""
-
-
-class _Wire(BaseModel):
+class _WireShare(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
     episodes: list[Annotated[bytes, Field(max_length=EPISODE_BYTES_MAX)]] = Field(
@@ -106,118 +77,113 @@ class _WireGroups(BaseModel):
 
 
 class ShareReceiver:
-    """The handlers, and `take` for what does not come over the network."""
+    """Peers use the HTTP handlers; the local dispatcher calls `take`."""
 
     def __init__(
         self,
-        swarm: Standpoint,
+        swarm: SwarmView,
         group_size: int,
         checker: Checker,
-        learner: Callable[[], Learns | None],
+        learner: Callable[[], Learner | None],
     ) -> None:
-        """`learner` is this node's, None while there is none."""
         self._swarm = swarm
         self._group_size = group_size
         self._checker = checker
         self._learner = learner
         self._share: Share | None = None
-        self._taking = asyncio.Lock()
-        self._handing: set[PeerId] = set()
-        """Whose share is on its way or looked through: one at a time, as it may be large."""
+        self._lock = asyncio.Lock()
+        self._uploading: set[PeerId] = set()
+        """Peers with a share in progress. Each may have one, because shares are large."""
         self._doubted: tuple[PeerId, int] | None = None
-        """Whose share was doubted last, and of which step."""
-        self._looked_at: tuple[tuple[int, str | None] | None, dict[int, bytes]] = (None, {})
-        """Step and state, and by trajectory what was right so far of shares not taken yet."""
+        """The sender and step of the last disputed share."""
+        self._verified: tuple[tuple[int, str | None] | None, dict[int, bytes]] = (None, {})
+        """A step and state, and its episodes that are verified but not yet accepted."""
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         router.add_post(SHARE_PATH, self._post)
         router.add_get(SHARE_PATH, self._get)
 
     def groups(self, step: int) -> Collection[int] | None:
-        """Of which episodes were taken in this step; None if no share was."""
+        """Returns the groups accepted in this step, or None without a share."""
         share = self._of(step)
         if share is None:
             return None
         return {trajectory // self._group_size for trajectory in share.trajectories}
 
     def learner_started(self) -> None:
-        """What the learner of an earlier life was given is lost."""
+        """Resends the current share, which a restarted learner has lost."""
         if share := self._of(self._swarm.version):
             for part in share.parts:
-                self._teach(share.step, part)
+                self._send_to_learner(share.step, part)
 
-    async def take(self, giver: PeerId, step: int, episodes: Sequence[bytes]) -> None:
-        """NotYet or ShareRefused if this cannot be; nothing if it is there already."""
-        async with self._taking:
-            self._require_turn(giver, step)
+    async def take(self, peer: PeerId, step: int, episodes: Sequence[bytes]) -> None:
+        """Accepts the new episodes, or raises NotYet, ShareRefused or PeerError."""
+        async with self._lock:
+            self._require_dispatcher(peer, step)
             share = self._of(step) or Share(step, self._swarm.head)
             new = await asyncio.to_thread(_new, step, episodes, share.trajectories)
             if share is self._share and not new:
                 return
-            if giver != self._swarm.me:
-                await self._require_truth(giver, share, new)
-                self._require_turn(giver, step)
+            if peer != self._swarm.me:
+                await self._verify(peer, share, new)
+                self._require_dispatcher(peer, step)
             part = tuple(new.values())
             share.parts.append(part)
             share.trajectories.update(new)
             self._share = share
-            self._looked_at = (None, {})
-            self._teach(step, part)
+            self._verified = (None, {})
+            self._send_to_learner(step, part)
 
     def _of(self, step: int) -> Share | None:
-        """What was taken of the step, unless we have come to another lineage since."""
+        """Returns the step's share, unless our lineage has changed since."""
         share = self._share
         if share is None or share.step != step:
             return None
         is_past = step != self._swarm.version
         return share if is_past or share.head == self._swarm.head else None
 
-    def _require_turn(self, giver: PeerId, step: int) -> None:
+    def _require_dispatcher(self, peer: PeerId, step: int) -> None:
         version, dispatcher = self._swarm.version, self._swarm.dispatcher
         if step > version:
             raise NotYet(f"a share of step {step}; this node is at {version} still")
         if step < version:
             raise ShareRefused(f"a share of step {step}; this node is at {version} already")
-        if not self._swarm.may_dispatch(giver):
+        if not self._swarm.may_dispatch(peer):
             raise ShareRefused(f"step {step} is dispatched by {dispatcher} as seen from here")
 
-    async def _require_truth(
-        self, giver: PeerId, share: Share, episodes: Mapping[int, bytes]
-    ) -> None:
+    async def _verify(self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]) -> None:
         step = share.step
         try:
             async with asyncio.timeout(CHECK_S):
-                wrong = await self._first_lie(share, episodes)
+                reason, is_token = await self._first_invalid(share, episodes)
         except TimeoutError as error:
             raise NotYet(f"the checks of a share took more than {CHECK_S:.0f} s") from error
         if self._swarm.version == step and self._swarm.head != share.head:
             raise NotYet("this node has come to another lineage while it looked through a share")
-        if wrong is None:
+        if reason is None:
             return
-        text = f"an episode in the share of {giver[-8:]} is not true: {wrong.reason}"
-        if not wrong.is_token or self._doubted == (giver, step):
+        text = f"an episode in the share of {peer[-8:]} is not true: {reason}"
+        if not is_token or self._doubted == (peer, step):
             raise PeerError(text)
-        self._doubted = (giver, step)
+        self._doubted = (peer, step)
         raise ShareDoubted(text)
 
-    async def _first_lie(self, share: Share, episodes: Mapping[int, bytes]) -> _Lie | None:
-        """What was looked at when the time was over is not looked at again."""
-        looked_at = self._looked_at_of(share)
-        left = {t: data for t, data in episodes.items() if looked_at.get(t) != data}
-        if story := await self._first_refusal(share.step, list(left.values()), ()):
-            return _Lie(story, is_token=False)
+    async def _first_invalid(
+        self, share: Share, episodes: Mapping[int, bytes]
+    ) -> tuple[str | None, bool]:
+        """Returns the first defect, and whether it is a token. Resumes after a timeout."""
+        if self._verified[0] != (share.step, share.head):
+            self._verified = ((share.step, share.head), {})
+        verified = self._verified[1]
+        left = {t: data for t, data in episodes.items() if verified.get(t) != data}
+        if reason := await self._first_refusal(share.step, list(left.values()), ()):
+            return reason, False
         for trajectory, data in left.items():
-            is_drawn = self._checker.draw()
-            if is_drawn and (token := await self._first_refusal(share.step, [data], (0,))):
-                return _Lie(token, is_token=True)
-            looked_at[trajectory] = data
-        return None
-
-    def _looked_at_of(self, share: Share) -> dict[int, bytes]:
-        state = (share.step, share.head)
-        if self._looked_at[0] != state:
-            self._looked_at = (state, {})
-        return self._looked_at[1]
+            replay = self._checker.should_replay()
+            if replay and (reason := await self._first_refusal(share.step, [data], (0,))):
+                return reason, True
+            verified[trajectory] = data
+        return None, False
 
     async def _first_refusal(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int]
@@ -225,19 +191,18 @@ class ShareReceiver:
         refusals = await self._checker.refusals(step, episodes, replayed, ended=True)
         return next((refusal for refusal in refusals if refusal is not None), None)
 
-    def _teach(self, step: int, part: Sequence[bytes]) -> None:
+    def _send_to_learner(self, step: int, part: Sequence[bytes]) -> None:
         if learner := self._learner():
-            learner.learn(step, part)  # one that starts asks for it by itself
+            learner.learn(step, part)  # If it is starting, `learner_started` resends.
 
     # ---------------------------------------------------------------- over the network
 
     async def _post(self, request: web.Request) -> web.StreamResponse:
-        giver = PeerId(sender())
+        peer = PeerId(sender())
         step = int(request.match_info["step"])
         try:
-            self._require_turn(giver, step)
-            with self._place(giver):
-                await self.take(giver, step, unpack_share(await _read(request)))
+            self._require_dispatcher(peer, step)
+            await self._receive(peer, step, request)
         except NotYet as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from error
         except ShareDoubted as error:
@@ -245,20 +210,18 @@ class ShareReceiver:
         except ShareRefused as error:
             raise web.HTTPConflict(text=str(error)) from error
         except PeerError as error:
-            self._swarm.blame(giver, str(error))
+            self._swarm.blame(peer, str(error))
             raise web.HTTPConflict(text=str(error)) from error
         return web.Response(status=204)
 
-    @contextmanager
-    def _place(self, giver: PeerId) -> Iterator[None]:
-        """For a share; NotYet if another one of the giver has it."""
-        if giver in self._handing:
+    async def _receive(self, peer: PeerId, step: int, request: web.Request) -> None:
+        if peer in self._uploading:
             raise NotYet("another share of yours is on its way")
-        self._handing.add(giver)
+        self._uploading.add(peer)
         try:
-            yield
+            await self.take(peer, step, unpack_share(await _read(request)))
         finally:
-            self._handing.discard(giver)
+            self._uploading.discard(peer)
 
     async def _get(self, request: web.Request) -> web.StreamResponse:
         groups = self.groups(int(request.match_info["step"]))
@@ -276,8 +239,8 @@ def pack_share(episodes: Sequence[bytes]) -> bytes:
 
 
 def unpack_share(body: bytes) -> list[bytes]:
-    """PeerError for anything else."""
-    return _unpacked(_Wire, body).episodes
+    """Raises PeerError for a malformed body."""
+    return _unpacked(_WireShare, body).episodes
 
 
 def pack_groups(groups: Collection[int]) -> bytes:
@@ -285,13 +248,12 @@ def pack_groups(groups: Collection[int]) -> bytes:
 
 
 def unpack_groups(body: bytes | bytearray) -> list[int]:
-    """PeerError for anything else."""
+    """Raises PeerError for a malformed body."""
     return _unpacked(_WireGroups, body).groups
 
 
 def _new(step: int, episodes: Sequence[bytes], known: Collection[int]) -> dict[int, bytes]:
-    """By trajectory, those that are not known yet. PeerError for what is none of the step, or is
-    there twice."""
+    """Returns the new episodes by trajectory. Raises PeerError for a duplicate or a wrong step."""
     new: dict[int, bytes] = {}
     for data in episodes:
         episode = unpack(data)
@@ -335,7 +297,7 @@ def _unpacked(form: type[M], body: bytes | bytearray) -> M:
 
 
 def _flat(items: list[object]) -> list[object]:
-    """Refuses lists of anything larger than bytes, of which a small body could hold many."""
+    """Refuses nested containers, with which a small body could take much memory."""
     if any(isinstance(item, list | dict) for item in items):
         raise ValueError("a list in which there are more of them")
     return items

@@ -1,12 +1,10 @@
-"""Hands the shares of a step that is rolled out to the members that learn: `ShareAssignment` decides, this
-sends, for as long as the step lasts.
-"""
+"""Sends a step's episodes to the learners, as `ShareAssignment` decides."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 
-from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     Event,
@@ -14,62 +12,58 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     SendShare,
     ShareAssignment,
     ShareFailed,
-    ShareRecipient,
     ShareTaken,
 )
+from p2pdiloco_daemon.exchange import Exchange, Refused
+from p2pdiloco_daemon.shell import Expected
+from p2pdiloco_daemon.tasks.rl import share_receiver as shares
+from p2pdiloco_daemon.tasks.rl.swarm_view import SwarmView
 
-LOOK_S = 1.0
+POLL_S = 1.0
 TAKEN_S = 5.0
-"""For members to say what they took of an earlier dispatcher."""
-
-Expected = (OSError, TimeoutError, P2PDilocoError)
-Send = Callable[[PeerId, Sequence[bytes]], Awaitable[None]]
-"""Returns once the member has taken these episodes; what it raises is `Expected`."""
-AskTaken = Callable[[PeerId], Awaitable[Collection[int] | None]]
-"""The groups that the member took of this step; None if it took nothing."""
+"""Members have this long to report what they accepted from a previous dispatcher."""
 
 logger = logging.getLogger(__name__)
 
 
+@dataclass
 class ShareSender:
     """`run` never returns."""
 
-    def __init__(
-        self,
-        groups: Mapping[int, Sequence[bytes]],
-        inner_steps: int,
-        learners: Callable[[], Mapping[PeerId, ShareRecipient]],
-        ask_taken: AskTaken,
-        send: Send,
-    ) -> None:
-        """`groups` are the episodes of each, `learners` those who are there at the time."""
-        self._groups = groups
-        self._inner_steps = inner_steps
-        self._learners = learners
-        self._ask_taken = ask_taken
-        self._send = send
-        self.assignment: ShareAssignment | None = None
-        self._inbox: asyncio.Queue[Event] = asyncio.Queue()
-        """Bounded by the shares on their way: one for each member."""
+    _step: int
+    _groups: Mapping[int, Sequence[bytes]]
+    """The packed episodes of each group."""
+    _inner_steps: int
+    _swarm: SwarmView
+    _receiver: shares.ShareReceiver
+    _exchange: Exchange
+    _recheck: Callable[[PeerId, Sequence[bytes]], Awaitable[None]]
+    """Called when a member reports an invalid token in its share."""
+    assignment: ShareAssignment | None = None
+    _inbox: asyncio.Queue[Event] = field(default_factory=asyncio.Queue)
+    """Bounded by the shares in flight: one per member."""
 
     async def run(self) -> None:
-        taken = await self._taken()
+        async with asyncio.TaskGroup() as tasks:
+            peers = sorted(self._swarm.learners())
+            queries = {peer: tasks.create_task(self._taken_by(peer)) for peer in peers}
+        taken = {peer: got for peer in peers if (got := queries[peer].result()) is not None}
         self.assignment = assignment = ShareAssignment(self._groups, self._inner_steps, taken)
         loop = asyncio.get_running_loop()
-        look_at = loop.time()
+        poll_at = loop.time()
         async with asyncio.TaskGroup() as tasks:
             while True:
                 event: Event
                 try:
-                    async with asyncio.timeout_at(look_at):
+                    async with asyncio.timeout_at(poll_at):
                         event = await self._inbox.get()
                 except TimeoutError:
-                    event = LearnersSeen(self._learners())
-                    look_at = loop.time() + LOOK_S
+                    event = LearnersSeen(self._swarm.learners())
+                    poll_at = loop.time() + POLL_S
                 for share in assignment.handle(event, loop.time()):
-                    tasks.create_task(self._give(share), name=f"share for {share.peer}")
+                    tasks.create_task(self._offer(share), name=f"share for {share.peer}")
 
-    async def _give(self, share: SendShare) -> None:
+    async def _offer(self, share: SendShare) -> None:
         episodes = [episode for group in share.groups for episode in self._groups[group]]
         try:
             await self._send(share.peer, episodes)
@@ -79,20 +73,28 @@ class ShareSender:
         else:
             self._inbox.put_nowait(ShareTaken(share.peer, share.groups))
 
-    async def _taken(self) -> dict[PeerId, Collection[int]]:
-        taken: dict[PeerId, Collection[int]] = {}
+    async def _send(self, peer: PeerId, episodes: Sequence[bytes]) -> None:
+        if peer == self._swarm.me:
+            await self._receiver.take(peer, self._step, episodes)
+            return
+        try:
+            await self._exchange.hand(
+                peer, shares.share_path(self._step), shares.pack_share(episodes)
+            )
+        except Refused as error:
+            if error.status == shares.DOUBTED:
+                await self._recheck(peer, episodes)
+            raise
 
-        async def ask(peer: PeerId) -> None:
-            try:
-                async with asyncio.timeout(TAKEN_S):
-                    groups = await self._ask_taken(peer)
-            except Expected as error:
-                logger.debug("%s does not say what it took: %s", peer, error)
-                return
-            if groups is not None:
-                taken[peer] = groups
-
-        async with asyncio.TaskGroup() as tasks:
-            for peer in sorted(self._learners()):
-                tasks.create_task(ask(peer))
-        return taken
+    async def _taken_by(self, peer: PeerId) -> Collection[int] | None:
+        """Returns the groups that the member has accepted; None without a share or an answer."""
+        if peer == self._swarm.me:
+            return self._receiver.groups(self._step)
+        path = shares.share_path(self._step)
+        try:
+            async with asyncio.timeout(TAKEN_S):
+                body = await self._exchange.get(peer, path, shares.GROUPS_BYTES_MAX)
+            return shares.unpack_groups(body)
+        except Expected as error:
+            logger.debug("%s reports no share: %s", peer, error)
+            return None

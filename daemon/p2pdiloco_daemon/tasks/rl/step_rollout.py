@@ -1,19 +1,19 @@
-"""One step's rollouts, as its dispatcher carries them out: `Placement` decides, this asks.
+"""Generates one step's episodes on the workers that `Placement` chooses.
 
-One task owns the placement, as in `node`; each turn placed is a task that ends in an event. What a
-worker gives is checked before it counts: that it answers what was asked and goes on from what was
-before it, its story, and of a random sample every token. Who gave something else is left alone for
-long, and all that it gave in this step is generated again.
+One task owns the placement; each placed turn is a task that ends in an event. A result counts only
+if it answers the request, extends its history and has a valid transcript; a random sample is also
+replayed. A worker that fails these checks is suspended, and its turns of this step are regenerated.
 """
 
 import asyncio
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, assert_never
 
-from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerReputation
@@ -24,7 +24,6 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     GiveUp,
     Held,
     Holding,
-    Load,
     LoadReported,
     Place,
     Step,
@@ -41,139 +40,138 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
 from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, grown, until
 from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco_daemon.exchange import Refused
-from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy, TurnRefused
+from p2pdiloco_daemon.rollouts.interface import (
+    Played,
+    RolloutsBusy,
+    TurnRefused,
+    Worker,
+    WorkerLoad,
+)
+from p2pdiloco_daemon.shell import Expected
 from p2pdiloco_daemon.tasks.rl.checker import Checker
-from p2pdiloco_daemon.tasks.rl.worker_pool import Heard, Played, WorkerPool
+from p2pdiloco_daemon.tasks.rl.swarm_view import SwarmView
 
 WORKERS_MAX = 64
-"""Workers that one dispatcher asks: what one node's link and checks can keep up with."""
+"""One dispatcher's link and checks can keep up with this many workers."""
 ROWS_MAX = 64
-"""Of one worker, whatever it says of itself: bounds the turns that wait for one answer."""
-LOOK_S = 0.5
-"""Between two questions to a worker how it is."""
+"""This caps the rows that a worker claims, and so the turns that can wait on it."""
+POLL_S = 0.5
+"""The interval between load requests to a worker."""
 LOAD_S = 4.0
-"""For the answer."""
-SILENT_MAX = 2
-"""Questions in a row without an answer after which a worker is lost."""
+"""The timeout of a load request."""
+MISSED_POLLS_MAX = 2
+"""A worker is lost after this many unanswered load requests in a row."""
 COLLECT_S = 10.0
-"""What a dispatcher that takes over waits for what workers hold; what comes later is generated
-again."""
+"""A new dispatcher collects held turns for this long, and regenerates the rest."""
 FETCHES_AT_ONCE = 8
 CHECKS_AT_ONCE = 16
 BUSY_S = 0.5
-"""Until a worker that has too much to do is asked again for the same turn; its load says if there
-is none any more."""
-
-Expected = (OSError, TimeoutError, P2PDilocoError)
-"""What a worker may do to a question."""
-Note = Callable[[str], None]
+"""The retry delay for a busy worker. The load requests detect one that is gone."""
 
 logger = logging.getLogger(__name__)
 
 
 class StepRollout:
-    """`run` once; `buffer` has what came of it, at any time."""
+    """Call `run` once. `buffer` holds the results so far."""
 
     def __init__(
         self,
         step: Step,
         rules: Rules,
-        pool: WorkerPool,
-        workers: Callable[[], Sequence[PeerId]],
+        swarm: SwarmView,
+        worker_of: Callable[[PeerId], Worker],
         reputation: WorkerReputation,
         checker: Checker,
-        note: Note,
     ) -> None:
-        """`workers` are those that may be asked, at the time."""
         self.step = step
         self.buffer = EpisodeBuffer(step)
         self._rules = rules
-        self._pool = pool
-        self._workers = workers
+        self._swarm = swarm
+        self._worker_of = worker_of
         self._reputation = reputation
         self._checker = checker
-        self._note = note
         self._placement: Placement | None = None
         self._inbox: asyncio.Queue[Event] = asyncio.Queue()
-        """Bounded by the turns and questions on their way."""
+        """Bounded by the requests in flight."""
         self._present: set[PeerId] = set()
-        self._asking: set[PeerId] = set()
-        self._silences: Counter[PeerId] = Counter()
-        self._plays: dict[tuple[PeerId, TurnId], asyncio.Task[None]] = {}
-        self._given: set[tuple[PeerId, TurnId]] = set()
-        """Of those, what is looked through here by now."""
+        self._polling: set[PeerId] = set()
+        self._missed_polls: Counter[PeerId] = Counter()
+        self._turns: dict[tuple[PeerId, TurnId], asyncio.Task[None]] = {}
+        self._verifying: set[tuple[PeerId, TurnId]] = set()
+        """Turns whose result has arrived and is being verified."""
         self._children: set[asyncio.Task[None]] = set()
         self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._given_up: list[GiveUp] = []
-        self._unshown: dict[PeerId, tuple[int, str]] = {}
-        """Of the trajectories that a worker says to hold, how many could not be had, and why not
-        the last of them."""
-        self._untrue_held: dict[PeerId, tuple[int, str]] = {}
-        """Of those that it showed, how many are not true, and what is wrong with the last."""
+        self._unfetched: defaultdict[PeerId, list[str]] = defaultdict(list)
+        """Why trajectories that a worker claims to hold could not be fetched."""
+        self._invalid_held: defaultdict[PeerId, list[str]] = defaultdict(list)
+        """Why those that were fetched are invalid."""
 
     async def run(self) -> None:
-        """Until every trajectory is at an end."""
+        """Returns when every trajectory has ended or been given up."""
         async with asyncio.TaskGroup() as tasks:
-            found = await self._collected()
+            found = await self._take_over()
             self._placement = Placement(self.step, self._rules, self._now())
             for event in found:
                 self._inbox.put_nowait(event)
             self._start(tasks, self._watch(tasks), "watch workers")
             try:
-                await self._own(tasks, self._placement)
+                await self._event_loop(tasks, self._placement)
             finally:
                 for child in self._children:
                     child.cancel()
         if self._given_up:
-            self._note(
+            self._swarm.note(
                 f"step {self.step.number}: {len(self._given_up)} of {self.step.num_trajectories}"
                 f" trajectories given up; the last: {self._given_up[-1].reason}"
             )
 
-    async def expose(self, data: bytes, refusal: str) -> None:
-        """What a worker gave of an episode that has ended turned out not to be true."""
+    async def reject_episode(self, data: bytes, refusal: str) -> None:
+        """Rejects the worker responsible for a finished episode that proved invalid."""
         episode = unpack(data)
         givers = self.buffer.givers(episode.trajectory)
-        if len(givers) == len(episode.answers):  # or it has been taken back already
-            self._untrue(await self._forger(Grown(episode, data, True), givers), refusal)
+        if len(givers) == len(episode.answers):  # Otherwise it is revoked already.
+            self._reject(
+                await self._first_invalid_sender(Grown(episode, data, True), givers), refusal
+            )
 
-    def stages(self) -> Mapping[TrajectoryStage, int]:
-        """How many trajectories are where."""
-        if self._placement is None:
-            return {TrajectoryStage.WAITING: self.step.num_trajectories}
-        return Counter(trajectory.stage for trajectory in self._placement.trajectories)
+    def stage_counts(self) -> dict[str, int]:
+        counts = Counter({TrajectoryStage.WAITING: self.step.num_trajectories})
+        if self._placement:
+            counts = Counter(trajectory.stage for trajectory in self._placement.trajectories)
+        return {stage.value: counts[stage] for stage in TrajectoryStage}
 
-    # ---------------------------------------------------------------- the owner
+    # ---------------------------------------------------------------- event loop
 
-    async def _own(self, tasks: asyncio.TaskGroup, placement: Placement) -> None:
+    async def _event_loop(self, tasks: asyncio.TaskGroup, placement: Placement) -> None:
         while (deadline := placement.deadline) is not None:
             event: Event = TimePassed()
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     event = await self._inbox.get()
-            except TimeoutError:
-                pass
             for action in placement.handle(event, self._now()):
-                self._carry_out(tasks, action)
+                self._execute(tasks, action)
             await asyncio.sleep(0)  # a full inbox must not keep the loop from other work
 
-    def _carry_out(self, tasks: asyncio.TaskGroup, action: Action) -> None:
+    def _execute(self, tasks: asyncio.TaskGroup, action: Action) -> None:
         match action:
             case Place(worker, turn):
-                if (worker, turn) in self._given:
-                    return  # it took long to look through, and is answered all the same
+                if (worker, turn) in self._verifying:
+                    return  # The earlier result is still being verified, and will answer this.
                 history = self.buffer.history(turn)
                 if history is None or worker not in self._present:
                     self._inbox.put_nowait(TurnFailed(worker, turn, "it is no longer wanted there"))
                     return
-                play = self._start(tasks, self._play(worker, turn, history), f"{turn} at {worker}")
-                self._plays[worker, turn] = play
-                play.add_done_callback(lambda _: self._plays.pop((worker, turn), None))
+                play = self._start(
+                    tasks, self._run_turn(worker, turn, history), f"{turn} at {worker}"
+                )
+                self._turns[worker, turn] = play
+                play.add_done_callback(lambda _: self._turns.pop((worker, turn), None))
             case Withdraw(worker, turn, reason, is_overdue):
-                if is_overdue and (worker, turn) in self._given:
+                if is_overdue and (worker, turn) in self._verifying:
                     return
-                if play_ := self._plays.get((worker, turn)):
-                    play_.cancel()
+                if pending := self._turns.get((worker, turn)):
+                    pending.cancel()
                 if is_overdue:
                     self._timed_out(worker, reason)
             case GiveUp():
@@ -193,51 +191,51 @@ class StepRollout:
     def _now() -> float:
         return asyncio.get_running_loop().time()
 
-    # ---------------------------------------------------------------- who is there
+    # ---------------------------------------------------------------- worker liveness
 
     async def _watch(self, tasks: asyncio.TaskGroup) -> None:
         while True:
-            workers = self._workers()[:WORKERS_MAX]
+            workers = self._swarm.workers()[:WORKERS_MAX]
             for worker in sorted(self._present.difference(workers)):
                 self._lost(worker, "it has left, or is silent")
             for worker in workers:
-                if worker not in self._asking and self._reputation.may_ask(worker, self._now()):
-                    self._asking.add(worker)
-                    self._start(tasks, self._look_at(worker), f"load of {worker}")
-            await asyncio.sleep(LOOK_S)
+                if worker not in self._polling and self._reputation.may_ask(worker, self._now()):
+                    self._polling.add(worker)
+                    self._start(tasks, self._poll(worker), f"load of {worker}")
+            await asyncio.sleep(POLL_S)
 
-    async def _look_at(self, worker: PeerId) -> None:
+    async def _poll(self, worker: PeerId) -> None:
         try:
             async with asyncio.timeout(LOAD_S):
-                heard = await self._pool.load(worker)
+                status = await self._worker_of(worker).load()
         except PeerError as error:
             self._failed(worker, str(error))
         except (RolloutsBusy, Refused) as error:
             self._lost(worker, str(error))
         except Expected as error:
-            self._silences[worker] += 1
-            if self._silences[worker] >= SILENT_MAX:
-                self._lost(worker, _why(error))
+            self._missed_polls[worker] += 1
+            if self._missed_polls[worker] >= MISSED_POLLS_MAX:
+                self._lost(worker, _describe(error))
         else:
-            self._silences.pop(worker, None)
-            self._heard(worker, heard)
+            self._missed_polls.pop(worker, None)
+            self._on_load(worker, status)
         finally:
-            self._asking.discard(worker)
+            self._polling.discard(worker)
 
-    def _heard(self, worker: PeerId, heard: Heard) -> None:
-        if heard.version != self.step.number:
-            self._lost(worker, f"it has policy {heard.version}")
+    def _on_load(self, worker: PeerId, status: WorkerLoad) -> None:
+        if status.version != self.step.number:
+            self._lost(worker, f"it has policy {status.version}")
         elif self._reputation.may_ask(worker, self._now()):
             self._present.add(worker)
-            self._inbox.put_nowait(_reported(worker, heard, ()))
+            self._inbox.put_nowait(_reported(worker, status, ()))
 
     def _lost(self, worker: PeerId, reason: str) -> None:
-        """What it is at goes to others, until it is there again."""
+        """Moves the worker's turns to others, until it reports again."""
         if worker not in self._present:
             return
         self._present.discard(worker)
-        for (of, _turn), play in list(self._plays.items()):
-            if of == worker and play is not asyncio.current_task():
+        for (owner, _turn), play in list(self._turns.items()):
+            if owner == worker and play is not asyncio.current_task():
                 play.cancel()
         self._inbox.put_nowait(WorkerLost(worker, reason))
 
@@ -248,148 +246,142 @@ class StepRollout:
 
     def _timed_out(self, worker: PeerId, reason: str) -> None:
         pause_s = self._reputation.timed_out(worker, reason, self._now())
-        self._note(
+        self._swarm.note(
             f"{worker[-8:]} has not given a turn: {reason}; it is not asked for"
             f" {pause_s / 60:.0f} minutes"
         )
         self._lost(worker, reason)
 
-    def _untrue(self, giver: PeerId | None, reason: str) -> None:
-        """What it gave, or, of nobody, what was taken over."""
-        if giver is not None:
-            self._lied(giver, reason)
-            return
-        self._note(f"what was taken over is not true, and is generated again: {reason}")
-        self._revoke(None)
-
-    def _lied(self, worker: PeerId, reason: str) -> None:
-        """What it gave in this step is generated again, with all that was built upon it."""
-        pause_s = self._reputation.lied(worker, reason, self._now())
-        self._note(
-            f"{worker[-8:]} gave a turn that is not true: {reason}; it is not asked for"
-            f" {pause_s / 60:.0f} minutes, and what it gave is generated again"
-        )
-        self._lost(worker, reason)
-        self._revoke(worker)
-
-    def _revoke(self, giver: PeerId | None) -> None:
-        for turn, num_tokens in self.buffer.revoke(giver):
+    def _reject(self, worker: PeerId | None, reason: str) -> None:
+        """Regenerates the worker's turns and all that follow them. None means those taken over."""
+        if worker is None:
+            self._swarm.note(f"what was taken over is not true, and is generated again: {reason}")
+        else:
+            pause_s = self._reputation.lied(worker, reason, self._now())
+            self._swarm.note(
+                f"{worker[-8:]} gave a turn that is not true: {reason}; it is not asked for"
+                f" {pause_s / 60:.0f} minutes, and what it gave is generated again"
+            )
+            self._lost(worker, reason)
+        for turn, num_tokens in self.buffer.revoke(worker):
             self._inbox.put_nowait(TurnRevoked(turn, num_tokens))
 
     # ---------------------------------------------------------------- turns
 
-    async def _play(self, worker: PeerId, turn: TurnId, history: bytes) -> None:
+    async def _run_turn(self, worker: PeerId, turn: TurnId, history: bytes) -> None:
         try:
-            played = await self._answer(worker, turn, history)
-            self._given.add((worker, turn))
-            got = await asyncio.to_thread(_grown, history, played, turn)
+            played = await self._request_with_retries(worker, turn, history)
+            self._verifying.add((worker, turn))
+            result = await asyncio.to_thread(_parse, history, played, turn)
         except PeerError as error:
-            self._lied(worker, str(error))
+            self._reject(worker, str(error))
         except Expected as error:
-            self._failed(worker, _why(error))
+            self._failed(worker, _describe(error))
         else:
-            await self._judge(worker, turn, history, got, played.num_reused)
+            await self._verify(worker, turn, history, result, played.num_reused)
         finally:
-            self._given.discard((worker, turn))
+            self._verifying.discard((worker, turn))
 
-    async def _answer(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
+    async def _request_with_retries(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
         while True:
             try:
-                return await self._asked(worker, turn, history)
+                return await self._request(worker, turn, history)
             except RolloutsBusy as error:
                 logger.debug("%s: %s", worker[-8:], error)
             await asyncio.sleep(BUSY_S)
 
-    async def _asked(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
-        """Whoever holds the history need not be given it."""
+    async def _request(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
+        """Omits the history at first if the worker should still hold it."""
         if history and self.buffer.holder(turn.trajectory) == worker:
             try:
-                return await self._pool.play(worker, turn, b"")
+                return await self._worker_of(worker).play(turn, b"")
             except TurnRefused as error:
                 logger.debug("%s: %s", worker[-8:], error)
-        return await self._pool.play(worker, turn, history)
+        return await self._worker_of(worker).play(turn, history)
 
-    async def _judge(
-        self, worker: PeerId, turn: TurnId, history: bytes, got: Grown, num_reused: int
+    async def _verify(
+        self, worker: PeerId, turn: TurnId, history: bytes, result: Grown, num_reused: int
     ) -> None:
         givers = [*self.buffer.givers(turn.trajectory), worker]
-        replay = self._checker.draw()
+        replay = self._checker.should_replay()
         refusal = None
-        if worker != self._pool.me:
-            refusal = await self._refusal(got, replay=replay)
+        if worker != self._swarm.me:
+            refusal = await self._refusal(result, replay=replay)
         if refusal is not None:
-            invalid_sender = await self._forger(got, givers) if replay else worker
+            invalid_sender = await self._first_invalid_sender(result, givers) if replay else worker
             self._inbox.put_nowait(TurnFailed(worker, turn, refusal))
-            self._untrue(invalid_sender, refusal)
-        elif self.buffer.history(turn) == history and self.buffer.take(got, worker):
-            answer = got.episode.answers[-1]
+            self._reject(invalid_sender, refusal)
+        elif self.buffer.history(turn) == history and self.buffer.take(result, worker):
+            answer = result.episode.answers[-1]
             new_tokens = answer.end - answer.start
             self._reputation.gave(worker, new_tokens, answer.start, num_reused)
             self._inbox.put_nowait(TurnFinished(worker, turn, answer.end, num_reused))
-            self._inbox.put_nowait(_next(turn, got))
+            self._inbox.put_nowait(_next(turn, result))
         else:
             self._inbox.put_nowait(TurnFailed(worker, turn, "it is another turn's time by now"))
 
-    async def _forger(self, got: Grown, givers: Sequence[PeerId | None]) -> PeerId | None:
-        """Of those that gave its turns, the first whose answer the policy would not have given; a
-        worker may hold what it was handed, so nobody answers for what was found with it."""
+    async def _first_invalid_sender(
+        self, result: Grown, givers: Sequence[PeerId | None]
+    ) -> PeerId | None:
+        """Returns the sender of the first turn that fails a replay. That is None for a turn that
+        was taken over, because its holder may have received it from another worker."""
         if len(set(givers)) > 1:
-            for num_turns in range(1, got.num_turns):
-                part = until(got.episode, num_turns)
+            for num_turns in range(1, result.num_turns):
+                part = until(result.episode, num_turns)
                 if await self._refusal(Grown(part, pack(part), False), replay=True):
                     return givers[num_turns - 1]
         return givers[-1]
 
-    async def _refusal(self, got: Grown, *, replay: bool) -> str | None:
+    async def _refusal(self, result: Grown, *, replay: bool) -> str | None:
         replayed = (0,) if replay else ()
         async with self._checks:
             [refusal] = await self._checker.refusals(
-                self.step.number, [got.data], replayed, ended=got.is_ended
+                self.step.number, [result.data], replayed, ended=result.is_ended
             )
         return refusal
 
     # ---------------------------------------------------------------- taking over
 
-    async def _collected(self) -> list[Event]:
-        """Who is there, and what they hold of the step already, checked."""
-        heard: dict[PeerId, Heard] = {}
+    async def _take_over(self) -> list[Event]:
+        """Finds the workers, then fetches and verifies what they already hold of the step."""
+        loads: dict[PeerId, WorkerLoad] = {}
         kept: dict[PeerId, list[Held]] = {}
         fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
         try:
             async with asyncio.timeout(COLLECT_S):
                 async with asyncio.TaskGroup() as tasks:
-                    for worker in self._workers()[:WORKERS_MAX]:
-                        tasks.create_task(self._first_look(worker, heard))
+                    for worker in self._swarm.workers()[:WORKERS_MAX]:
+                        tasks.create_task(self._first_poll(worker, loads))
                 async with asyncio.TaskGroup() as tasks:
-                    for trajectory, claims in self._claims(heard).items():
+                    for trajectory, claims in self._claims(loads).items():
                         tasks.create_task(self._fetch(trajectory, claims, kept, fetches))
         except TimeoutError:
             logger.info("not all that workers hold of step %d could be had", self.step.number)
-        self._tell_collected()
-        self._present.update(heard)
-        return [_reported(worker, of, kept.get(worker, ())) for worker, of in heard.items()]
+        self._log_takeover()
+        self._present.update(loads)
+        return [_reported(worker, load, kept.get(worker, ())) for worker, load in loads.items()]
 
-    async def _first_look(self, worker: PeerId, heard: dict[PeerId, Heard]) -> None:
+    async def _first_poll(self, worker: PeerId, loads: dict[PeerId, WorkerLoad]) -> None:
         try:
             async with asyncio.timeout(LOAD_S):
-                told = await self._pool.load(worker)
+                status = await self._worker_of(worker).load()
         except Expected as error:
             logger.debug("no load of %s: %s", worker, error)
             return
         is_asked = self._reputation.may_ask(worker, self._now())
-        if told.version == self.step.number and is_asked:
-            heard[worker] = told
+        if status.version == self.step.number and is_asked:
+            loads[worker] = status
 
-    def _claims(self, heard: Mapping[PeerId, Heard]) -> dict[int, list[tuple[PeerId, Held]]]:
-        """Of each trajectory, who says to hold how much; the furthest first."""
+    def _claims(self, loads: Mapping[PeerId, WorkerLoad]) -> dict[int, list[tuple[PeerId, Held]]]:
+        """Lists the workers that claim to hold each trajectory, the furthest first."""
         claims: dict[int, list[tuple[PeerId, Held]]] = {}
-        for worker, told in sorted(heard.items()):
-            for held in told.load.held:
+        for worker, status in sorted(loads.items()):
+            for held in status.load.held:
                 turn = held.turn
                 if turn.step == self.step.number and turn.trajectory < self.step.num_trajectories:
                     claims.setdefault(turn.trajectory, []).append((worker, held))
-        for of_one in claims.values():
-            of_one.sort(key=lambda claim: _num_turns(claim[1]), reverse=True)
+        for holders in claims.values():
+            holders.sort(key=lambda claim: _num_turns(claim[1]), reverse=True)
         return claims
 
     async def _fetch(
@@ -406,66 +398,62 @@ class StepRollout:
             last = replace(held.turn, turn=num_turns - 1)
             try:
                 async with fetches:
-                    played = await self._pool.held(worker, self.step.number, trajectory)
-                    got = await asyncio.to_thread(_grown, b"", played, last)
-                    refusal = await self._refusal(got, replay=self._checker.draw())
+                    played = await self._worker_of(worker).held(self.step.number, trajectory)
+                    result = await asyncio.to_thread(_parse, b"", played, last)
+                    refusal = await self._refusal(result, replay=self._checker.should_replay())
             except Expected as error:
-                _count(self._unshown, worker, _why(error))
+                self._unfetched[worker].append(_describe(error))
                 continue
             if refusal is None:
-                self.buffer.found(got, worker)
-                kept.setdefault(worker, []).append(_held(last, got))
+                self.buffer.found(result, worker)
+                kept.setdefault(worker, []).append(_held(last, result))
                 return
-            _count(self._untrue_held, worker, refusal)
+            self._invalid_held[worker].append(refusal)
 
-    def _tell_collected(self) -> None:
-        """Once of each worker, however many trajectories it says to hold."""
-        for worker, (number, last) in self._unshown.items():
+    def _log_takeover(self) -> None:
+        """Logs once per worker, however many trajectories it claims."""
+        for worker, reasons in self._unfetched.items():
             logger.info(
                 "%s does not show %d of the trajectories that it says to hold; the last: %s",
-                *(worker[-8:], number, last),
+                *(worker[-8:], len(reasons), reasons[-1]),
             )
-        for worker, (number, last) in self._untrue_held.items():
-            # who gave which of their turns, only the earlier dispatcher knew
-            self._note(
-                f"what {worker[-8:]} holds of {number} trajectories is not true; the last: {last}"
+        for worker, reasons in self._invalid_held.items():
+            # Nobody is blamed: only the previous dispatcher knew who sent which turn.
+            self._swarm.note(
+                f"what {worker[-8:]} holds of {len(reasons)} trajectories is not true;"
+                f" the last: {reasons[-1]}"
             )
 
 
-def _count(reasons: dict[PeerId, tuple[int, str]], worker: PeerId, reason: str) -> None:
-    """One more, and the newest reason."""
-    number, _last = reasons.get(worker, (0, ""))
-    reasons[worker] = number + 1, reason
+def _parse(history: bytes, played: Played, turn: TurnId) -> Grown:
+    holding = played.held.holding
+    if holding not in (Holding.READY, Holding.ENDED):
+        raise PeerError(f"asked for {turn}, got one that is {holding.value} still")
+    return grown(history, played.episode, turn, is_ended=holding is Holding.ENDED)
 
 
-def _grown(history: bytes, played: Played, turn: TurnId) -> Grown:
-    if played.holding not in (Holding.READY, Holding.ENDED):
-        raise PeerError(f"asked for {turn}, got one that is {played.holding.value} still")
-    return grown(history, played.episode, turn, is_ended=played.holding is Holding.ENDED)
-
-
-def _next(turn: TurnId, got: Grown) -> Event:
-    if got.is_ended:
+def _next(turn: TurnId, result: Grown) -> Event:
+    if result.is_ended:
         return TrajectoryEnded(turn)
-    return TurnReady(replace(turn, turn=turn.turn + 1), got.num_tokens)
+    return TurnReady(replace(turn, turn=turn.turn + 1), result.num_tokens)
 
 
-def _held(last: TurnId, got: Grown) -> Held:
-    """What a worker showed, which may be something else than it said."""
-    if got.is_ended:
-        return Held(last, Holding.ENDED, got.num_tokens)
-    return Held(replace(last, turn=last.turn + 1), Holding.READY, got.num_tokens)
+def _held(last: TurnId, result: Grown) -> Held:
+    """Describes what a worker sent, which may differ from what it claimed."""
+    if result.is_ended:
+        return Held(last, Holding.ENDED, result.num_tokens)
+    return Held(replace(last, turn=last.turn + 1), Holding.READY, result.num_tokens)
 
 
 def _num_turns(held: Held) -> int:
-    """That are behind what is held."""
+    """Counts the completed turns."""
     return held.turn.turn + (held.holding is Holding.ENDED)
 
 
-def _reported(worker: PeerId, heard: Heard, held: Sequence[Held]) -> LoadReported:
-    load: Load = replace(heard.load, num_rows=min(heard.load.num_rows, ROWS_MAX), held=tuple(held))
-    return LoadReported(worker, load, heard.rtt_s)
+def _reported(worker: PeerId, status: WorkerLoad, held: Sequence[Held]) -> LoadReported:
+    load = replace(status.load, num_rows=min(status.load.num_rows, ROWS_MAX), held=tuple(held))
+    return LoadReported(worker, load, status.rtt_s)
 
 
-def _why(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     return str(error) or type(error).__name__

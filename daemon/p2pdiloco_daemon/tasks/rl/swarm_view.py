@@ -1,4 +1,4 @@
-"""What the dispatcher of rollouts asks the core: whose step it is, and who is there.
+"""The dispatcher's view of the core: the election and the membership.
 
 In an rl run the model is one fragment, so a step is a version of it: whoever makes the next version
 dispatches the rollouts for it.
@@ -13,8 +13,6 @@ from p2pdiloco_daemon.node import NodeShell
 
 
 class SwarmView:
-    """Of the core of an rl run."""
-
     def __init__(self, shell: NodeShell) -> None:
         assert isinstance(shell.node.state, QuorumState)
         self._shell = shell
@@ -27,45 +25,45 @@ class SwarmView:
 
     @property
     def version(self) -> int:
-        """That we hold; below 0 if none."""
+        """Our version of the model, or a negative number without one."""
         return self._register.version
 
     @property
     def head(self) -> str | None:
-        """Names our state of this version, and no other; None if we hold none."""
+        """The digest of our state, or None without one."""
         return self._register.chain.digest if self._register.chain else None
 
     @property
     def dispatcher(self) -> PeerId | None:
-        """Of the step of our version, unless its version is another state than ours."""
+        """The dispatcher for our version, unless it is on another lineage."""
         if not self._register.chain:
             return None
         peer = self._state.synchronizer_of(self._register)[0]
         member = self._state.membership.members.get(peer) if peer else None
-        return peer if member is None or self._may_stand_here(member) else None
+        return peer if member is None or self._may_share_lineage(member) else None
 
     def may_dispatch(self, peer: PeerId) -> bool:
-        """Whether it dispatches in our attempt or in one next to it. Members that lost patience
-        with a slow round at different moments disagree about the attempt until the next one; the
-        share of another attempt's dispatcher is as good, since it is checked."""
+        """Whether the peer is elected in our attempt or a nearby one. Members that timed out at
+        different moments disagree about the attempt; any such share will do, since it is
+        verified."""
         state, register = self._state, self._register
         elected, term, attempt = state.synchronizer_of(register)
         member = state.membership.members.get(peer)
-        if not register.chain or (member and not self._may_stand_here(member)):
+        if not register.chain or (member and not self._may_share_lineage(member)):
             return False
         near = range(max(0, attempt - NUM_DEPUTIES), attempt + NUM_DEPUTIES + 1)
         drawn = (state.drawing(register.index, term, each).first for each in near)
         return peer == elected or peer in drawn
 
     def workers(self) -> list[PeerId]:
-        """The living that may be asked, this node first."""
+        """Returns the live members that may be given turns, this node first."""
         state = self._state
         alive = state.membership.alive(state.now)
-        others = (member.peer for member in alive if self._may_stand_here(member))
+        others = (member.peer for member in alive if self._may_share_lineage(member))
         return [state.me, *filter(state.cooled_down, others)]
 
     def learners(self) -> dict[PeerId, ShareRecipient]:
-        """The living that can contribute to the next version."""
+        """Returns the live members that can contribute to the next version."""
         state, version = self._state, self.version
         learners = {
             member.peer: ShareRecipient(
@@ -74,16 +72,15 @@ class SwarmView:
                 heartbeat.step_s > 0,
             )
             for member, heartbeat in state.membership.ready(state.now)
-            if state.cooled_down(member.peer) and self._may_stand_here(member)
+            if state.cooled_down(member.peer) and self._may_share_lineage(member)
         }
         if state.ready:
             steps = state.local_steps(self._register)
             learners[state.me] = ShareRecipient(state.config.incarnation, steps, state.step_s > 0)
         return learners
 
-    def _may_stand_here(self, member: Member) -> bool:
-        """Not with another state of the same version, on another lineage: what it generates would
-        look untrue here, and it is no liar."""
+    def _may_share_lineage(self, member: Member) -> bool:
+        """False for another state of our version, whose honest turns would fail our checks."""
         head = member.heartbeat.heads[0] if member.heartbeat else None
         chain = self._register.chain
         if head is None or chain is None or head.version != chain.version:
@@ -91,11 +88,11 @@ class SwarmView:
         return head.digest == chain.digest
 
     def blame(self, peer: PeerId, reason: str) -> None:
-        """The peer sent what is not true: it is left alone for a while, and another dispatches."""
+        """Reports invalid data. The core avoids the peer for a while and elects another."""
         self._shell.post(events.WrongBytes(peer, reason))
 
     def skip_synchronizer(self, reason: str) -> None:
-        """Another is to dispatch."""
+        """Makes the core elect the next dispatcher."""
         self._shell.post(events.DispatcherIdle(reason))
 
     def note(self, text: str) -> None:

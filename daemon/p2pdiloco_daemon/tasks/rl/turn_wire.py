@@ -1,9 +1,8 @@
-"""How nodes speak of turns to each other: the load of a worker, and turns asked for and answered.
+"""The wire format of turns and load reports: msgpack maps, validated by pydantic.
 
-msgpack maps with types and bounds, checked by pydantic on arrival. One websocket (`GET
-/v1/rollouts/turns`) carries all turns that a node asks of another: `Ask` and `Withdraw` one way,
-`TurnResponse` and `Refusal` the other, in any order; `id` is the asker's. When it closes, all are
-withdrawn. A request for each turn would take a stream each, of which peers have few.
+Peers have few streams, so one websocket (`GET /v1/rollouts/turns`) carries all turns between two
+nodes: `Ask` and `Withdraw` one way, `TurnResponse` and `Refusal` the other, in any order. The
+client chooses each `id`. Closing the websocket withdraws all turns.
 """
 
 from dataclasses import dataclass
@@ -15,7 +14,9 @@ from pydantic import Field, TypeAdapter, ValidationError
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import Count, Sentence, sentence
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
-from p2pdiloco_daemon.rollouts.held_turns import Played
+from p2pdiloco_daemon.rollouts.interface import (
+    Played,
+)
 from p2pdiloco_daemon.rollouts.trajectories import HISTORY_BYTES_MAX
 
 LOAD_PATH = "/v1/rollouts/load"
@@ -23,7 +24,12 @@ TURNS_PATH = "/v1/rollouts/turns"
 
 FRAME_BYTES_MAX = HISTORY_BYTES_MAX + 1024
 LOAD_BYTES_MAX = 1 << 20
-"""`HELD_MAX` turns of some hundred bytes."""
+"""This fits `HELD_MAX` turns of a few hundred bytes."""
+HEARTBEAT_S = 20.0
+"""The ping interval. A peer that does not answer within half of it is disconnected."""
+WRITE_TIMEOUT_S = 30.0
+CLOSE_TIMEOUT_S = 2.0
+TRAFFIC_KIND = "rollouts"
 
 _Bytes = Annotated[bytes, Field(max_length=HISTORY_BYTES_MAX)]
 T = TypeVar("T")
@@ -35,7 +41,7 @@ def held_path(step: int, trajectory: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Play this turn; the history is a packed episode so far, or empty."""
+    """Requests a turn. The history is a packed partial episode, or empty."""
 
     id: Count
     turn: TurnId
@@ -45,7 +51,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Withdraw:
-    """Nobody wants the answer any more; it may cross this on the way."""
+    """Cancels a request. Its response may already be in flight."""
 
     id: Count
     kind: Literal["withdraw"] = "withdraw"
@@ -53,7 +59,7 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class TurnResponse:
-    """What came of a turn; `episode` is packed, and unchecked."""
+    """The result of a turn; `episode` is packed and unverified."""
 
     id: Count
     held: Held
@@ -84,36 +90,21 @@ class LoadReport:
     load: Load
 
 
-Asked = Ask | Withdraw
-Answered = TurnResponse | Refusal
+Request = Ask | Withdraw
+Response = TurnResponse | Refusal
 
-_ASKED: TypeAdapter[Asked] = TypeAdapter(Annotated[Asked, Field(discriminator="kind")])
-_ANSWERED: TypeAdapter[Answered] = TypeAdapter(Annotated[Answered, Field(discriminator="kind")])
-_ANSWER = TypeAdapter(TurnResponse)
-_REPORT = TypeAdapter(LoadReport)
-_SAID: TypeAdapter[Asked | Answered | LoadReport] = TypeAdapter(Asked | Answered | LoadReport)
-"""`asdict` would hold the loop up for a tenth of a second where a worker holds a whole step."""
-
-
-def pack(message: Asked | Answered | LoadReport) -> bytes:
-    return bytes(msgpack.packb(_SAID.dump_python(message), default=_value))
+REQUEST: TypeAdapter[Request] = TypeAdapter(Annotated[Request, Field(discriminator="kind")])
+RESPONSE: TypeAdapter[Response] = TypeAdapter(Annotated[Response, Field(discriminator="kind")])
+TURN_RESPONSE = TypeAdapter(TurnResponse)
+LOAD_REPORT = TypeAdapter(LoadReport)
+_MESSAGE: TypeAdapter[Request | Response | LoadReport] = TypeAdapter(
+    Request | Response | LoadReport
+)
+"""`asdict` would block the event loop for 0.1 s when a worker holds a whole step."""
 
 
-def unpack_asked(data: bytes) -> Asked:
-    """PeerError, as of each of these, for anything that is not exactly one well-formed message."""
-    return _unpacked(_ASKED, data)
-
-
-def unpack_answered(data: bytes) -> Answered:
-    return _unpacked(_ANSWERED, data)
-
-
-def unpack_answer(data: bytes) -> TurnResponse:
-    return _unpacked(_ANSWER, data)
-
-
-def unpack_load(data: bytes) -> LoadReport:
-    return _unpacked(_REPORT, data)
+def pack(message: Request | Response | LoadReport) -> bytes:
+    return bytes(msgpack.packb(_MESSAGE.dump_python(message), default=_value))
 
 
 def _value(item: object) -> object:
@@ -121,7 +112,8 @@ def _value(item: object) -> object:
     return item.value
 
 
-def _unpacked(form: TypeAdapter[T], data: bytes) -> T:
+def unpack(form: TypeAdapter[T], data: bytes | bytearray) -> T:
+    """Raises PeerError unless the data is exactly one well-formed message."""
     try:
         return form.validate_python(msgpack.unpackb(data))
     except ValidationError as error:

@@ -129,7 +129,7 @@ def test_what_a_worker_shows_of_many_trajectories_is_told_of_once(
     assert sum(words in text for text in told) == 1
 
 
-def test_nobody_is_named_for_what_a_liar_handed_to_it() -> None:
+def test_nobody_is_named_for_what_a_cheater_handed_to_it() -> None:
     async def script() -> None:
         async with swarm(World(replayed_shares={CLEO: 1.0})) as world:
             for node in world.nodes.values():
@@ -184,12 +184,14 @@ def test_a_worker_that_lies_is_named_and_its_turns_are_run_again(
     run_virtual(script())
 
 
-def test_a_lie_that_the_dispatcher_missed_is_found_by_who_gets_it_and_pinned_on_the_liar() -> None:
+def test_a_lie_that_the_dispatcher_missed_is_found_by_who_gets_it_and_pinned_on_the_cheater() -> (
+    None
+):
     async def script() -> None:
         async with swarm(World(replayed_shares={BERT: 1.0})) as world:
             world.nodes[CLEO].worker.manner = "other tokens"
             for name in (ANNA, BERT):
-                world.nodes[name].worker.turn_s = 4.0  # so that the liar gets most of the turns
+                world.nodes[name].worker.turn_s = 4.0  # so that the cheater gets most of the turns
             await world.until_version(1)
             notes = world.nodes[ANNA].notes
             assert any("cleo gave a turn that is not true" in note for note in notes)
@@ -201,7 +203,7 @@ def test_a_lie_that_the_dispatcher_missed_is_found_by_who_gets_it_and_pinned_on_
     run_virtual(script())
 
 
-def test_a_member_that_cries_wolf_costs_one_look_through() -> None:
+def test_a_member_that_raises_a_false_alarm_costs_one_recheck() -> None:
     async def script() -> None:
         async with swarm(World(replayed_shares={BERT: 1.0})) as world:
             world.nodes[BERT].worker.manner = "doubts"
@@ -212,7 +214,7 @@ def test_a_member_that_cries_wolf_costs_one_look_through() -> None:
     run_virtual(script())
 
 
-def test_a_worker_that_is_silent_is_left_alone_and_its_turns_are_run_again() -> None:
+def test_a_worker_that_is_silent_is_suspended_and_its_turns_are_run_again() -> None:
     async def script() -> None:
         async with swarm(World()) as world:
             world.nodes[CLEO].worker.manner = "silent"
@@ -227,7 +229,7 @@ def test_a_worker_that_is_silent_is_left_alone_and_its_turns_are_run_again() -> 
 
 
 @pytest.mark.parametrize("check_s", [100.0, math.inf], ids=["slow", "hung"])
-def test_nobody_is_left_alone_because_the_dispatcher_is_slow_to_check(
+def test_nobody_is_suspended_because_the_dispatcher_is_slow_to_check(
     check_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(step_rollout, "CHECKS_AT_ONCE", 2)
@@ -334,7 +336,7 @@ def test_when_all_who_took_shares_are_gone_the_rest_learns_them() -> None:
             world.kill(BERT)
             world.kill(CLEO)
             world.nodes[ANNA].stop()  # its learner has lost its share, too
-            world.nodes[ANNA].desk.learner_started()
+            world.nodes[ANNA].receiver.learner_started()
             await world.until_version(1)
 
     run_virtual(script())

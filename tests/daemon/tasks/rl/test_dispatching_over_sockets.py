@@ -29,13 +29,13 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import ShareRecipient
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_bootstrap.serving import PLAIN_TCP, Traffic, new_application, serving_on_tcp
 from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_daemon.rollouts.interface import WorkerLoad
 from p2pdiloco_daemon.tasks.rl.checker import Checker
-from p2pdiloco_daemon.tasks.rl.client import Heard, Workers, asking_workers
+from p2pdiloco_daemon.tasks.rl.client import RemoteWorker, worker_client
 from p2pdiloco_daemon.tasks.rl.dispatcher import Dispatcher
 from p2pdiloco_daemon.tasks.rl.routes import RolloutRoutes
 from p2pdiloco_daemon.tasks.rl.share_receiver import ShareReceiver
 from p2pdiloco_daemon.tasks.rl.turn_wire import LOAD_PATH, TURNS_PATH, LoadReport, pack
-from p2pdiloco_daemon.tasks.rl.worker_pool import WorkerPool
 
 ALL = list(range(NUM_TRAJECTORIES))
 
@@ -59,7 +59,7 @@ class Member:
             replayed_share=0.2,
             rng=random.Random(name),
         )
-        self.desk = ShareReceiver(self, GROUP_SIZE, self.checker, lambda: self)
+        self.receiver = ShareReceiver(self, GROUP_SIZE, self.checker, lambda: self)
 
     def may_dispatch(self, peer: PeerId) -> bool:
         return peer == self.dispatcher
@@ -87,7 +87,7 @@ class Member:
 def served(member: Member) -> web.Application:
     app = new_application(1 << 16)
     RolloutRoutes(lambda: member.worker, Traffic(), lambda: PLAIN_TCP).add_to(app)
-    member.desk.add_to(app.router)
+    member.receiver.add_to(app.router)
     return app
 
 
@@ -95,8 +95,7 @@ def hostile(turns: Callable[[web.WebSocketResponse], Awaitable[None]]) -> web.Ap
     """Says that it is well, and does `turns` to whoever asks it for one."""
 
     async def load(request: web.Request) -> web.StreamResponse:
-        said = Worker(turn_s=0.02).load()
-        assert said is not None
+        said = (await Worker(turn_s=0.02).load()).load
         return web.Response(body=pack(LoadReport(0, said)))
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -112,17 +111,11 @@ def hostile(turns: Callable[[web.WebSocketResponse], Awaitable[None]]) -> web.Ap
     return app
 
 
-class Near:
-    """Peers as near as one's own worker, however busy the machine was when they were asked how they
-    are: else work could be placed around one of them.
-    """
+class Near(RemoteWorker):
+    """Reports no latency, so that a busy test machine cannot make placement avoid a peer."""
 
-    def __init__(self, workers: Workers) -> None:
-        self._workers = workers
-        self.play, self.held = workers.play, workers.held
-
-    async def load(self, peer: str) -> Heard:
-        return replace(await self._workers.load(peer), rtt_s=0.0)
+    async def load(self) -> WorkerLoad:
+        return replace(await super().load(), rtt_s=0.0)
 
 
 @asynccontextmanager
@@ -137,11 +130,11 @@ async def dispatching(apps: Mapping[PeerId, web.Application]) -> AsyncIterator[M
             return URL(urls[PeerId(peer)]) / path.lstrip("/")
 
         session = await stack.enter_async_context(aiohttp.ClientSession())
-        workers = await stack.enter_async_context(asking_workers(session, Traffic(), url))
+        client = await stack.enter_async_context(worker_client(session, Traffic(), url))
         dispatcher = Dispatcher(
             anna,
-            WorkerPool(ANNA, lambda: anna.worker, Near(workers)),
-            anna.desk,
+            lambda peer: anna.worker if peer == ANNA else Near(client, peer),
+            anna.receiver,
             Exchange(session, Traffic(), url),
             step_of,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),

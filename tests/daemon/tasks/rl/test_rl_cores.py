@@ -19,6 +19,7 @@ from rollout_swarm import (
     LIMITS,
     NUM_TRAJECTORIES,
     Peers,
+    Remote,
     Worker,
     rulebook,
     step_of,
@@ -38,7 +39,6 @@ from p2pdiloco_daemon.tasks.rl.checker import Checker
 from p2pdiloco_daemon.tasks.rl.dispatcher import Dispatcher
 from p2pdiloco_daemon.tasks.rl.share_receiver import ShareReceiver
 from p2pdiloco_daemon.tasks.rl.swarm_view import SwarmView
-from p2pdiloco_daemon.tasks.rl.worker_pool import WorkerPool
 
 ALL = list(range(NUM_TRAJECTORIES))
 
@@ -88,12 +88,12 @@ class RlNode:
         self.checker = Checker(
             own=lambda: self.worker, rulebook_of=rulebook, replayed_share=0.1, rng=random.Random(me)
         )
-        self.desk = ShareReceiver(self.view, GROUP_SIZE, self.checker, lambda: self.learner)
+        self.receiver = ShareReceiver(self.view, GROUP_SIZE, self.checker, lambda: self.learner)
         peers = Peers(me, swarm)
         self.dispatcher = Dispatcher(
             self.view,
-            WorkerPool(me, lambda: self.worker, peers),
-            self.desk,
+            lambda peer: self.worker if peer == me else Remote(peers, peer),
+            self.receiver,
             peers,
             step_of,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
@@ -104,8 +104,8 @@ class RlNode:
     def blame(self, peer: PeerId, reason: str) -> None:
         self.view.blame(peer, reason)
 
-    def heard(self, peer: PeerId) -> None:
-        self.dispatcher.heard(peer)
+    def on_request(self, peer: PeerId) -> None:
+        self.dispatcher.on_request(peer)
 
     async def install(self) -> None:
         """The worker takes each version some time after the node has it."""
@@ -126,7 +126,7 @@ class RlNode:
     def _on_learner(self, event: learners.LearnerEvent) -> None:
         self.living.shell.strategy.on_learner(event)
         if isinstance(event, learners.Ready):
-            self.desk.learner_started()
+            self.receiver.learner_started()
 
 
 class RlSwarm:

@@ -13,11 +13,11 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_bootstrap.serving import PLAIN_TCP, Traffic, new_application, serving_on_tcp
 from p2pdiloco_daemon.exchange import Busy, Refused, Unreachable
-from p2pdiloco_daemon.rollouts.held_turns import Played
-from p2pdiloco_daemon.rollouts.trajectories import HISTORY_BYTES_MAX, RolloutsBusy, TurnRefused
+from p2pdiloco_daemon.rollouts.interface import Played, RolloutsBusy, TurnRefused, WorkerLoad
+from p2pdiloco_daemon.rollouts.trajectories import HISTORY_BYTES_MAX
 from p2pdiloco_daemon.tasks.rl import client as rollout_client
-from p2pdiloco_daemon.tasks.rl import routes as rollout_routes
-from p2pdiloco_daemon.tasks.rl.client import Workers, asking_workers
+from p2pdiloco_daemon.tasks.rl import turn_wire
+from p2pdiloco_daemon.tasks.rl.client import RemoteWorker, worker_client
 from p2pdiloco_daemon.tasks.rl.routes import OTHERS_MAX, UNSENT_OTHERS_MAX, RolloutRoutes
 from p2pdiloco_daemon.tasks.rl.turn_wire import TURNS_PATH, Ask, Withdraw, pack
 
@@ -45,11 +45,17 @@ class Worker:
         self.withdrawn = asyncio.Semaphore(0)
         self.answer = Played(HELD, 16, b"episode")
 
-    def load(self) -> Load | None:
-        return LOAD if self.version is not None else None
+    @property
+    def is_ready(self) -> bool:
+        return self.version is not None
 
-    def held(self, step: int, trajectory: int) -> Played | None:
-        return self.answer if (step, trajectory) == (5, 2) else None
+    async def load(self) -> WorkerLoad:
+        return WorkerLoad(5, LOAD)
+
+    async def held(self, step: int, trajectory: int) -> Played:
+        if (step, trajectory) != (5, 2):
+            raise RolloutsBusy("not held")
+        return self.answer
 
     async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played:
         self.asked.append((turn, history))
@@ -79,91 +85,89 @@ async def serving(worker: Worker | None, dispatcher: str = PLAIN_TCP) -> AsyncIt
 
 
 @asynccontextmanager
-async def asking(url: str) -> AsyncIterator[Workers]:
+async def asking(url: str) -> AsyncIterator[RemoteWorker]:
     async with (
         aiohttp.ClientSession() as session,
-        asking_workers(session, Traffic(), lambda _peer, path: URL(url + path)) as workers,
+        worker_client(session, Traffic(), lambda _peer, path: URL(url + path)) as client,
     ):
-        yield workers
+        yield RemoteWorker(client, PEER)
 
 
-def run(story: Callable[[Workers, Worker], Awaitable[None]]) -> None:
+def run(scenario: Callable[[RemoteWorker, Worker], Awaitable[None]]) -> None:
     async def with_both() -> None:
         worker = Worker()
-        async with asyncio.timeout(300), serving(worker) as url, asking(url) as workers:
-            await story(workers, worker)
+        async with asyncio.timeout(300), serving(worker) as url, asking(url) as remote:
+            await scenario(remote, worker)
 
     asyncio.run(with_both())
 
 
 def test_a_load_comes_with_its_version_and_what_asking_took() -> None:
-    async def story(workers: Workers, worker: Worker) -> None:
-        heard = await workers.load(PEER)
-        assert (heard.version, heard.load) == (5, LOAD)
-        assert heard.rtt_s > 0
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
+        status = await remote.load()
+        assert (status.version, status.load) == (5, LOAD)
+        assert status.rtt_s > 0
         worker.version = None
         with pytest.raises(Busy, match="no rollout worker has a policy"):
-            await workers.load(PEER)
+            await remote.load()
 
-    run(story)
+    run(scenario)
 
 
 def test_what_is_held_is_handed_out_and_what_is_not_is_not_there() -> None:
-    async def story(workers: Workers, worker: Worker) -> None:
-        assert await workers.held(PEER, 5, 2) == worker.answer
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
+        assert await remote.held(5, 2) == worker.answer
         with pytest.raises(Refused, match="404"):
-            await workers.held(PEER, 5, 3)
+            await remote.held(5, 3)
 
-    run(story)
+    run(scenario)
 
 
 def test_turns_are_played_side_by_side_over_one_connection() -> None:
-    async def story(workers: Workers, worker: Worker) -> None:
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
         history = bytes(range(256)) * 4000
         worker.answer = Played(HELD, 16, history)
         async with asyncio.TaskGroup() as tasks:
             plays = [
-                tasks.create_task(workers.play(PEER, TurnId(5, index, 0), history))
-                for index in range(20)
+                tasks.create_task(remote.play(TurnId(5, index, 0), history)) for index in range(20)
             ]
         assert [play.result().held.turn.trajectory for play in plays] == list(range(20))
         assert all(play.result().episode == history for play in plays)
         assert [turn.trajectory for turn, _history in worker.asked] == list(range(20))
 
-    run(story)
+    run(scenario)
 
 
 def test_a_refused_and_a_busy_turn_raise_what_they_raise_at_home() -> None:
-    async def story(workers: Workers, worker: Worker) -> None:
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
         with pytest.raises(TurnRefused, match="of another step"):
-            await workers.play(PEER, TurnId(4, 0, 0), b"")
+            await remote.play(TurnId(4, 0, 0), b"")
         with pytest.raises(RolloutsBusy, match="no policy of step 6 yet"):
-            await workers.play(PEER, TurnId(6, 0, 0), b"")
+            await remote.play(TurnId(6, 0, 0), b"")
         with pytest.raises(TurnRefused, match="bytes"):
-            await workers.play(PEER, TURN, bytes(HISTORY_BYTES_MAX + 1))
-        assert (await workers.play(PEER, TURN, b"")).episode == b"episode"
+            await remote.play(TURN, bytes(HISTORY_BYTES_MAX + 1))
+        assert (await remote.play(TURN, b"")).episode == b"episode"
         assert all(worker.were_dispatched)
 
-    run(story)
+    run(scenario)
 
 
 def test_who_does_not_dispatch_gets_some_places_only() -> None:
     async def run_it() -> None:
         worker = Worker()
         worker.gate.clear()
-        async with asyncio.timeout(300), serving(worker, "another") as url, asking(url) as workers:
+        async with asyncio.timeout(300), serving(worker, "another") as url, asking(url) as remote:
             plays = [
-                asyncio.create_task(workers.play(PEER, TurnId(5, i, 0), b""))
-                for i in range(OTHERS_MAX)
+                asyncio.create_task(remote.play(TurnId(5, i, 0), b"")) for i in range(OTHERS_MAX)
             ]
             for _ in plays:
                 await worker.began.acquire()
             assert worker.were_dispatched == [False] * OTHERS_MAX
             with pytest.raises(RolloutsBusy, match="who do not dispatch"):
-                await workers.play(PEER, TurnId(5, OTHERS_MAX, 0), b"")
+                await remote.play(TurnId(5, OTHERS_MAX, 0), b"")
             worker.gate.set()
             await asyncio.wait(plays)
-            assert (await workers.play(PEER, TURN, b"")).episode == b"episode"
+            assert (await remote.play(TURN, b"")).episode == b"episode"
 
     asyncio.run(run_it())
 
@@ -173,20 +177,20 @@ def test_who_does_not_dispatch_may_fill_some_of_the_way_to_the_worker_only() -> 
         worker = Worker()
         worker.num_unsent = UNSENT_OTHERS_MAX + 1
         async with asyncio.timeout(300):
-            async with serving(worker, "another") as url, asking(url) as workers:
+            async with serving(worker, "another") as url, asking(url) as remote:
                 with pytest.raises(RolloutsBusy, match="who do not dispatch"):
-                    await workers.play(PEER, TURN, b"")
-            async with serving(worker) as url, asking(url) as workers:
-                assert (await workers.play(PEER, TURN, b"")).episode == b"episode"
+                    await remote.play(TURN, b"")
+            async with serving(worker) as url, asking(url) as remote:
+                assert (await remote.play(TURN, b"")).episode == b"episode"
 
     asyncio.run(run_it())
 
 
 def test_cancelling_withdraws_one_turn_and_leaves_the_others() -> None:
-    async def story(workers: Workers, worker: Worker) -> None:
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
         worker.gate.clear()
-        first = asyncio.create_task(workers.play(PEER, TURN, b""))
-        second = asyncio.create_task(workers.play(PEER, TurnId(5, 3, 0), b""))
+        first = asyncio.create_task(remote.play(TURN, b""))
+        second = asyncio.create_task(remote.play(TurnId(5, 3, 0), b""))
         await worker.began.acquire()
         await worker.began.acquire()
         first.cancel()
@@ -194,7 +198,7 @@ def test_cancelling_withdraws_one_turn_and_leaves_the_others() -> None:
         worker.gate.set()
         assert (await second).held.turn.trajectory == 3
 
-    run(story)
+    run(scenario)
 
 
 def test_an_asker_that_goes_away_withdraws_all_its_turns() -> None:
@@ -202,10 +206,8 @@ def test_an_asker_that_goes_away_withdraws_all_its_turns() -> None:
         worker = Worker()
         worker.gate.clear()
         async with asyncio.timeout(300), serving(worker) as url:
-            async with asking(url) as workers:
-                plays = [
-                    asyncio.create_task(workers.play(PEER, TurnId(5, i, 0), b"")) for i in range(3)
-                ]
+            async with asking(url) as remote:
+                plays = [asyncio.create_task(remote.play(TurnId(5, i, 0), b"")) for i in range(3)]
                 for _ in plays:
                     await worker.began.acquire()
             for play in plays:
@@ -236,11 +238,11 @@ def test_a_worker_that_goes_away_fails_its_turns() -> None:
         worker.gate.clear()
         async with asyncio.timeout(300), AsyncExitStack() as node:
             url = await node.enter_async_context(serving(worker))
-            async with asking(url) as workers:
-                play = asyncio.create_task(workers.play(PEER, TURN, b""))
+            async with asking(url) as remote:
+                play = asyncio.create_task(remote.play(TURN, b""))
                 await worker.began.acquire()
                 await node.aclose()
-                for asked in (play, workers.play(PEER, TURN, b"")):
+                for asked in (play, remote.play(TURN, b"")):
                     with pytest.raises(Unreachable):
                         await asked
 
@@ -250,7 +252,7 @@ def test_a_worker_that_goes_away_fails_its_turns() -> None:
 def test_an_asker_that_does_not_read_holds_up_nobody_who_leaves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rollout_routes, "CLOSE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(turn_wire, "CLOSE_TIMEOUT_S", 0.05)
 
     async def run_it() -> None:
         worker = Worker()
@@ -272,12 +274,12 @@ def test_an_asker_that_does_not_read_holds_up_nobody_who_leaves(
 
 
 def test_a_worker_without_a_policy_takes_no_turns() -> None:
-    async def story(workers: Workers, worker: Worker) -> None:
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
         worker.version = None
         with pytest.raises(Busy, match="no turns are played"):
-            await workers.play(PEER, TURN, b"")
+            await remote.play(TURN, b"")
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize(
@@ -318,25 +320,27 @@ def test_an_asker_that_talks_nonsense_is_hung_up_on(words: bytes) -> None:
 def test_an_answer_to_another_turn_is_against_the_protocol(
     answer: Played, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(workers: Workers, worker: Worker) -> None:
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
         async def other(turn: TurnId, history: bytes, *, dispatched: bool) -> Played:
             return answer
 
         monkeypatch.setattr(worker, "play", other)
         with pytest.raises(PeerError, match="was asked for step 5 trajectory 2 turn 0"):
-            await workers.play(PEER, TURN, b"")
+            await remote.play(TURN, b"")
 
-    run(story)
+    run(scenario)
 
 
-def test_a_line_without_turns_is_closed_and_opened_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_connection_without_turns_is_closed_and_opened_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(rollout_client, "IDLE_S", 0.01)
 
-    async def story(workers: Workers, worker: Worker) -> None:
-        await workers.play(PEER, TURN, b"")
-        [line] = workers._open
-        await asyncio.wait({line})
-        assert not workers._lines  # whoever is asked once is not remembered for ever
-        assert (await workers.play(PEER, TURN, b"")).episode == b"episode"
+    async def scenario(remote: RemoteWorker, worker: Worker) -> None:
+        await remote.play(TURN, b"")
+        [connection] = remote.client._connections
+        await asyncio.wait({connection})
+        assert not remote.client._connections  # whoever is asked once is not remembered for ever
+        assert (await remote.play(TURN, b"")).episode == b"episode"
 
-    run(story)
+    run(scenario)

@@ -34,7 +34,7 @@ ME, GIVER = PeerId("me"), PeerId(PLAIN_TCP)
 STEP = 2
 
 
-class WorkerReputation:
+class Member:
     def __init__(self) -> None:
         self.me = ME
         self.version = STEP
@@ -50,7 +50,7 @@ class WorkerReputation:
             replayed_share=1.0,
             rng=random.Random(0),
         )
-        self.desk = ShareReceiver(self, GROUP_SIZE, checker, lambda: self)
+        self.receiver = ShareReceiver(self, GROUP_SIZE, checker, lambda: self)
 
     def may_dispatch(self, peer: PeerId) -> bool:
         return peer == self.dispatcher
@@ -64,23 +64,23 @@ class WorkerReputation:
 
 
 @asynccontextmanager
-async def asking(reputation: WorkerReputation) -> AsyncIterator[Exchange]:
+async def asking(member: Member) -> AsyncIterator[Exchange]:
     app = new_application(1 << 16)
-    reputation.desk.add_to(app.router)
+    member.receiver.add_to(app.router)
     async with serving_on_tcp(app) as url, aiohttp.ClientSession() as session:
         yield Exchange(session, Traffic(), lambda peer, path: URL(url) / path.lstrip("/"))
 
 
-def run(reputation: WorkerReputation, script: Callable[[Exchange], Awaitable[None]]) -> None:
+def run(member: Member, script: Callable[[Exchange], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with asyncio.timeout(300), asking(reputation) as exchange:
+        async with asyncio.timeout(300), asking(member) as exchange:
             await script(exchange)
 
     asyncio.run(main())
 
 
-def hand(reputation: WorkerReputation, body: bytes, step: int = STEP) -> None:
-    run(reputation, lambda exchange: exchange.hand("peer", share_path(step), body))
+def hand(member: Member, body: bytes, step: int = STEP) -> None:
+    run(member, lambda exchange: exchange.hand("peer", share_path(step), body))
 
 
 def episodes(*trajectories: int) -> list[bytes]:
@@ -88,7 +88,7 @@ def episodes(*trajectories: int) -> list[bytes]:
 
 
 def test_a_true_share_reaches_the_learner_once() -> None:
-    reputation = WorkerReputation()
+    member = Member()
 
     async def script(exchange: Exchange) -> None:
         for _ in range(2):
@@ -97,9 +97,9 @@ def test_a_true_share_reaches_the_learner_once() -> None:
         got = await exchange.get("peer", share_path(STEP), 1 << 16)
         assert unpack_groups(got) == [0, 1, 2]
 
-    run(reputation, script)
-    assert reputation.learnt == [(STEP, 3), (STEP, 1)]
-    assert not reputation.blamed
+    run(member, script)
+    assert member.learnt == [(STEP, 3), (STEP, 1)]
+    assert not member.blamed
 
 
 def test_a_share_that_takes_long_to_look_through_is_taken_in_the_end() -> None:
@@ -116,30 +116,30 @@ def test_a_share_that_takes_long_to_look_through_is_taken_in_the_end() -> None:
             return await super().check(step, episodes, replayed, ended=ended)
 
     async def script() -> None:
-        reputation = WorkerReputation()
-        reputation.worker = Slow(version=STEP)
+        member = Member()
+        member.worker = Slow(version=STEP)
         share = episodes(0, 1, 2, 3, 4)
         for _ in range(2):
             with pytest.raises(NotYet):
-                await reputation.desk.take(GIVER, STEP, share)
-        await reputation.desk.take(GIVER, STEP, share)
-        assert reputation.learnt == [(STEP, 5)]
+                await member.receiver.take(GIVER, STEP, share)
+        await member.receiver.take(GIVER, STEP, share)
+        assert member.learnt == [(STEP, 5)]
 
     run_virtual(script())
 
 
 def test_an_empty_share_is_one() -> None:
-    reputation = WorkerReputation()
-    hand(reputation, pack_share([]))
-    hand(reputation, pack_share([]))
-    assert reputation.learnt == [(STEP, 0)]
+    member = Member()
+    hand(member, pack_share([]))
+    hand(member, pack_share([]))
+    assert member.learnt == [(STEP, 0)]
 
 
 def test_a_share_larger_than_one_piece_arrives_whole() -> None:
-    reputation = WorkerReputation()
+    member = Member()
     body = pack_share([*episodes(*range(NUM_TRAJECTORIES)), bytes(1 << 20)])
     with pytest.raises(Refused, match="malformed episode"):
-        hand(reputation, body)
+        hand(member, body)
 
 
 def test_nothing_was_taken_before_the_first_share() -> None:
@@ -148,26 +148,26 @@ def test_nothing_was_taken_before_the_first_share() -> None:
             await exchange.get("peer", share_path(STEP), 1 << 16)
         assert refused.value.status == 404
 
-    run(WorkerReputation(), script)
+    run(Member(), script)
 
 
 def test_who_does_not_dispatch_hands_out_nothing() -> None:
-    reputation = WorkerReputation()
-    reputation.dispatcher = PeerId("another")
+    member = Member()
+    member.dispatcher = PeerId("another")
     with pytest.raises(Refused, match="dispatched by another as seen from here"):
-        hand(reputation, pack_share(episodes(0)))
-    assert not reputation.learnt
-    assert not reputation.blamed
+        hand(member, pack_share(episodes(0)))
+    assert not member.learnt
+    assert not member.blamed
 
 
 def test_a_share_of_a_version_to_come_may_come_again() -> None:
     with pytest.raises(Busy, match="this node is at 2 still"):
-        hand(WorkerReputation(), pack_share([]), step=STEP + 1)
+        hand(Member(), pack_share([]), step=STEP + 1)
 
 
 def test_a_share_of_a_version_gone_by_is_refused() -> None:
     with pytest.raises(Refused, match="this node is at 2 already"):
-        hand(WorkerReputation(), pack_share([]), step=STEP - 1)
+        hand(Member(), pack_share([]), step=STEP - 1)
 
 
 FORGED = pack(episode_of(STEP, 0, salt="forged"))
@@ -186,32 +186,32 @@ LIES = {
 
 @pytest.mark.parametrize("lie", LIES)
 def test_a_share_that_is_not_true_is_refused_and_its_giver_blamed(lie: str) -> None:
-    reputation = WorkerReputation()
+    member = Member()
     with pytest.raises(Refused) as refused:
-        hand(reputation, LIES[lie])
+        hand(member, LIES[lie])
     assert refused.value.status == 409
-    assert [peer for peer, _ in reputation.blamed] == [GIVER]
-    assert not reputation.learnt
+    assert [peer for peer, _ in member.blamed] == [GIVER]
+    assert not member.learnt
 
 
 def test_a_wrong_token_is_told_to_its_giver_before_it_is_held_against_it() -> None:
-    reputation = WorkerReputation()
+    member = Member()
     body = pack_share([*episodes(1), FORGED])
     for status, num_blamed in ((422, 0), (409, 1)):
         with pytest.raises(Refused) as refused:
-            hand(reputation, body)
+            hand(member, body)
         assert refused.value.status == status
-        assert len(reputation.blamed) == num_blamed
-    assert not reputation.learnt
+        assert len(member.blamed) == num_blamed
+    assert not member.learnt
 
 
 def test_a_share_that_is_too_large_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(share_receiver, "SHARE_BYTES_MAX", 1000)
-    reputation = WorkerReputation()
+    member = Member()
     with pytest.raises(Refused) as refused:
-        hand(reputation, pack_share([bytes(5000)]))
+        hand(member, pack_share([bytes(5000)]))
     assert refused.value.status == 413
-    assert not reputation.learnt
+    assert not member.learnt
 
 
 @pytest.mark.parametrize(
@@ -251,8 +251,8 @@ class Gated(Worker):
 
 
 def test_a_giver_has_one_share_here_at_a_time() -> None:
-    reputation = WorkerReputation()
-    reputation.worker = worker = Gated()
+    member = Member()
+    member.worker = worker = Gated()
 
     async def script(exchange: Exchange) -> None:
         share = pack_share(episodes(0))
@@ -263,43 +263,43 @@ def test_a_giver_has_one_share_here_at_a_time() -> None:
         worker.may_look.set()
         await first
 
-    run(reputation, script)
-    assert reputation.learnt == [(STEP, 1)]
+    run(member, script)
+    assert member.learnt == [(STEP, 1)]
 
 
 def test_what_was_taken_on_another_lineage_is_none_of_this_one() -> None:
-    reputation = WorkerReputation()
-    hand(reputation, pack_share(episodes(0, 1)))
-    reputation.head = "theirs"
-    assert reputation.desk.groups(STEP) is None
-    reputation.desk.learner_started()
-    hand(reputation, pack_share(episodes(1)))
-    assert reputation.learnt == [(STEP, 2), (STEP, 1)]
-    assert reputation.desk.groups(STEP) == {0}
+    member = Member()
+    hand(member, pack_share(episodes(0, 1)))
+    member.head = "theirs"
+    assert member.receiver.groups(STEP) is None
+    member.receiver.learner_started()
+    hand(member, pack_share(episodes(1)))
+    assert member.learnt == [(STEP, 2), (STEP, 1)]
+    assert member.receiver.groups(STEP) == {0}
 
 
 def test_nobody_is_blamed_where_the_lineage_changes_while_a_share_is_looked_through() -> None:
-    reputation = WorkerReputation()
-    reputation.worker = worker = Gated()
+    member = Member()
+    member.worker = worker = Gated()
 
     async def script(exchange: Exchange) -> None:
         share = pack_share([INVENTED])
         handing = asyncio.create_task(exchange.hand("peer", share_path(STEP), share))
         await worker.is_asked.wait()
-        reputation.head = "theirs"
+        member.head = "theirs"
         worker.may_look.set()
         with pytest.raises(Busy, match="another lineage"):
             await handing
 
-    run(reputation, script)
-    assert not reputation.learnt
-    assert not reputation.blamed
+    run(member, script)
+    assert not member.learnt
+    assert not member.blamed
 
 
 def test_a_body_that_never_ends_is_given_up_and_keeps_nobody_else(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    reputation = WorkerReputation()
+    member = Member()
 
     async def endless() -> AsyncIterator[bytes]:
         while True:
@@ -314,24 +314,24 @@ def test_a_body_that_never_ends_is_given_up_and_keeps_nobody_else(
                 assert response.status == 408
         await exchange.hand("peer", share_path(STEP), pack_share(episodes(0)))
 
-    run(reputation, script)
-    assert reputation.learnt == [(STEP, 1)]
+    run(member, script)
+    assert member.learnt == [(STEP, 1)]
 
 
 def test_a_learner_that_is_started_again_gets_its_share_again() -> None:
-    reputation = WorkerReputation()
-    hand(reputation, pack_share(episodes(0)))
-    reputation.desk.learner_started()
-    assert reputation.learnt == [(STEP, 1), (STEP, 1)]
-    reputation.version = STEP + 1
-    reputation.desk.learner_started()
-    assert len(reputation.learnt) == 2
+    member = Member()
+    hand(member, pack_share(episodes(0)))
+    member.receiver.learner_started()
+    assert member.learnt == [(STEP, 1), (STEP, 1)]
+    member.version = STEP + 1
+    member.receiver.learner_started()
+    assert len(member.learnt) == 2
 
 
 def test_a_share_is_checked_without_a_worker_while_there_is_none() -> None:
-    reputation = WorkerReputation()
-    reputation.worker.is_up = False
+    member = Member()
+    member.worker.is_up = False
     with pytest.raises(Refused, match="its reward is another"):
-        hand(reputation, pack_share([INVENTED]))
-    hand(reputation, pack_share(episodes(0)))
-    assert reputation.learnt == [(STEP, 1)]
+        hand(member, pack_share([INVENTED]))
+    hand(member, pack_share(episodes(0)))
+    assert member.learnt == [(STEP, 1)]
