@@ -14,8 +14,8 @@ from p2pdiloco.rollout.verify import Referee
 class Backend(Protocol):
     """Generates with one policy. One call at a time.
 
-    Tokens are those of the rule (sampling.py) applied to the canonical logits (verify.py), so two
-    backends give the same ones. `tests/unit/test_rollout_backends.py` holds each of them to it.
+    Tokens follow from the sampling rule (sampling.py) and the canonical logits (verify.py), so all
+    backends agree. `tests/library/rollout/test_backends.py` checks that.
     """
 
     @property
@@ -28,11 +28,11 @@ class Backend(Protocol):
 
     @property
     def version(self) -> int:
-        """Of the policy."""
+        """The policy version."""
 
     @property
     def has_work(self) -> bool:
-        """Whether `step` has something to do or to tell."""
+        """Whether `step` has anything to compute or report."""
 
     @property
     def num_running(self) -> int: ...
@@ -42,15 +42,15 @@ class Backend(Protocol):
 
     @property
     def cache_tokens(self) -> int:
-        """Tokens whose keys and values there is room for."""
+        """The capacity of the KV cache."""
 
     @property
     def cache_share(self) -> float:
-        """Of `cache_tokens`, what is in use."""
+        """The fraction of the KV cache in use."""
 
     @property
     def prefix_tokens(self) -> int:
-        """Of `cache_tokens`, room for prefixes, those of running sequences included; at least 1."""
+        """The capacity for prefixes, including those of running sequences; at least 1."""
 
     @property
     def num_drafted(self) -> int:
@@ -58,11 +58,11 @@ class Backend(Protocol):
 
     @property
     def num_held(self) -> int:
-        """Of those, the ones that the rule confirmed."""
+        """Draft tokens accepted."""
 
     @property
     def busy_s(self) -> float:
-        """Spent in steps, by the clock of the backend."""
+        """Time spent in steps, by the backend's clock."""
 
     @property
     def pace(self) -> Pace: ...
@@ -74,8 +74,7 @@ class Backend(Protocol):
         """Queues a request. `QueueFull` if too many wait, `ValueError` if it can never run."""
 
     def cancel(self, request_id: str) -> None:
-        """Ends a request; the next step reports it. Unknown ids are ignored: the request may have
-        ended meanwhile."""
+        """Cancels a request, which the next step reports. Unknown or finished ids are ignored."""
 
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
         """Overwrites the weights in place, between two steps. Running requests go on: their next
@@ -85,7 +84,7 @@ class Backend(Protocol):
         """
 
     def learn(self, tokens: Sequence[int]) -> None:
-        """A finished answer of another node, which drafts may be made from."""
+        """Offers another node's finished answer to the drafter."""
 
     def calibrate(self) -> None:
         """Measures the pace. The backend must be idle."""

@@ -1,8 +1,7 @@
-"""All keys and values within one budget: rows of running sequences, and prefixes to reuse.
+"""The KV cache, with one budget for the rows of running sequences and for reusable prefixes.
 
-Admission is by memory: a sequence gets a row only if rows as long as the longest admitted sequence
-may become fit in the budget, so what runs never has to be thrown out. What the rows do not need
-belongs to the prefixes; the least recently used give way.
+A sequence is admitted only if all rows fit at the greatest admitted length, so nothing is ever
+preempted. Prefixes use the remaining memory, with LRU eviction.
 """
 
 from collections.abc import Sequence
@@ -40,7 +39,7 @@ class Cache:
         return self.num_slots_max // _rounded(length_max)
 
     def admit(self, tokens: Sequence[int], length_max: int) -> int | None:
-        """Gives the next row; says how many leading tokens it holds already. None if it must wait.
+        """Allocates a row and returns its number of cached tokens, or None if memory is short.
 
         The last token is never among them: the model has to see it to give the next one.
         """
@@ -82,7 +81,7 @@ class Cache:
             self.rows.resize(roomy, length)
 
     def _shrink(self) -> None:
-        """To what runs, so that prefixes have the room."""
+        """Shrinks the rows to the running sequences, to make room for prefixes."""
         length = _rounded(max(self._lengths_max, default=0))
         self.rows.resize(len(self._lengths_max), length)
 

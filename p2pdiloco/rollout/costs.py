@@ -20,19 +20,19 @@ WIDTHS = (1, 2, 3, 5, 9, 17)
 """Tokens per sequence at which T is measured; between them it is interpolated."""
 _TRIAL_S_MAX = 0.25
 """Keeps calibration to some seconds; by then a step is long enough for costs to be proportional."""
-_NEWEST = 0.1
+_SMOOTHING = 0.1
 """Weight of a new measurement of a cell."""
 _OUTLIER = 2.0
-"""A measurement counts as at most so many times what was expected: machines have hiccups."""
+"""A measurement is capped at this multiple of its estimate, to ignore stalls."""
 _PAUSE_MAX = 16
-"""Steps without a look for drafts: texts may begin to repeat themselves at any time."""
+"""The most steps without a draft search, since a text may start to repeat at any time."""
 _PROBED = 4
-"""Sequences that are looked at after a pause."""
+"""The number of sequences searched after a pause."""
 _NUM_BINS = 10
 _NUM_LENGTHS = 6
-"""Of matches: 1 token, up to 3, up to 7, ..., 32 and more."""
+"""The bins of match length: 1 token, up to 3, up to 7, ..., 32 and more."""
 _PRIOR_TRIALS = 4.0
-"""A bin of chances believes the drafter's word as if it had held in so many trials."""
+"""The weight of the drafter's own probability, in trials."""
 _TRIALS_MAX = 500.0
 """Older trials fade, as the policy and the texts change."""
 
@@ -46,7 +46,7 @@ class CostTable:
         self._seconds: dict[int, list[float]] = {}
         """By batch size, one entry for each of the widths."""
         self._rows: dict[int, list[float]] = {}
-        """What follows from them, for the batch sizes that were asked for since they changed."""
+        """Interpolated rows by batch size, cached until the measurements change."""
 
     @property
     def batches(self) -> list[int]:
@@ -69,7 +69,7 @@ class CostTable:
                 return
 
     def observe(self, batch: int, num_tokens: int, seconds: float) -> None:
-        """A step of real work took so long; the nearest cell moves towards it."""
+        """Moves the nearest cell towards the duration of a real step."""
         if not self._seconds:
             return
         expected = self.seconds(batch, num_tokens)
@@ -77,7 +77,7 @@ class CostTable:
         row = self._seconds[min(self._seconds, key=lambda known: abs(known - batch))]
         width = num_tokens / batch
         nearest = min(range(len(row)), key=lambda index: abs(self._widths[index] - width))
-        row[nearest] *= 1 + _NEWEST * (ratio - 1)
+        row[nearest] *= 1 + _SMOOTHING * (ratio - 1)
         self._rows = {}
 
     def seconds(self, batch: int, num_tokens: int) -> float:
@@ -109,35 +109,33 @@ class CostTable:
 
 
 class Searching:
-    """For how many sequences to look for drafts in a step: that takes time, too. While drafts have
-    not saved what looking for them took, more and more steps go by without, and then only some
-    sequences are looked at."""
+    """Rations the search for drafts. While it costs more time than it saves, it backs off for more
+    and more steps, and then probes only a few sequences."""
 
     def __init__(self) -> None:
         self._saved_s = self._took_s = 0.0
-        """Per sequence that was looked at; older ones fade."""
+        """Moving averages per searched sequence."""
         self._pause = self._num_left = 0
 
     def num_due(self, batch: int) -> int:
-        """Of so many sequences. Asked once for each step."""
+        """Returns how many sequences to search. Call it once per step."""
         if self._num_left == 0:
             return min(batch, _PROBED) if self._pause else batch
         self._num_left -= 1
         return 0
 
     def took(self, num_sequences: int, seconds: float, saved_s: float) -> None:
-        """To look at these took so long, and what was found is expected to save so much."""
-        self._took_s += _NEWEST * (seconds / num_sequences - self._took_s)
-        self._saved_s += _NEWEST * (saved_s / num_sequences - self._saved_s)
+        """Records the duration of a search, and the time that its drafts should save."""
+        self._took_s += _SMOOTHING * (seconds / num_sequences - self._took_s)
+        self._saved_s += _SMOOTHING * (saved_s / num_sequences - self._saved_s)
         pays = self._saved_s >= self._took_s
         self._pause = 0 if pays else min(max(1, 2 * self._pause), _PAUSE_MAX)
         self._num_left = self._pause
 
 
 class Reliability:
-    """What a drafter's chances are worth: how often tokens of about that chance held, after a match
-    of about that length. What was seen once always claims to be certain: after a long match it
-    mostly is, after a short one it hardly ever is.
+    """Calibrates a drafter's probabilities by acceptance rates, binned by probability and match
+    length. A continuation seen once always claims certainty, which holds only after long matches.
 
     It learns from the first token of a draft even if the draft was not tried, since the token that
     was committed shows whether it would have held.
@@ -157,13 +155,12 @@ class Reliability:
         self._held[index] += held
 
     def chance(self, claimed: float, length: int) -> float:
-        """The chance to reckon with, of a token after a match of so many."""
+        """Returns the calibrated probability of a token after a match of this length."""
         index = _bin(claimed, length)
         return (self._held[index] + _PRIOR_TRIALS * claimed) / (self._trials[index] + _PRIOR_TRIALS)
 
     def path_chances(self, claimed: Sequence[float], length: int) -> list[float]:
-        """For each token of a draft, after a match of so many, the chance that it and all before it
-        hold."""
+        """Returns the probability that each prefix of a draft is accepted."""
         return list(accumulate(map(self.chance, claimed, count(length)), mul))
 
 
@@ -191,6 +188,6 @@ def paying_lengths(
 
 
 def _bin(chance: float, length: int) -> int:
-    """Of the chance, and of the length's order of magnitude."""
+    """Bins by probability and by the length's order of magnitude."""
     doublings = min(length.bit_length(), _NUM_LENGTHS) - 1
     return doublings * _NUM_BINS + min(int(chance * _NUM_BINS), _NUM_BINS - 1)

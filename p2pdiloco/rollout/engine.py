@@ -35,19 +35,19 @@ DRAFT_TOKENS_MAX = 32
 
 CALIBRATION_TOKENS = 256
 """Context of the steps that are timed, at most. Work at other lengths corrects the table."""
-_NEWEST = 0.05
-"""Weight of a step in what rows take. What is left is for prefixes, which must outlast the steps
-until their next turn; and a lull may let no flood in."""
+_SMOOTHING = 0.05
+"""The weight of a step in the average size of the rows. It is small because prefixes must last
+until their next turn, and a brief lull must not admit a burst."""
 _TRIALS = 3
 """The fastest counts: other programs only ever slow a step down."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What the engine may take."""
+    """The engine's resource limits."""
 
     cache_bytes: int = 1 << 28
-    """For keys and values."""
+    """The size of the KV cache."""
     num_rows_max: int = 64
     """Sequences that run at once."""
     num_waiting_max: int = 256
@@ -62,14 +62,14 @@ class _Work:
     running: Running
     segment: Segment
     num_wanted: int
-    """Of the last tokens of the segment, how many need logits: none if more of a prompt follows."""
+    """How many final tokens of the segment need logits; none for an unfinished prompt."""
     draft: list[int] = field(default_factory=list)
     guess: Draft = field(default_factory=Draft)
     """What the draft was cut from."""
 
 
 class Engine:
-    """Generates with one model, which it takes over. One call at a time; all state is in here."""
+    """A `backend.Backend` on PyTorch. It takes over the model, and is not thread-safe."""
 
     def __init__(
         self,
@@ -88,7 +88,6 @@ class Engine:
         prepare(model)
         self._forward = lean_pass(model) or partial(forward, model)
         self.model = model
-        """The one whose weights `swap` overwrites."""
         self.costs = CostTable()
         self.pace = Pace(self.costs)
         self.reliability = Reliability()
@@ -104,17 +103,13 @@ class Engine:
         self._drafter = drafter
         self._cancelled: list[Progress] = []
         self._row_slots = 0.0
-        """What rows take of the cache; older steps fade."""
+        """The moving average of the cache slots that rows take."""
         self.busy_s = 0.0
-        """Spent in steps, by the clock."""
         self.num_drafted = 0
-        """Draft tokens tried."""
         self.num_held = 0
-        """Of those, the ones that the rule confirmed."""
 
     @property
     def has_work(self) -> bool:
-        """Whether `step` has something to do or to tell."""
         return bool(self.scheduler.waiting or self.scheduler.running or self._cancelled)
 
     @property
@@ -127,32 +122,28 @@ class Engine:
 
     @property
     def cache_tokens(self) -> int:
-        """Tokens whose keys and values there is room for."""
         return self.cache.num_slots_max
 
     @property
     def cache_share(self) -> float:
-        """Of these, what is in use, by rows and prefixes."""
+        """The fraction in use by rows and prefixes."""
         return self.cache.num_slots / max(1, self.cache_tokens)
 
     @property
     def prefix_tokens(self) -> int:
-        """Of these, room for prefixes beside the rows, which hold copies; at least 1."""
+        """The room for prefixes beside the rows, which hold copies; at least 1."""
         return max(1, self.cache_tokens - round(self._row_slots))
 
     def num_rows_of(self, length_max: int) -> int:
-        """Sequences of this length that run at once."""
         return min(self._limits.num_rows_max, self.cache.num_rows_of(length_max))
 
     def submit(self, request: Request) -> None:
-        """Queues a request. `QueueFull` if too many wait, `ValueError` if it can never run."""
         require_answerable(self.model, request)
         self.scheduler.add(request)
 
     @torch.inference_mode()
     def cancel(self, request_id: str) -> None:
-        """Ends a request and frees its memory now; the next step reports it. Unknown ids are
-        ignored: the request may have ended meanwhile."""
+        """Frees the request's memory at once; the next step reports the cancellation."""
         if self.scheduler.remove(request_id):
             if self._drafter is not None:
                 self._drafter.stop(request_id)
@@ -160,11 +151,7 @@ class Engine:
 
     @torch.inference_mode()
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
-        """Overwrites the weights in place, between two steps.
-
-        Running requests go on: their keys and values are computed anew, and their next tokens carry
-        the new version.
-        """
+        """Overwrites the weights in place. Running requests recompute their keys and values."""
         overwrite(self.model, weights)
         self.version = version
         self.cache.prefixes.clear()
@@ -172,16 +159,14 @@ class Engine:
         self.referee.probe()
 
     def learn(self, tokens: Sequence[int]) -> None:
-        """Drafts may come from this finished answer of another node."""
         if self._drafter is not None:
             self._drafter.learn(tokens)
 
     @torch.inference_mode()
     def step(self) -> list[Progress]:
-        """One pass of the model; what it added to each request."""
         started = self._clock()
         works = self.schedule()
-        self._row_slots += _NEWEST * (self.cache.rows.num_slots - self._row_slots)
+        self._row_slots += _SMOOTHING * (self.cache.rows.num_slots - self._row_slots)
         progress = self.postprocess(works, self.run(works)) if works else []
         if works:
             num_committed = sum(len(added.tokens) for added in progress)
@@ -267,7 +252,7 @@ class Engine:
             self.pace.prefilled(num_tokens, seconds)
 
     def _trial_seconds(self, batch: int, width: int) -> float:
-        """As far as the model has positions: with less context, and at last with fewer tokens."""
+        """Times a step. Context, then width, is reduced to fit the model's positions."""
         positions = num_positions(self.model)
         width = min(width, positions)
         start = min(CALIBRATION_TOKENS, positions - width)
@@ -302,7 +287,7 @@ class Engine:
         return works
 
     def _drafts(self, decoding: Sequence[Running]) -> tuple[list[Draft], list[int]]:
-        """What follows each of these sequences, perhaps, and how much of it to try."""
+        """Returns a draft for each sequence, and how much of it to try."""
         batch, seconds = len(decoding), self.costs.seconds
         is_measured = batch > 0 and bool(self.costs.batches)
         num_due = self._searching.num_due(batch) if is_measured else batch
@@ -326,7 +311,7 @@ class Engine:
         return guesses, lengths
 
     def _guess(self, running: Running) -> Draft:
-        """Never longer than what may be committed and what the row has room for."""
+        """Returns a draft that fits both the request's limit and the row."""
         num_tokens_max = min(DRAFT_TOKENS_MAX, running.num_left - 1)
         if self._drafter is None or num_tokens_max == 0:
             return Draft()

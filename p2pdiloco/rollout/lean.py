@@ -25,7 +25,7 @@ from p2pdiloco.rollout.packed import Packed, Segment
 from p2pdiloco.rollout.rows import Rows
 
 LARGE = 1 << 20
-"""Elements of a weight that stays in no cache from one step to the next."""
+"""A weight with this many elements does not stay in the CPU cache between steps."""
 
 Pass = Callable[[Sequence[Segment], Rows, Sequence[int]], Tensor]
 """Logits [N, V] at the wanted tokens; the rows then hold the keys and values of all."""
@@ -49,7 +49,7 @@ class _LeanLlama:
         decoder = model.model
         self._rotary = decoder.rotary_emb
         head = _weight(model.lm_head)
-        head.data = _laid_out(head.data)
+        head.data = _column_major(head.data)
         self._embedding = _weight(decoder.embed_tokens)
         self._layers = [_Layer(layer, model.config) for layer in decoder.layers]
         self._norm = _Norm(decoder.norm, model.config)
@@ -88,7 +88,7 @@ class _Layer:
         num_tokens = len(hidden_TE)
         joint = linear(self._before_attention(hidden_TE), self._qkv)
         joint_THD = joint.view(num_tokens, -1, self._head_size)
-        turned_THD = _turned(joint_THD[:, : self._num_turned], *turns)
+        turned_THD = _rotate(joint_THD[:, : self._num_turned], *turns)
         attended_THD = packed.attend(
             index,
             turned_THD[:, : self._num_queries],
@@ -110,7 +110,7 @@ class _Norm:
         return rms_norm(hidden_TE, self._weight.shape, self._weight, self._epsilon)
 
 
-def _turned(heads_THD: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+def _rotate(heads_THD: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     """Rotary position embedding, of the two halves of each head."""
     low, high = heads_THD.chunk(2, dim=-1)
     return heads_THD * cos + torch.cat((-high, low), dim=-1) * sin
@@ -121,19 +121,18 @@ def _weight(module: nn.Module) -> nn.Parameter:
 
 
 def _joined(module: nn.Module, *names: str) -> Tensor:
-    """One weight, of which those of the module's projections become views."""
+    """Concatenates the projections' weights, and makes each a view of the result."""
     weights = [_weight(module.get_submodule(name)) for name in names]
-    joint = _laid_out(torch.cat([weight.data for weight in weights]))
+    joint = _column_major(torch.cat([weight.data for weight in weights]))
     ends = list(accumulate(len(weight) for weight in weights))
     for weight, end in zip(weights, ends, strict=True):
         weight.data = joint[end - len(weight) : end]
     return joint
 
 
-def _laid_out(weight_NK: Tensor) -> Tensor:
-    """The same matrix, where it is large and wide with its columns one after the other: products
-    with few rows then read it twice as fast (measured with MKL, 3072 by 576 and 49152 by 576).
-    """
+def _column_major(weight_NK: Tensor) -> Tensor:
+    """Stores a large, wide matrix column-major, which doubles the speed of products with few rows
+    (measured with MKL, 3072 by 576 and 49152 by 576)."""
     num_outputs, num_inputs = weight_NK.shape
     if num_outputs < 2 * num_inputs or weight_NK.numel() < LARGE:
         return weight_NK

@@ -1,4 +1,4 @@
-"""How fast the engine is, for whoever places work on it: measured on real work, drafts included.
+"""Measures the engine's speed on real work, drafts included, for the dispatcher.
 
 The cost table (costs.py) says what a step of so many tokens takes. What a sequence gains from its
 drafts depends on the texts, and is learnt from the steps that decode: how much longer or shorter a
@@ -7,44 +7,44 @@ token took than in a step without drafts.
 
 from p2pdiloco.rollout.costs import CostTable
 
-_NEWEST = 0.1
+_SMOOTHING = 0.1
 """Weight of a new measurement."""
 _RATIO_MAX = 2.0
-"""A token counts as at most so many times as long as without drafts: machines have hiccups."""
+"""A token's time is capped at this multiple of the time without drafts, to ignore stalls."""
 
 
 class Pace:
-    """By the clock of the engine. Empty until `costs` are measured."""
+    """Times are by the engine's clock. It is empty until `costs` are measured."""
 
     def __init__(self, costs: CostTable) -> None:
         self._costs = costs
         self._ratios: dict[int, float] = {}
-        """By measured batch size: what a token takes, in those of a step without drafts."""
+        """The time per token relative to a step without drafts, by batch size."""
         self._prefilled = self._prefill_s = 0.0
-        """Prompt tokens and what they took; older ones fade."""
+        """Moving averages of prefilled tokens and their time."""
 
     def prefilled(self, num_tokens: int, seconds: float) -> None:
-        """A step computed so many tokens of prompts, and nothing else."""
-        self._prefilled += _NEWEST * (num_tokens - self._prefilled)
-        self._prefill_s += _NEWEST * (seconds - self._prefill_s)
+        """Records a step that only prefilled."""
+        self._prefilled += _SMOOTHING * (num_tokens - self._prefilled)
+        self._prefill_s += _SMOOTHING * (seconds - self._prefill_s)
 
     def decoded(self, batch: int, num_tokens: int, seconds: float) -> None:
-        """A step of so many sequences committed so many tokens of theirs."""
+        """Records a decoding step and the tokens that it committed."""
         if not self._costs.batches:
             return
         ratio = seconds * batch / num_tokens / self._costs.seconds(batch, batch)
         nearest = min(self._costs.batches, key=lambda known: abs(known - batch))
         before = self._ratios.get(nearest, 1.0)
-        self._ratios[nearest] = before + _NEWEST * (min(ratio, _RATIO_MAX) - before)
+        self._ratios[nearest] = before + _SMOOTHING * (min(ratio, _RATIO_MAX) - before)
 
     @property
     def prefill_tokens_per_s(self) -> float:
-        """0 before the first."""
+        """This is 0 before the first prefill."""
         return self._prefilled / self._prefill_s if self._prefill_s else 0.0
 
     @property
     def token_s(self) -> tuple[tuple[int, float], ...]:
-        """(sequences at once, seconds per token of each of them), by growing number."""
+        """(batch size, seconds per token and sequence), ascending."""
         return tuple(
             (batch, self._costs.seconds(batch, batch) * self._ratios.get(batch, 1.0))
             for batch in self._costs.batches

@@ -52,7 +52,7 @@ class _Group:
     first: int
     num_rows: int
     tokens: slice
-    """Of the pass, those of the group."""
+    """The group's span of the pass."""
     length: int
     """L."""
     source_RW: Tensor | None
@@ -141,16 +141,14 @@ def in_pass_order(segments: Sequence[Segment]) -> list[Segment]:
 
 
 def prepare(model: PreTrainedModel) -> None:
-    """Makes the model ready for `forward` and `forward_alone`, in place: evaluation, no gradients,
-    our attention."""
+    """Puts the model into evaluation mode without gradients, and installs our attention."""
     AttentionInterface.register(ATTENTION, _attention)
     model.set_attn_implementation(ATTENTION)
     model.eval().requires_grad_(False)
 
 
 def num_positions(model: PreTrainedModel) -> int:
-    """Tokens of the longest sequence that the model has positions for. Some have learnt a vector of
-    each, and know none beyond."""
+    """Returns the model's longest sequence; learned position embeddings end there."""
     known: int | None = getattr(model.config, "max_position_embeddings", None)
     return known or sys.maxsize
 

@@ -1,4 +1,4 @@
-"""A model as a policy: what it may be asked, and how new weights get into it."""
+"""Validates requests against a model, and replaces its weights."""
 
 from collections.abc import Mapping
 
@@ -12,7 +12,7 @@ from p2pdiloco.rollout.request import Request
 
 
 def require_answerable(model: PreTrainedModel, request: Request) -> None:
-    """ValueError for what the model can never answer."""
+    """Raises ValueError for a request that the model can never serve."""
     positions = num_positions(model)
     if request.length_max > positions:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""What is asked of the engine, what it answers, and what it keeps meanwhile."""
+"""The engine's requests, results and per-request state."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from p2pdiloco.rollout.sampling import Sampling
 
 
 class QueueFull(P2PDilocoError):
-    """As many requests wait as may; ask again later or elsewhere."""
+    """The request queue is full; retry later or elsewhere."""
 
 
 class Finish(Enum):
@@ -59,7 +59,7 @@ class Token:
     logprob: float
     """In the trainer's convention (sampling.py), under the policy of `version`."""
     version: int
-    """Of the policy that chose it."""
+    """The version of the policy that chose the token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Progress:
     tokens: tuple[Token, ...]
     finish: Finish | None = None
     num_reused: int = 0
-    """Of the prompt, tokens that did not have to be computed."""
+    """Prompt tokens that came from the cache."""
 
 
 @dataclass(eq=False, slots=True)
@@ -83,7 +83,7 @@ class Running:
     num_held: int = 0
     """Leading tokens whose keys and values its row holds. The newest token is never among them."""
     num_reused: int = 0
-    """Of the prompt, tokens that did not have to be computed."""
+    """Prompt tokens that came from the cache."""
 
     @classmethod
     def of(cls, request: Request) -> "Running":

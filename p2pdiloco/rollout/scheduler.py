@@ -1,4 +1,4 @@
-"""Who runs: a bounded queue, admission in order, chunks of prompts beside the others' decoding."""
+"""Schedules requests with a bounded queue, in-order admission and chunked prefill."""
 
 from collections import deque
 from collections.abc import Collection, Iterable
@@ -20,14 +20,14 @@ class Scheduler:
         self.running: list[Running] = []
 
     def add(self, request: Request) -> None:
-        """Raises `QueueFull` when as many wait as may, `ValueError` for what can never run."""
+        """Raises `QueueFull`, or `ValueError` for a request that can never run."""
         if not self._cache.could_admit(request.length_max):
             raise too_long(request, self._cache.num_slots_max)
         require_place(request, self.waiting, self.running, self._num_waiting_max)
         self.waiting.append(Running.of(request))
 
     def admit(self) -> list[Running]:
-        """Gives rows to those that wait, in order, while there is memory; says who got one."""
+        """Admits waiting requests in order while memory lasts, and returns them."""
         admitted: list[Running] = []
         while self.waiting and len(self.running) < self._num_rows_max:
             candidate = self.waiting[0]
@@ -61,7 +61,7 @@ class Scheduler:
         return len(self.waiting) < known
 
     def recompute(self) -> None:
-        """What the rows hold is void; running sequences start over from their tokens."""
+        """Invalidates all rows, so that running sequences are prefilled again."""
         for running in self.running:
             running.num_held = 0
 
@@ -93,7 +93,7 @@ def require_place(
     running: Iterable[Running],
     num_waiting_max: int,
 ) -> None:
-    """`QueueFull` when as many wait as may, `ValueError` for an id that is in use."""
+    """Raises `QueueFull`, or `ValueError` for an id that is in use."""
     if any(known.request.id == request.id for known in chain(waiting, running)):
         raise ValueError(f"request {request.id!r} is here already; give each its own id")
     if len(waiting) >= num_waiting_max:
@@ -103,7 +103,7 @@ def require_place(
 
 
 def too_long(request: Request, cache_tokens: int) -> ValueError:
-    """For a request that the cache does not hold, even alone."""
+    """Returns the error for a request that exceeds the whole cache."""
     return ValueError(
         f"request {request.id!r} may need {request.length_max} tokens of cache, which holds"
         f" {cache_tokens}; shorten it or give the cache more memory"

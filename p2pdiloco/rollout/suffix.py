@@ -24,7 +24,7 @@ from typing import Protocol
 
 FACTOR = 1.0
 CHANCE_MIN = 0.1
-"""Both as published implementations have them."""
+"""Both values follow the published implementations."""
 DEPTH = 64
 """Nested repeats looked at, and tokens of context that a new automaton is shown. It bounds the work
 per token on text like "aaaa"; matches themselves may be longer."""
@@ -39,7 +39,7 @@ class Draft:
     chances: list[float] = field(default_factory=list)
     score: float = 0.0
     match_length: int = 1
-    """Of the text that it continues."""
+    """The length of the match that the draft continues."""
 
 
 class Drafter(Protocol):
@@ -49,17 +49,16 @@ class Drafter(Protocol):
         """A request begins."""
 
     def extend(self, request: str, tokens: Sequence[int]) -> None:
-        """Its text has grown."""
+        """Appends tokens to a request's text."""
 
     def read(self, request: str) -> None:
-        """Catches up with what it was told of this request and of others, which `draft` would do
-        else: once for each token."""
+        """Indexes the pending tokens, which `draft` would otherwise do."""
 
     def draft(self, request: str, num_tokens_max: int) -> Draft:
         """A guess at what follows; empty if there is none."""
 
     def stop(self, request: str) -> None:
-        """It has ended; one that never started is ignored."""
+        """Forgets a request. An unknown one is ignored."""
 
     def learn(self, tokens: Sequence[int]) -> None:
         """A finished response, from here or from another node."""
@@ -68,7 +67,7 @@ class Drafter(Protocol):
 class SuffixDrafter:
     """SuffixDecoding in plain Python, some 10 us per token learned or drafted.
 
-    What it is told is read when a draft is asked for: where drafts do not pay, little is spent.
+    Tokens are indexed lazily, so it costs little while no drafts are requested.
     """
 
     def __init__(self, window_tokens: int = 1 << 18) -> None:
@@ -126,7 +125,7 @@ class SuffixDrafter:
         return best
 
     def _forget(self) -> None:
-        """What is too much for the window: the oldest first, an automaton whole."""
+        """Evicts the oldest texts beyond the window, a whole automaton at a time."""
         window_tokens = self._generation_tokens * NUM_GENERATIONS
         while self._generations and self.num_tokens > window_tokens:
             self._generations.popleft()
@@ -287,14 +286,14 @@ class _Text:
         self._unread += tokens
 
     def matches(self, generations: Iterable[_Automaton]) -> Iterator[Iterator[_Match]]:
-        """Of its own earlier text, then of each generation, the newest first."""
+        """Finds matches in the request's own text, then in each generation, newest first."""
         yield self._own_matches()
         self._follow(generations)
         for cursor in reversed(self._cursors):
             yield cursor.matches()
 
     def read(self) -> None:
-        """Takes in what `extend` was given, before anything is asked."""
+        """Indexes the tokens from `extend`. Call it before a query."""
         for token in self._unread:
             self._own.append(token)
             self._recent.append(token)
@@ -323,7 +322,7 @@ class _Text:
 
 
 def _best_draft(matches: Iterable[_Match], num_tokens_max: int) -> Draft:
-    """Of matches from long to short; a draft cannot score more than it may have tokens."""
+    """Takes matches longest first. A draft's score cannot exceed its length limit."""
     best = Draft()
     for match in matches:
         limit = min(num_tokens_max, int(FACTOR * match.length))

@@ -1,4 +1,4 @@
-"""Tokens that do not depend on how they were computed, and drafts that do not change them.
+"""Makes tokens independent of batching, caching and drafts.
 
 The rule of sampling.py is a function of the canonical logits z: those of a plain float64 pass over
 the sequence alone. The engine computes float32 logits in whatever batch there is. As long as these
@@ -54,7 +54,7 @@ class Position:
 
 
 class Referee:
-    """Decides what float32 leaves open, and keeps the margin honest."""
+    """Decides float32 near ties in float64, and keeps the error margin up to date."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Referee:
         self._model = model
         self._rounded_logits = rounded_logits or partial(plain_logits, model)
         self.margin = 0.0
-        """In logits."""
+        """The assumed bound on the error of a float32 logit."""
         self.num_verdicts = 0
         self.num_exceeded = 0
         self.probe()

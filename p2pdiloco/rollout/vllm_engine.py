@@ -61,7 +61,7 @@ except ImportError as error:
     ) from error
 
 ERROR_MAX = 0.25
-"""Logits of one model that differ by more are not rounded, they are computed otherwise."""
+"""A greater difference in logits means a different computation, not rounding."""
 _PROBED = 16
 """Places whose logits are compared with the canonical ones when weights are new."""
 _NAME = "p2pdiloco_request"
@@ -94,7 +94,6 @@ class VllmEngine:
         self.model = model.eval().requires_grad_(False)
         self.version = version
         self.busy_s = 0.0
-        """Spent in steps, by the clock."""
         self.costs = CostTable(widths=(1,))
         self.pace = Pace(self.costs)
         self._length_max = min(length_max, num_positions(model))
@@ -102,9 +101,9 @@ class VllmEngine:
         self._clock = clock
         self._waiting: deque[Running] = deque()
         self._running: dict[str, Running] = {}
-        """By the name that vLLM knows them by: another one each time they are handed to it."""
+        """Keyed by vLLM's request id, which changes with each resubmission."""
         self._choices: dict[str, Choice] = {}
-        """What was chosen last for each of these."""
+        """The last choice for each of them."""
         self._names = map(str, count())
         self._cancelled: list[Progress] = []
         self._probe: _Probe | None = None
@@ -120,12 +119,11 @@ class VllmEngine:
 
     @property
     def has_work(self) -> bool:
-        """Whether `step` has something to do or to tell."""
         return bool(self._waiting or self._running or self._cancelled)
 
     @property
     def num_running(self) -> int:
-        """Handed to vLLM; some of them may wait there for cache."""
+        """Requests submitted to vLLM, where some may wait for cache."""
         return len(self._running)
 
     @property
@@ -134,31 +132,28 @@ class VllmEngine:
 
     @property
     def cache_tokens(self) -> int:
-        """Tokens whose keys and values there is room for."""
         cache = self._vllm.vllm_config.cache_config
         num_slots: int = (cache.num_gpu_blocks - 1) * cache.block_size  # one block is no one's
         return num_slots
 
     @property
     def cache_share(self) -> float:
-        """Of these, what running sequences have. vLLM gives up other prefixes at need."""
+        """The fraction that running sequences use. vLLM evicts other prefixes on demand."""
         num_tokens = sum(len(running.tokens) for running in self._running.values())
         return min(1.0, num_tokens / self.cache_tokens)
 
     @property
     def prefix_tokens(self) -> int:
-        """All: the blocks of a running sequence are those of its prefix, and are shared."""
+        """The whole cache, since a running sequence shares the blocks of its prefix."""
         return self.cache_tokens
 
     def num_rows_of(self, length_max: int) -> int:
-        """Sequences of this length that run at once."""
         block: int = self._vllm.vllm_config.cache_config.block_size
         return min(
             self._limits.num_rows_max, self.cache_tokens // (-(-length_max // block) * block)
         )
 
     def submit(self, request: Request) -> None:
-        """Queues a request. `QueueFull` if too many wait, `ValueError` if it can never run."""
         require_answerable(self.model, request)
         if request.length_max > min(self.cache_tokens, self._length_max):
             raise too_long(request, min(self.cache_tokens, self._length_max))
@@ -166,8 +161,6 @@ class VllmEngine:
         self._waiting.append(Running.of(request))
 
     def cancel(self, request_id: str) -> None:
-        """Ends a request; the next step reports it. Unknown ids are ignored: the request may have
-        ended meanwhile."""
         for running in chain(self._waiting, self._running.values()):
             if running.request.id == request_id:
                 break
@@ -182,11 +175,7 @@ class VllmEngine:
         self._cancelled.append(Progress(request_id, (), Finish.CANCELLED))
 
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
-        """Overwrites the weights in place, between two steps.
-
-        Running requests go on: their keys and values are computed anew, and their next tokens carry
-        the new version.
-        """
+        """Overwrites the weights in place. Running requests recompute their keys and values."""
         overwrite(self.model, weights)
         self.version = version
         interrupted = list(self._running.items())
@@ -200,7 +189,6 @@ class VllmEngine:
 
     @torch.inference_mode()
     def step(self) -> list[Progress]:
-        """One pass of the model; what it added to each request."""
         started = self._clock()
         while self._waiting and len(self._running) < self._limits.num_rows_max:
             self._hand_over(self._waiting.popleft())
@@ -215,7 +203,7 @@ class VllmEngine:
         return progress
 
     def learn(self, tokens: Sequence[int]) -> None:
-        """Nothing: nothing is drafted."""
+        """Does nothing, since this backend has no drafts."""
 
     def calibrate(self) -> None:
         """Times steps of many sizes. The engine must be idle."""
@@ -256,7 +244,7 @@ class VllmEngine:
         return running
 
     def _load(self) -> None:
-        """Gives vLLM the weights of the model. What it computed with others is void."""
+        """Copies the model's weights to vLLM, and invalidates its cache."""
         named = self.model.named_parameters(remove_duplicate=False)
         weights = iter([(name, parameter.detach()) for name, parameter in named])
         self._vllm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
@@ -325,7 +313,7 @@ class VllmEngine:
             self.pace.prefilled(sum(num_prompt_tokens), seconds)
 
     def _decode_seconds(self, batch: int, _width: int) -> float:
-        """Of a step that decodes so many sequences."""
+        """Times a step that decodes `batch` sequences."""
         num_tokens = min(_TRIALS + 1, self._length_max - 1)
         return min(self._time_steps([self._trial(i, 1, num_tokens) for i in range(batch)]))
 
@@ -339,7 +327,7 @@ class VllmEngine:
         )
 
     def _time_steps(self, wanted: Sequence[Request]) -> list[float]:
-        """Of the steps in which all of these take part."""
+        """Times the steps in which all these requests run."""
         for request in wanted:
             self._hand_over(Running.of(request))
         seconds = []
@@ -356,7 +344,7 @@ class _Probe:
     """Leads vLLM along a known sequence and keeps the logits."""
 
     tokens: list[int]
-    """That it is made to take."""
+    """The tokens to force."""
     logits: list[Tensor]
     """[V] each; before the first of these tokens, the second, ..."""
 
@@ -366,7 +354,7 @@ class _Probe:
 
 
 def _started(model: PreTrainedModel, limits: Limits, length_max: int, choose: Choose) -> LLMEngine:
-    """vLLM's engine for models of this shape, with weights that mean nothing yet."""
+    """Starts vLLM's engine for this architecture, with dummy weights."""
     device: torch.device = model.device
     if device.type != current_platform.device_type or device.index:
         raise UserError(

@@ -1,1 +1,1 @@
-"""Reinforcement learning: environments, trajectories, the loss, and what is checked of others."""
+"""Reinforcement learning: environments, trajectories, losses, and verification of episodes."""

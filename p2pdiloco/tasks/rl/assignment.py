@@ -1,8 +1,7 @@
-"""Which tasks a step has, and with what randomness: functions of (run, step, owner) alone.
+"""Derives a step's tasks and seeds from (run, step, owner) alone.
 
-So nobody chooses the question it is good at or the noise that suits it, and a checker knows what
-had to be done. The owner is the node to whose share the tasks belong; the tasks that a dispatcher
-places on everybody have the owner "".
+No node can choose easy tasks or favourable noise, and a verifier knows what was assigned. The owner
+is the node whose share the tasks are, or "" for the tasks that a dispatcher places.
 
 Trajectory i belongs to group i // group_size. A group shares its environment's seed, each
 trajectory has its own noise.
@@ -35,7 +34,7 @@ class StepTasks:
         return trajectory // self.group_size
 
     def environment_seed(self, trajectory: int) -> int:
-        """Below 2^63, the same for a group."""
+        """Returns a seed below 2^63, the same for a whole group."""
         return self._digest(f"environment/{self.group_of(trajectory)}")
 
     def noise_name(self, trajectory: int) -> str:
@@ -43,7 +42,7 @@ class StepTasks:
         return f"{self.step}/{self.owner}/{trajectory}"
 
     def noise_seed(self) -> int:
-        """Below 2^63."""
+        """The sampling seed, below 2^63."""
         return self._digest("noise")
 
     def _digest(self, what: str) -> int:

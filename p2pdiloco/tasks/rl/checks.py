@@ -1,9 +1,8 @@
-"""What can be checked of an episode that a peer generated, and what it proves.
+"""Verifies the transcript of an episode that a peer generated.
 
-`check_transcript` needs no model and is done for every episode: it plays the trajectory again with the
-answers as they are, and everything else must follow: the prompt of the assigned task, what the
-environment and the tools said, the limits, where it ended, the reward. `resume` does the same for
-an episode so far, which another worker goes on with.
+`check_transcript` needs no model and runs on every episode. It feeds the recorded answers to the
+environment, and everything else must match: prompt, replies, limits, end and reward. `resume` does
+the same for a partial episode.
 
 `replay.py` does the rest for a random sample: whether the policy chose these tokens.
 
@@ -12,12 +11,11 @@ cannot use another model, another temperature, better-looking samples, or invent
 without being seen when it is sampled: of n forged episodes, with a share f re-checked by each of m
 nodes on their own, all go unseen with probability (1 - f)^(n m).
 
-What it does not prove: that the peer generated the episode itself rather than copied it from
-somebody who did; that it did not hold back episodes it did not like (the dispatcher hands those to
-others, and they come out the same); anything of episodes that were not sampled, or of open places
-beyond the first few. An engine with other logits than ours, in bf16 say, and a mixture of experts
-near a tie of its router, choose other tokens now and then and would be refused: here such nodes are
-no cheats, but not checkable. The checker needs the weights of the version, and trusts its own.
+The checks do not prove that the peer generated the episode rather than copied it, or that it
+withheld none (the dispatcher reassigns those, with the same result). They say nothing of the tokens
+of unsampled episodes, or of near ties beyond the first few. An honest engine with other logits,
+such as bf16 or a mixture of experts near a router tie, sometimes chooses other tokens and is
+refused. The verifier needs the weights of the version, and trusts its own.
 """
 
 from collections.abc import Sequence
@@ -53,7 +51,7 @@ class Refusal:
 
     reason: Reason
     position: int
-    """Of the first token that it concerns."""
+    """The index of the first affected token."""
 
     def __str__(self) -> str:
         return f"{self.reason.value} (token {self.position})"
@@ -69,7 +67,7 @@ class Rulebook:
     policy: Policy
     limits: Limits
     versions: frozenset[int]
-    """Of policies that may have chosen tokens."""
+    """The policy versions that may have chosen tokens."""
 
     def conversation(self, trajectory: int) -> Conversation:
         return Conversation(
@@ -78,14 +76,13 @@ class Rulebook:
 
 
 def check_transcript(episode: Episode, rules: Rulebook) -> Refusal | None:
-    """None if all that the policy did not choose is right. Needs no model."""
+    """Checks everything but the policy's choices, and returns None if it is valid."""
     played = _played(episode, rules)
     return played if isinstance(played, Refusal) else _end_refusal(episode, played)
 
 
 def resume(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
-    """The conversation that goes on where an episode so far (`Conversation.so_far`) stands, or what
-    is wrong with its story."""
+    """Checks a partial episode's transcript, and returns the conversation that continues it."""
     played = _played(episode, rules)
     if isinstance(played, Refusal):
         return played
@@ -100,7 +97,7 @@ def resume(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
 
 
 def _played(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
-    """The conversation after its answers, if all before the last of them is right."""
+    """Feeds the answers to a new conversation, checking the transcript up to the last one."""
     tasks = rules.tasks
     if episode.step != tasks.step or episode.trajectory >= tasks.num_trajectories:
         return Refusal(Reason.NOT_ASSIGNED, 0)
@@ -123,15 +120,15 @@ def _played(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
             reason = Reason.WRONG_TRANSCRIPT if conversation.turn else Reason.WRONG_PROMPT
             return Refusal(reason, _first_difference(episode.tokens, written))
         chosen = episode.tokens[answer.start : answer.end]
-        if not _ends_rightly(chosen, rules.policy.stop_token, conversation):
+        if not _has_valid_end(chosen, rules.policy.stop_token, conversation):
             return Refusal(Reason.WRONG_LENGTH, answer.end - 1)
         tokens = zip(chosen, answer.logprobs, answer.versions, strict=True)
         conversation.answered([Token(*token) for token in tokens])
     return conversation
 
 
-def _ends_rightly(chosen: Sequence[int], stop_token: int, conversation: Conversation) -> bool:
-    """At the first stop token, or at the most tokens it may have."""
+def _has_valid_end(chosen: Sequence[int], stop_token: int, conversation: Conversation) -> bool:
+    """An answer must end at its first stop token, or at its length limit."""
     num_max = conversation.request().num_tokens_max
     if stop_token in chosen[:-1] or len(chosen) > num_max:
         return False
@@ -143,10 +140,10 @@ def _end_refusal(episode: Episode, conversation: Conversation) -> Refusal | None
     if episode.tokens != tuple(conversation.tokens):
         difference = _first_difference(episode.tokens, conversation.tokens)
         return Refusal(Reason.WRONG_TRANSCRIPT, difference)
-    right = conversation.episode
-    if right is None or right.is_cut != episode.is_cut:
+    expected = conversation.episode
+    if expected is None or expected.is_cut != episode.is_cut:
         return Refusal(Reason.WRONG_END, end)
-    if right.reward != episode.reward:
+    if expected.reward != episode.reward:
         return Refusal(Reason.WRONG_REWARD, end)
     return None
 

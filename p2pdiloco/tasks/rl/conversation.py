@@ -1,4 +1,4 @@
-"""One trajectory in the making: the turns between policy and environment.
+"""A trajectory in progress: the turns between policy and environment.
 
 Tokens go in and out as tokens: what the policy chose is never decoded and encoded again, so the
 learner sees exactly what was generated. `request` is the next turn for the engine; `answered` takes
@@ -18,12 +18,12 @@ from p2pdiloco.tasks.rl.episodes import Answer, Episode
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What a trajectory may take. One that comes to a limit is cut and has the reward 0."""
+    """A trajectory that reaches a limit is truncated, and has the reward 0."""
 
     turns_max: int
     answer_tokens_max: int
     tokens_max: int
-    """Of the whole trajectory."""
+    """The limit for the whole trajectory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +79,7 @@ class Conversation:
         return len(self._answers)
 
     def request(self) -> Request:
-        """The next turn."""
+        """Returns the engine request for the next turn."""
         assert self.episode is None, "the trajectory has ended"
         name = self._tasks.noise_name(self._trajectory)
         return Request(
@@ -92,11 +92,10 @@ class Conversation:
         )
 
     def answered(self, answer: Sequence[Token]) -> None:
-        """The turn as it was generated, at least one token, with its stop token if it has one.
+        """Appends a non-empty answer, with its stop token if any, and runs the environment.
 
-        One that was as long as an answer may be ends without; the environment hears it as it is.
-        What the trajectory's own limit cut it does not hear; and what it says where no other answer
-        may follow is not written.
+        An answer cut by the answer limit reaches the environment as it is; one cut by the
+        trajectory's limit does not. A reply that no answer can follow is not recorded.
         """
         chosen = [token.token for token in answer]
         logprobs = tuple(token.logprob for token in answer)
@@ -118,8 +117,7 @@ class Conversation:
         self.tokens += words
 
     def so_far(self) -> Episode:
-        """An episode that goes on, as another worker may resume it (checks.py): at least one
-        answer, and what the environment said to the last."""
+        """Returns the partial episode for `checks.resume`: one or more answers, with replies."""
         assert self.episode is None, "the trajectory has ended"
         return self._episode(0.0, is_cut=False)
 

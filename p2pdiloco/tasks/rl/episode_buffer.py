@@ -1,7 +1,7 @@
-"""What a dispatcher has of a step: of each trajectory the episode so far, and who gave which turn.
+"""Holds a step's episodes at the dispatcher, with the sender of each turn.
 
-Episodes stay packed: they are many, and go out as they came. Not here: whether they are true
-(`checks.py`), and what is generated next (`protocol/placement.py`).
+Episodes stay packed, because they are many and are forwarded unchanged. `checks.py` verifies them,
+and `dispatch/placement.py` decides what is generated next.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,8 +32,7 @@ class Grown:
 
 @dataclass(slots=True)
 class _TrajectoryProgress:
-    """Of one trajectory. `givers` has one entry for each turn in `data`, None where only an earlier
-    dispatcher knew."""
+    """`givers` has the sender of each turn in `data`, or None for a turn that was taken over."""
 
     data: bytes = b""
     num_tokens: int = 0
@@ -43,29 +42,28 @@ class _TrajectoryProgress:
 
 
 class EpisodeBuffer:
-    """`take` and `revoke` change it."""
+    """Only `take`, `found` and `revoke` change it."""
 
     def __init__(self, step: Step) -> None:
         self._step = step
         self._progress = [_TrajectoryProgress() for _ in range(step.num_trajectories)]
 
     def history(self, turn: TurnId) -> bytes | None:
-        """The packed episode before this turn, empty before the first; None if this is not the turn
-        that is next."""
+        """Returns the packed episode before this turn, or None if another turn is next."""
         progress = self._progress[turn.trajectory]
         is_next = len(progress.givers) == turn.turn and not progress.is_ended
         return progress.data if is_next else None
 
     def holder(self, trajectory: int) -> PeerId | None:
-        """Whose worker has all of it most likely, if anybody's has."""
+        """Returns the worker that probably holds the whole trajectory."""
         return self._progress[trajectory].holder
 
     def givers(self, trajectory: int) -> Sequence[PeerId | None]:
-        """Of its turns; None for those that were `found`."""
+        """Returns the sender of each turn; None for those that were `found`."""
         return tuple(self._progress[trajectory].givers)
 
     def take(self, grown: Grown, giver: PeerId) -> bool:
-        """False if it is not what comes next: another was quicker, or it was revoked."""
+        """Appends a turn. Returns False if it is a duplicate, or its history was revoked."""
         progress = self._progress[grown.episode.trajectory]
         if progress.is_ended or len(progress.givers) != grown.num_turns - 1:
             return False
@@ -73,13 +71,12 @@ class EpisodeBuffer:
         return True
 
     def found(self, grown: Grown, holder: PeerId) -> None:
-        """What a worker holds of it, from an earlier dispatcher: all of its turns at once. Others
-        may have given some of them."""
+        """Stores an episode that a worker holds from a previous dispatcher; senders are unknown."""
         self._put(self._progress[grown.episode.trajectory], grown, [None] * grown.num_turns, holder)
 
     def revoke(self, giver: PeerId | None) -> Iterator[tuple[TurnId, int]]:
-        """Forgets every turn of this giver, or all that were found, and all that came after it.
-        Gives for each trajectory the turn that is next now, and the tokens before it."""
+        """Drops this sender's turns (None: the `found` ones) and all after them. Yields the next
+        turn and the remaining length of each affected trajectory."""
         for trajectory, progress in enumerate(self._progress):
             if giver not in progress.givers:
                 continue
@@ -95,7 +92,7 @@ class EpisodeBuffer:
             yield TurnId(self._step.number, trajectory, num_left), progress.num_tokens
 
     def ended(self) -> dict[int, list[bytes]]:
-        """Of each group that has any, the episodes that have ended."""
+        """Returns the finished episodes by group."""
         groups: dict[int, list[bytes]] = {}
         for trajectory, progress in enumerate(self._progress):
             if progress.is_ended:
@@ -111,7 +108,7 @@ class EpisodeBuffer:
 
 
 def grown(history: bytes, data: bytes, turn: TurnId, *, is_ended: bool) -> Grown:
-    """The episode that answers `turn`, with `history` before it. PeerError if it is another."""
+    """Unpacks an episode. Raises PeerError unless it extends `history` by exactly `turn`."""
     episode = unpack(data)
     if (episode.step, episode.trajectory, len(episode.answers)) != (
         turn.step,
@@ -131,8 +128,7 @@ def grown(history: bytes, data: bytes, turn: TurnId, *, is_ended: bool) -> Grown
 
 
 def until(episode: Episode, num_turns: int) -> Episode:
-    """As it was handed on after so many turns, at least one: the environment's words to the last of
-    them included."""
+    """Truncates an episode to `num_turns` >= 1 turns, with the environment's last reply."""
     if num_turns == len(episode.answers):
         return episode
     return replace(

@@ -1,7 +1,7 @@
-"""A trajectory as it is learnt from, checked and sent: tokens, and who chose which of them how.
+"""Episodes: the tokens of a trajectory, with the policy's log-probabilities and versions.
 
-On the wire a msgpack map: a few names and numbers, tokens and log-probabilities as little-endian
-bytes. What arrives is checked for form here, for truth in `checks.py`.
+The wire format is a msgpack map with little-endian arrays. This module validates the format, and
+`checks.py` the content.
 """
 
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ class Answer:
     logprobs: tuple[float, ...]
     """In the trainer's convention, when they were chosen."""
     versions: tuple[int, ...]
-    """Of the policy that chose each."""
+    """The policy version of each token."""
 
     @property
     def end(self) -> int:
@@ -39,8 +39,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Episode:
-    """A trajectory that has ended, or so far. Its tokens that no answer covers were written by the
-    environment, and none is learnt from."""
+    """A complete or partial trajectory. Only the tokens of its answers are trained on."""
 
     step: int
     trajectory: int
@@ -56,7 +55,7 @@ class Episode:
 
     @property
     def oldest_version(self) -> int:
-        """Of the policies that chose tokens of it."""
+        """The oldest policy version among its tokens."""
         return min(version for answer in self.answers for version in answer.versions)
 
     def chosen(self) -> Iterator[tuple[int, float, int]]:

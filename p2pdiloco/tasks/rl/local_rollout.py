@@ -1,4 +1,4 @@
-"""A whole step on one engine, where nothing is placed or sent."""
+"""Generates a whole step on one engine, without a dispatcher."""
 
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Token

@@ -33,7 +33,7 @@ from torch import Tensor
 Variant: TypeAlias = Literal["grpo", "dapo", "dr_grpo"]
 
 _STD_LEAST = 1e-6
-"""A group whose rewards differ by no more says nothing."""
+"""A group whose rewards differ by no more has no advantages."""
 _LOG_RATIO_MAX = 20.0
 """Keeps r finite: where it is this large it is clipped anyway, and infinity has no gradient. Keeps
 q finite, too: it pulls no harder than this."""
@@ -60,13 +60,13 @@ class Totals:
 
     num_trajectories: int
     num_tokens: int
-    """Generated ones."""
+    """Generated tokens."""
     num_tokens_max: int
-    """That one trajectory may generate."""
+    """The most tokens that one trajectory may generate."""
 
 
 def advantages(rewards: Sequence[float], variant: Variant) -> list[float]:
-    """Of the trajectories of one group. All 0 where the rewards do not differ."""
+    """Returns the advantages within one group; all are 0 if its rewards are equal."""
     mean = fmean(rewards)
     spread = pstdev(rewards)
     if spread < _STD_LEAST:

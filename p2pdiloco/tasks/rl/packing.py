@@ -1,4 +1,4 @@
-"""Which episodes of a step are learnt from, and the tensors they become.
+"""Selects the episodes to train on, and packs them into tensors.
 
 An episode is too old if one of its tokens was chosen by a policy more than `lag_max` versions
 behind; that allowance is for stragglers, whose tokens the importance ratio corrects (losses.py). A
@@ -32,7 +32,7 @@ class Selection:
     chosen: list[Weighted] = field(default_factory=list)
     num_too_old: int = 0
     alike: list[Episode] = field(default_factory=list)
-    """Of groups without differences, of one episode too."""
+    """Episodes of groups whose rewards are all equal, including groups of one."""
 
     def totals(self, num_tokens_max: int) -> Totals:
         """`num_tokens_max` are those that one trajectory may generate."""
@@ -55,7 +55,7 @@ class Batch:
 def select(
     groups: Iterable[Sequence[Episode]], version: int, lag_max: int, variant: Variant
 ) -> Selection:
-    """`version` is the policy's that learns. Episodes may be missing from a group."""
+    """`version` is the learner's policy version. Groups may be incomplete."""
     selection = Selection()
     for group in groups:
         fresh = [episode for episode in group if version - episode.oldest_version <= lag_max]
@@ -75,8 +75,8 @@ def totals_of(chosen: Sequence[Weighted], num_tokens_max: int) -> Totals:
 
 
 def batches(chosen: Sequence[Weighted], num_tokens_max: int) -> Iterator[Batch]:
-    """Episodes of similar length together, so that little is padding: at most so many tokens in a
-    batch, padding included; one that is longer has a batch of its own."""
+    """Batches episodes of similar length within a token limit that includes padding. A longer
+    episode gets a batch of its own."""
     part: list[Weighted] = []
     for weighted in sorted(chosen, key=lambda w: len(w.episode.tokens)):
         if part and len(weighted.episode.tokens) * (len(part) + 1) > num_tokens_max:

@@ -1,10 +1,8 @@
-"""Turns of one step's trajectories, played with an engine: a history in, one with a turn more out.
+"""Plays single turns on an engine: it takes a history and returns it one turn longer.
 
-Nothing is kept between two turns but what the engine keeps for itself, the prefixes. So any worker
-that is given the history goes on with a trajectory, and the turn comes out the same.
-
-A history is a packed episode so far (`Conversation.so_far`), empty before the first turn. It comes
-from a peer: what its policy did not choose must be true (checks.py).
+Only the engine's prefix cache outlasts a turn, so any worker can continue any trajectory with the
+same result. A history is a packed partial episode (`Conversation.so_far`), empty before the first
+turn. It comes from a peer, so its transcript is checked (checks.py).
 """
 
 from dataclasses import dataclass, field, replace
@@ -32,22 +30,21 @@ class Turned:
     number: int
     conversation: Conversation
     num_reused: int
-    """Of the prompt, tokens that did not have to be computed."""
+    """Prompt tokens that came from the cache."""
 
 
 class Player:
-    """Gives the engine the requests of turns, and takes what it says of them."""
+    """Submits turns to the engine, and collects their tokens."""
 
     def __init__(self, engine: Backend, rules: Rulebook) -> None:
         self.rules = rules
         self._engine = engine
         self._playing: dict[str, _Playing] = {}
-        """By id of the request."""
+        """Keyed by request id."""
 
     def begin(self, number: int, turn: TurnId, history: bytes) -> None:
-        """Begins a turn, called by `number` from here on, here and in the engine: no two turns may
-        have the same, nor a turn that is wanted again the one that it had. PeerError or ValueError
-        if it cannot be, `QueueFull` if it cannot be now."""
+        """Starts a turn under the request id `number`, which must never be reused. Raises PeerError
+        or ValueError for an invalid turn, and `QueueFull` if the engine is busy."""
         conversation = self._conversation(turn, history)
         if conversation.turn != turn.turn:
             raise PeerError(f"the history of {turn} has {conversation.turn} turns")
@@ -56,19 +53,19 @@ class Player:
         self._playing[request.id] = _Playing(number, conversation)
 
     def withdraw(self, number: int) -> None:
-        """Ends a turn, and what the engine has of it; not an error if it has ended."""
+        """Cancels a turn, unless it has ended."""
         if self._playing.pop(str(number), None):
             self._engine.cancel(str(number))
 
     def withdraw_all(self) -> list[int]:
-        """Ends all turns; says which."""
+        """Cancels all turns, and returns their numbers."""
         numbers = [playing.number for playing in self._playing.values()]
         for number in numbers:
             self.withdraw(number)
         return numbers
 
     def take(self, progress: Progress) -> Turned | None:
-        """A step's news of one request, of others too; the turn that it completes."""
+        """Records the progress of any request, and returns the turn that it completes."""
         playing = self._playing.get(progress.id)
         if playing is None:
             return None

@@ -1,10 +1,9 @@
-"""Whether the policy chose the tokens of an episode: one prefill, for a random sample of them.
+"""Verifies with one prefill that the policy chose an episode's tokens.
 
-With the assigned noise each token must be the one that the policy of its version chooses, and its
-log-probability that policy's. Noise is a pure function (rollout/sampling.py), so there is one right
-token at almost every place. Where the float32 logits of this machine leave it open, a float64 pass
-decides, as in the engine (verify.py); what even that leaves open passes. What both checks prove
-together stands in `checks.py`.
+Each token and log-probability must match the policy of its version under the assigned noise. Noise
+is a pure function (rollout/sampling.py), so almost every position has one valid token. A near tie
+in float32 is decided in float64, as in the engine (verify.py); a near tie there passes. `checks.py`
+states what both checks prove together.
 """
 
 import random
@@ -20,13 +19,13 @@ from p2pdiloco.tasks.rl.checks import Reason, Refusal, Rulebook
 from p2pdiloco.tasks.rl.episodes import Episode
 
 LOGPROB_TOLERANCE = 1e-2
-"""Of a token's log-probability: float32 on other hardware stays far below, another policy above."""
+"""Float32 on other hardware differs by far less than this, and another policy by more."""
 AGREEMENT = 1e-5
-"""In logits: what two machines' float64 passes differ by, with room (verify.py)."""
+"""A generous bound on the difference between two machines' float64 logits (verify.py)."""
 PLACES_AT_ONCE = 256
-"""Places that are looked at together: each takes several rows as wide as the vocabulary."""
+"""Positions checked together; each takes several vocabulary-sized rows."""
 VERDICTS_MAX = 8
-"""Float64 passes per episode and policy, so that no episode can make its check dear."""
+"""The limit on float64 passes per episode and policy, which bounds the cost of a check."""
 
 
 def replay(
@@ -46,7 +45,7 @@ def replay(
 
 
 def sampled(episodes: Iterable[Episode], share: float, rng: random.Random) -> list[Episode]:
-    """Those to replay. `rng` must be the checker's own secret, or a cheat could tell which."""
+    """Samples the episodes to replay. Peers must not be able to predict `rng`."""
     return [episode for episode in episodes if rng.random() < share]
 
 

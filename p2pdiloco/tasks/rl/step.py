@@ -11,11 +11,11 @@ from p2pdiloco.tasks.rl.packing import Batch
 
 @dataclass(frozen=True, slots=True)
 class Gradient:
-    """What the gradients that the parameters now hold were made of."""
+    """Statistics of the accumulated gradient."""
 
     loss: float
     num_tokens: int
-    """Generated ones, which the policy learns from."""
+    """The generated tokens that were trained on."""
     drift: float
     """How far the policy is from the one that generated them (losses.py)."""
 

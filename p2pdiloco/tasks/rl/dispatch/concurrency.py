@@ -1,19 +1,17 @@
-"""How many trajectories a replica keeps going at once: additive increase, multiplicative decrease.
+"""Limits a replica's concurrent trajectories by additive increase and multiplicative decrease.
 
-A trajectory whose environment acts needs its keys and values again soon. With too many of them they
-push each other's out, every turn computes its history anew, and a replica does prefill and little
-else. The window counts trajectories from their turn's placement to the next turn's, environment
-included (CONCUR, arXiv 2601.22705, counts agents the same way), and follows its rule:
+A trajectory that waits for its environment needs its KV cache again soon. Too many of them evict
+each other's, and the replica does little but prefill. The window counts a trajectory from one
+placement to the next, environment included, and follows CONCUR (arXiv 2601.22705):
 
     W + INCREASE    while the cache is used below USE_LOW
     W * DECREASE    if it is used above USE_HIGH and the hit rate is below HIT_LOW
     W               otherwise
 
-looked at after every `CYCLE` finished turns (WAR's delta). WAR (arXiv 2607.17299) prints the rule
-with the sign of the hit rate turned round, without a reason; this is CONCUR's direction. Use is
-that of the trajectories in the window: what an engine keeps of others it gives up at need. The
-constants are a first guess of ours, not tuned; CONCUR's are 0.2, 0.5 and 0.2, increase 2,
-decrease 0.5.
+It is updated every `CYCLE` finished turns (WAR's delta). WAR (arXiv 2607.17299) prints the rule
+with the hit rate's sign reversed and gives no reason; this is CONCUR's direction. Cache use counts
+only the window's trajectories, since the rest is evictable. Our constants are untuned; CONCUR's are
+0.2, 0.5 and 0.2, increase 2, decrease 0.5.
 """
 
 from dataclasses import dataclass

@@ -56,17 +56,17 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
 )
 
 TRIES_MAX = 4
-"""Of one turn. One that has cost four workers is more likely at fault than they are."""
+"""A turn that has failed on four workers is more likely at fault than they are."""
 COLLECT_S = 5.0
-"""What a new dispatcher waits for reports: a few of their intervals."""
+"""A new dispatcher waits this long for load reports, a few of their intervals."""
 PATIENCE = 4.0
-"""A turn may take so many times what was estimated."""
+"""A turn times out at this multiple of its estimate."""
 TURN_S_MIN = 120.0
 """Every turn may take this long: estimates of short ones are mostly noise."""
 QUEUED_PER_ROW = 4
 """Turns at a replica per row of its engine: what an engine's queue holds."""
 REVIEW_S = 1.0
-"""All that wait are looked at anew this often; in between only where something is new."""
+"""All waiting turns are reconsidered this often; in between, only those affected by a change."""
 CONSIDERED_MAX = 64
 """Groups from which a replica may begin a trajectory next; bounds what one decision costs."""
 
@@ -77,12 +77,11 @@ class Rules:
 
     form: Literal["war", "swarm"] = "swarm"
     order: Order = "by use"
-    """Of the swarm's form."""
+    """Applies to the form "swarm"."""
     threshold: float = 16.0
-    """Of WAR's form: requests per replica from which on turns are placed by score."""
+    """In the form "war", turns are placed by score from this many requests per replica."""
     wait_s_max: float = 60.0
-    """After this a turn goes before all that have not waited so long: environments are not kept for
-    ever (WAR's share of the sandbox's life)."""
+    """A turn that has waited this long has priority (WAR's share of the sandbox's lifetime)."""
     act_s_max: float = 60.0
     turns_max: int = 64
     tokens_max: int = 1 << 16
@@ -98,8 +97,7 @@ class Placement:
     def __init__(
         self, step: Step, rules: Rules, now: float, *, ask: Collection[PeerId] = ()
     ) -> None:
-        """`ask` are the workers that may hold parts of the step already: none for whoever begins
-        it, all that are known for whoever takes over."""
+        """`ask` lists the workers whose reports to wait for when taking over in mid-step."""
         self.step = step
         self.trajectories = trajectories_of(step, now)
         for trajectory in self.trajectories:
@@ -108,18 +106,17 @@ class Placement:
         self.expectations = Expectations()
         self._rules = rules
         self._replicas: dict[PeerId, Replica] = {}
-        self._unheard = set(ask)
+        self._unreported = set(ask)
         self._collect_until = now + COLLECT_S
         self._ends = now + rules.step_s_max
         self._reviewed = -math.inf
         self._new_replicas: set[PeerId] = set()
-        """Those with other load than when turns were placed last."""
+        """Replicas whose load has changed since the last placement."""
         self._new_waiting: set[int] = set()
-        """Trajectories that have come to wait since."""
+        """Trajectories that have started waiting since then."""
 
     @property
     def is_done(self) -> bool:
-        """Every trajectory is at an end."""
         return not any(trajectory.is_open for trajectory in self.trajectories)
 
     @property
@@ -128,22 +125,21 @@ class Placement:
         if self.is_done:
             return None
         deadlines = [t.deadline for t in self.trajectories if t.deadline is not None]
-        if self._unheard:
+        if self._unreported:
             deadlines.append(self._collect_until)
         elif self._replicas and any(t.stage is TrajectoryStage.WAITING for t in self.trajectories):
             deadlines.append(self._reviewed + REVIEW_S)
         return min([self._ends, *deadlines])
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Takes in what has happened and says what is to be done. Events of other steps, and news
-        that is none, are ignored."""
-        actions = list(self._taken_in(event, now))
+        """Applies an event and returns the actions. Stale events and other steps' are ignored."""
+        actions = list(self._apply(event, now))
         actions += self._overdue(now)
-        if not self._unheard:
-            actions += self._placed(now)
+        if not self._unreported:
+            actions += self._place_waiting(now)
         return actions
 
-    def _taken_in(self, event: Event, now: float) -> Iterator[Action]:
+    def _apply(self, event: Event, now: float) -> Iterator[Action]:
         match event:
             case LoadReported():
                 yield from self._load_reported(event, now)
@@ -152,9 +148,9 @@ class Placement:
             case TurnFailed():
                 yield from self._turn_failed(event, now)
             case TurnReady(turn, num_tokens):
-                yield from self._further(Held(turn, Holding.READY, num_tokens), None, now)
+                yield from self._on_progress(Held(turn, Holding.READY, num_tokens), None, now)
             case TrajectoryEnded(turn):
-                yield from self._further(Held(turn, Holding.ENDED, 0), None, now)
+                yield from self._on_progress(Held(turn, Holding.ENDED, 0), None, now)
             case TurnRevoked():
                 yield from self._turn_revoked(event, now)
             case WorkerLost(worker, reason):
@@ -165,11 +161,11 @@ class Placement:
                 assert_never(event)
 
     def _worker_lost(self, worker: PeerId, reason: str, now: float) -> Iterator[Action]:
-        self._unheard.discard(worker)
+        self._unreported.discard(worker)
         self._replicas.pop(worker, None)
         for trajectory in self.trajectories:
             if trajectory.worker == worker:
-                yield from self._lost(trajectory, reason, now)
+                yield from self._requeue(trajectory, reason, now)
             if trajectory.home == worker:
                 trajectory.home, trajectory.computed = None, 0
 
@@ -179,20 +175,20 @@ class Placement:
             replica = Replica(event.worker, event.load, event.rtt_s)
             self._replicas[event.worker] = replica
         replica.reported(event.load, event.rtt_s)
-        self._unheard.discard(event.worker)
+        self._unreported.discard(event.worker)
         self._new_replicas.add(event.worker)
         for held in event.load.held:
-            yield from self._further(held, event.worker, now)
+            yield from self._on_progress(held, event.worker, now)
 
     def _turn_finished(self, event: TurnFinished, now: float) -> Iterator[Action]:
-        trajectory = self._of(event.turn)
+        trajectory = self._trajectory(event.turn)
         if trajectory is None or not trajectory.is_behind(event.turn.turn, Holding.ACTING):
             return
         replica = self._replicas.get(event.worker)
         if trajectory.turn == event.turn.turn:
             new_tokens = event.num_tokens - trajectory.num_tokens
             self.expectations.turn_finished(trajectory.group, new_tokens)
-        yield from self._further(
+        yield from self._on_progress(
             Held(event.turn, Holding.ACTING, event.num_tokens), event.worker, now
         )
         if replica is not None and trajectory.worker == event.worker:
@@ -200,14 +196,14 @@ class Placement:
             self._new_replicas.add(event.worker)
 
     def _turn_failed(self, event: TurnFailed, now: float) -> Iterator[Action]:
-        trajectory = self._of(event.turn)
+        trajectory = self._trajectory(event.turn)
         if trajectory is None or trajectory.turn != event.turn.turn:
             return
         if trajectory.worker == event.worker:
-            yield from self._lost(trajectory, event.reason, now)
+            yield from self._requeue(trajectory, event.reason, now)
 
     def _turn_revoked(self, event: TurnRevoked, now: float) -> Iterator[Action]:
-        trajectory, turn = self._of(event.turn), event.turn.turn
+        trajectory, turn = self._trajectory(event.turn), event.turn.turn
         if (
             trajectory is None
             or trajectory.stage is TrajectoryStage.GIVEN_UP
@@ -220,13 +216,12 @@ class Placement:
         self._forget(trajectory)
         trajectory.turn, trajectory.tries = turn, 0
         trajectory.prompt_tokens = event.num_tokens
-        yield from self._lost(trajectory, "it was not true", now)
+        yield from self._requeue(trajectory, "it was not true", now)
 
-    def _further(self, held: Held, worker: PeerId | None, now: float) -> Iterator[Action]:
-        """Somebody is at this turn. If that is news, the trajectory is there from now on; if it is
-        old, whoever it is need not go on."""
-        trajectory = self._of(held.turn)
-        if trajectory is None or not self._can_be(held, trajectory):
+    def _on_progress(self, held: Held, worker: PeerId | None, now: float) -> Iterator[Action]:
+        """Advances the trajectory to a reported turn, or withdraws that turn if it is stale."""
+        trajectory = self._trajectory(held.turn)
+        if trajectory is None or not self._is_plausible(held, trajectory):
             return
         if not trajectory.is_behind(held.turn.turn, held.holding):
             is_mine = worker in (trajectory.worker, trajectory.home)
@@ -236,16 +231,16 @@ class Placement:
         if trajectory.worker is not None and worker not in (None, trajectory.worker):
             former = turn_id(self.step, trajectory)
             yield Withdraw(trajectory.worker, former, "another worker is further")
-        yield from self._advanced(trajectory, held, worker, now)
+        yield from self._advance(trajectory, held, worker, now)
 
-    def _can_be(self, held: Held, trajectory: Trajectory) -> bool:
+    def _is_plausible(self, held: Held, trajectory: Trajectory) -> bool:
         """Whether the rules allow for what a worker says it holds."""
         if held.holding is Holding.ENDED:
             return True
         least = self.step.prompt_tokens[trajectory.group]
         return held.num_tokens >= least and held.turn.turn <= self._rules.turns_max
 
-    def _advanced(
+    def _advance(
         self, trajectory: Trajectory, held: Held, worker: PeerId | None, now: float
     ) -> Iterator[Action]:
         turn, before, holding = held.turn.turn, trajectory.turn, held.holding
@@ -274,7 +269,7 @@ class Placement:
         self._begin(trajectory, worker, holding is Holding.GENERATING, now)
 
     def _begin(self, trajectory: Trajectory, worker: PeerId, generating: bool, now: float) -> None:
-        """The turn is found to be generated, or acted on, at this worker."""
+        """Records that the turn is in progress at this worker."""
         if trajectory.worker != worker:
             trajectory.tries += generating
             self._leave(trajectory, now)
@@ -289,27 +284,27 @@ class Placement:
 
     def _beyond_limits(self, trajectory: Trajectory, now: float) -> Iterator[Action]:
         if trajectory.turn >= self._rules.turns_max:
-            yield from self._given_up(trajectory, f"more than {self._rules.turns_max} turns", now)
+            yield from self._give_up(trajectory, f"more than {self._rules.turns_max} turns", now)
         elif trajectory.num_tokens > self._rules.tokens_max:
             reason = f"{trajectory.num_tokens} tokens; at most {self._rules.tokens_max} are allowed"
-            yield from self._given_up(trajectory, reason, now)
+            yield from self._give_up(trajectory, reason, now)
 
     def _overdue(self, now: float) -> Iterator[Action]:
         if now >= self._collect_until:
-            self._unheard.clear()
+            self._unreported.clear()
         for trajectory in self.trajectories:
             if now >= self._ends and trajectory.is_open:
-                yield from self._given_up(trajectory, "the step's time is up", now)
+                yield from self._give_up(trajectory, "the step's time is up", now)
             elif trajectory.deadline is not None and now >= trajectory.deadline:
                 waited = now - trajectory.since
                 reason = f"{trajectory.stage.value} for {waited:.0f} s"
                 assert trajectory.worker is not None
                 turn = turn_id(self.step, trajectory)
                 yield Withdraw(trajectory.worker, turn, reason, is_overdue=True)
-                yield from self._lost(trajectory, reason, now)
+                yield from self._requeue(trajectory, reason, now)
 
-    def _lost(self, trajectory: Trajectory, reason: str, now: float) -> Iterator[Action]:
-        """The turn has to be generated again, elsewhere if there is somebody else."""
+    def _requeue(self, trajectory: Trajectory, reason: str, now: float) -> Iterator[Action]:
+        """Requeues the turn, or gives up after `TRIES_MAX`."""
         self._leave(trajectory, now)
         trajectory.num_tokens = trajectory.prompt_tokens
         trajectory.stage, trajectory.since = TrajectoryStage.WAITING, now
@@ -317,9 +312,9 @@ class Placement:
         trajectory.home, trajectory.computed = None, 0
         if trajectory.tries >= TRIES_MAX:
             reason = f"turn {trajectory.turn} failed {trajectory.tries} times: {reason}"
-            yield from self._given_up(trajectory, reason, now)
+            yield from self._give_up(trajectory, reason, now)
 
-    def _given_up(self, trajectory: Trajectory, reason: str, now: float) -> Iterator[Action]:
+    def _give_up(self, trajectory: Trajectory, reason: str, now: float) -> Iterator[Action]:
         if trajectory.worker is not None:
             yield Withdraw(trajectory.worker, turn_id(self.step, trajectory), reason)
         self._leave(trajectory, now)
@@ -338,7 +333,7 @@ class Placement:
         for replica in self._replicas.values():
             replica.memory.forget(trajectory.id)
 
-    def _placed(self, now: float) -> Iterator[Action]:
+    def _place_waiting(self, now: float) -> Iterator[Action]:
         waiting = [t for t in self.trajectories if t.stage is TrajectoryStage.WAITING]
         if not waiting or not self._replicas:
             return
@@ -355,7 +350,7 @@ class Placement:
         self._new_waiting.clear()
 
     def _sticky(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
-        """Each at once: where it was, or where there are fewest requests."""
+        """Places each turn on its previous replica, or else on the least loaded."""
         for trajectory in sorted(waiting, key=lambda t: (t.since, t.id)):
             replica = self._replicas.get(trajectory.home or PeerId(""))
             if replica is None:
@@ -364,7 +359,7 @@ class Placement:
                 yield self._place(trajectory, replica, now)
 
     def _scored(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
-        """Pairs by rank while replicas have places."""
+        """Places the best pairs of turn and replica while slots are free."""
         replicas = [replica for _name, replica in sorted(self._replicas.items())]
         form: Form = War()
         if self._rules.form == "swarm":
@@ -375,7 +370,7 @@ class Placement:
             yield self._place(self.trajectories[candidate.need.trajectory], replica, now)
 
     def _queues(self, waiting: Sequence[Trajectory], now: float) -> list[deque[Candidate]]:
-        """One for each trajectory with a history, one for the new ones of a group."""
+        """Returns one queue per resumed trajectory, and one per group for new trajectories."""
         resumed: list[deque[Candidate]] = []
         new: dict[int, deque[Candidate]] = {}
         for trajectory in waiting:
@@ -424,7 +419,7 @@ class Placement:
         waiting = sum(t.stage is TrajectoryStage.WAITING for t in self.trajectories)
         return replica.num_active + -(-waiting // len(self._replicas))
 
-    def _of(self, turn: TurnId) -> Trajectory | None:
+    def _trajectory(self, turn: TurnId) -> Trajectory | None:
         """None for a turn of another step, or of a trajectory that the step does not have."""
         if turn.step != self.step.number or turn.trajectory >= len(self.trajectories):
             return None

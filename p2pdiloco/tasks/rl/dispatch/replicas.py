@@ -1,8 +1,7 @@
-"""What a dispatcher believes of one replica: its speed, its cache, what it is at.
+"""The dispatcher's model of one replica: its speed, cache and active turns.
 
-Beliefs come from reports and from what was placed there; they may be wrong and then cost time,
-never a turn. An estimated completion has the parts of Dynamo's and Preble's cost functions, with
-the speed of this replica in each:
+The model follows reports and placements; an error in it costs time, never a turn. The completion
+estimate has the terms of Dynamo's and Preble's cost functions, at this replica's speed:
 
     wait for a place + prompts ahead + uncached prompt / prefill speed
         + expected turns * (link + expected tokens * seconds per token at the batch with it)
@@ -29,13 +28,13 @@ class Need:
     trajectory: int
     group: int
     group_tokens: int
-    """Of the group's prompt, with which the trajectory begins."""
+    """The length of the group's shared prompt."""
     num_tokens: int
-    """Of the turn's prompt."""
+    """The length of the turn's prompt."""
     new_tokens: float
-    """Expected of one answer."""
+    """The expected length of one answer."""
     turns_left: float
-    """Expected, this one included."""
+    """The expected remaining turns, including this one."""
 
     @property
     def own_tokens(self) -> float:
@@ -44,28 +43,27 @@ class Need:
 
 
 class PrefixMemory:
-    """Which prefixes a replica still has, guessed: a group's prompt once, and each trajectory's own
-    part; the least recently used are gone first."""
+    """An LRU estimate of a replica's prefix cache: group prompts, and each trajectory's suffix."""
 
     def __init__(self) -> None:
         self._tokens: OrderedDict[tuple[str, int], int] = OrderedDict()
         self._total = 0
 
     def num_cached(self, need: Need) -> int:
-        """Of the turn's prompt, tokens that need not be computed."""
+        """Returns how many tokens of the turn's prompt are cached."""
         shared = self._tokens.get(("group", need.group), 0)
         own = self._tokens.get(("trajectory", need.trajectory), 0) if shared else 0
         return min(shared + own, need.num_tokens)
 
     def keep(self, need: Need, capacity: int) -> None:
-        """The turn's prompt is computed."""
+        """Records that the turn's prompt is cached."""
         self._put(("trajectory", need.trajectory), need.num_tokens - need.group_tokens)
         self._put(("group", need.group), need.group_tokens)
         while self._total > capacity:
             self._total -= self._tokens.popitem(last=False)[1]
 
     def forget(self, trajectory: int) -> None:
-        """It has ended: its own part is of no more use, and soon gone."""
+        """Drops the suffix of a trajectory that has ended."""
         self._total -= self._tokens.pop(("trajectory", trajectory), 0)
 
     def _put(self, key: tuple[str, int], num_tokens: int) -> None:
@@ -103,7 +101,6 @@ class Replica:
         self._prefilled_at = 0.0
 
     def reported(self, load: Load, rtt_s: float) -> None:
-        """News of its engine."""
         self.load, self.rtt_s = load, rtt_s
         self._token_s = {}
 
@@ -124,7 +121,7 @@ class Replica:
         )
 
     def fits(self, need: Need) -> bool:
-        """With it the active trajectories still fit into the cache; one alone always does."""
+        """Whether the cache has room for this turn too. A single turn always fits."""
         shared = 0 if self._groups[need.group] else need.group_tokens
         more = (need.own_tokens + shared) / self.load.cache_tokens
         return not self._active or self.use + more <= 1.0
@@ -148,24 +145,23 @@ class Replica:
         return self.rtt_s + self._prefill_s(need, now) + decode_s * (1 + queued)
 
     def place(self, need: Need, computed: int, now: float) -> None:
-        """The turn goes here; so many tokens of its prompt were computed here in earlier turns."""
+        """Records a placement; earlier turns here computed `computed` tokens of its prompt."""
         self._prefilled_at = now + self._prefill_s(need, now)
         self._enter(need, _Active(need, now, computed))
         self.memory.keep(need, self.load.cache_tokens)
 
     def adopt(self, need: Need, now: float, *, generating: bool) -> None:
-        """The trajectory is found to be active here."""
+        """Records a trajectory that the worker reports as active."""
         self.left(need.trajectory, now)
         self._enter(need, _Active(need, now, 0, generating))
         self.memory.keep(need, self.load.cache_tokens)
 
     def holds(self, need: Need) -> None:
-        """The trajectory's history is found to be here."""
+        """Records a history that the worker reports as held."""
         self.memory.keep(need, self.load.cache_tokens)
 
     def finished(self, need: Need, num_reused: int, num_wanted: int) -> None:
-        """The turn is generated, and `need` what the trajectory needs with it; `num_wanted` is how
-        wide a window would be used."""
+        """Records a generated turn. `need` includes the answer; `num_wanted` caps the window."""
         active = self._active.get(need.trajectory)
         self.memory.keep(need, self.load.cache_tokens)
         if active is None or not active.generating:
@@ -209,7 +205,7 @@ class Replica:
         self._active[need.trajectory] = active
 
     def _wait_s(self, need: Need, ahead: float) -> float:
-        """Places come free as trajectories end."""
+        """Estimates the wait for a slot, which is freed when a trajectory ends."""
         if self.num_free > 0 and self.fits(need):
             return 0.0
         turn_s = need.new_tokens * self.token_s(max(1, self.num_generating))
@@ -217,7 +213,7 @@ class Replica:
         return (1 + ahead) * need.turns_left * cycle_s / max(1, self.num_active)
 
     def _prefill_s(self, need: Need, now: float) -> float:
-        """Until the prompt is computed, after those placed before it."""
+        """Estimates the prefill time, including the prompts queued ahead."""
         uncached = need.num_tokens - self.memory.num_cached(need)
         ahead_s = max(0.0, self._prefilled_at - now)
         return ahead_s + uncached / self.load.prefill_tokens_per_s

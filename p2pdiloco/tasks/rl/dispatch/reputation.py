@@ -1,7 +1,6 @@
-"""Which workers a dispatcher asks for turns, and what it remembers of each.
+"""Keeps a dispatcher's statistics on each worker, and suspends those that misbehave.
 
-A worker that fails is asked again after a short pause, longer each time in a row; one that lied is
-not asked for long. What it gave before is counted all the same.
+A failure causes a short, growing backoff; an invalid turn or a timeout causes a long one.
 """
 
 from dataclasses import dataclass, field
@@ -12,21 +11,21 @@ from p2pdiloco.protocol.ids import PeerId, sentence
 FAILED_S, FAILED_MAX_S = 1.0, 120.0
 """A worker that restarts needs some seconds."""
 LIED_S, LIED_MAX_S = 600.0, 4 * 3600.0
-"""Also of a worker that holds turns back."""
+"""This also applies to a worker that times out."""
 WORKERS_MAX = 1024
-"""Workers that are remembered; of more, the one that gave least is forgotten."""
+"""Beyond this many records, the one with the fewest turns is evicted."""
 
 
 @dataclass(slots=True)
 class WorkerRecord:
-    """Of one worker, in this life of the dispatcher."""
+    """One worker's totals since this node started."""
 
     turns: int = 0
     tokens: int = 0
-    """Generated."""
+    """Generated tokens."""
     prompt_tokens: int = 0
     reused: int = 0
-    """Of the prompts' tokens, those that its cache had."""
+    """Prompt tokens that came from the cache."""
     failures: int = 0
     lies: int = 0
     last_problem: str | None = None
@@ -38,13 +37,13 @@ class WorkerReputation:
 
     records: dict[PeerId, WorkerRecord] = field(default_factory=dict)
     _failed: Backoff = field(default_factory=lambda: Backoff(FAILED_S, FAILED_MAX_S))
-    _left_alone: Backoff = field(default_factory=lambda: Backoff(LIED_S, LIED_MAX_S))
+    _suspended: Backoff = field(default_factory=lambda: Backoff(LIED_S, LIED_MAX_S))
 
     def may_ask(self, worker: PeerId, now: float) -> bool:
-        return self._failed.over(worker, now) and self._left_alone.over(worker, now)
+        return self._failed.over(worker, now) and self._suspended.over(worker, now)
 
     def gave(self, worker: PeerId, new_tokens: int, prompt_tokens: int, reused: int) -> None:
-        """A turn that is right, as far as it was checked."""
+        """Records a turn that passed its checks."""
         record = self._of(worker)
         record.turns += 1
         record.tokens += new_tokens
@@ -53,26 +52,25 @@ class WorkerReputation:
         self._failed.forgive(worker)
 
     def failed(self, worker: PeerId, reason: str, now: float) -> float:
-        """It gave no turn; says for how long it is left alone."""
+        """Records a failed request, and returns the backoff in seconds."""
         record = self._of(worker)
         record.failures += 1
         record.last_problem = sentence(reason)
         return self._failed.begin(worker, now)
 
     def timed_out(self, worker: PeerId, reason: str, now: float) -> float:
-        """It took longer than anybody may, which costs as long as a lie; says for how long it is
-        left alone."""
+        """Records a missed deadline, and returns the suspension in seconds."""
         record = self._of(worker)
         record.failures += 1
         record.last_problem = sentence(reason)
-        return self._left_alone.begin(worker, now)
+        return self._suspended.begin(worker, now)
 
     def lied(self, worker: PeerId, reason: str, now: float) -> float:
-        """What it gave is not true; says for how long it is left alone."""
+        """Records an invalid turn, and returns the suspension in seconds."""
         record = self._of(worker)
         record.lies += 1
         record.last_problem = sentence(reason)
-        return self._left_alone.begin(worker, now)
+        return self._suspended.begin(worker, now)
 
     def _of(self, worker: PeerId) -> WorkerRecord:
         if worker not in self.records and len(self.records) >= WORKERS_MAX:

@@ -1,11 +1,11 @@
-"""Which waiting turn goes to which replica with a free place.
+"""Matches waiting turns to replicas with free slots.
 
 WAR (arXiv 2607.17299) scores pairs of request and replica:
 
     S = [t > share * ttl] * WAITING * t + TURNS * T_g + CACHE * H + IN_FLIGHT * N
 
 with t the seconds that the turn has waited, T_g the expected turns of its group, H the cached share
-of its prompt, N what the replica is at; WAITING, CACHE > 0 > TURNS, IN_FLIGHT, and each term far
+of its prompt, N the replica's load; WAITING, CACHE > 0 > TURNS, IN_FLIGHT, and each term far
 larger than the next. The paper gives no values; these keep the terms apart at the sizes that occur.
 
 The swarm's form ranks: turns that have waited too long come first, then those whose history lies in
@@ -26,15 +26,15 @@ from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
 
 WAITING, TURNS, CACHE, IN_FLIGHT = 1e6, -1e3, 1e2, -1e-2
 USE_PRESSED = 0.7
-"""Share of a replica's cache from which on memory is short."""
+"""Above this cache utilization a replica is short of memory."""
 
 MOVE_GAIN = 0.7
 """A trajectory moves if that is expected to leave it less than this share of its time: estimates
 are rough, and a move makes one history be computed twice."""
 
 REFUSALS_MAX = 8
-"""After so many turns with a history, or new ones, for which a replica is found unsuited, no more
-of that kind are tried there at that time; bounds what a decision costs."""
+"""A replica is found unsuitable for at most this many new turns, and as many resumed ones, per
+decision. This bounds the decision's cost."""
 
 Order: TypeAlias = Literal["short first", "long first", "by use"]
 Key: TypeAlias = tuple[float, ...]
@@ -47,9 +47,9 @@ class Candidate:
     need: Need
     home: PeerId | None
     turns: float
-    """Expected of a trajectory of its group."""
+    """The expected turns of a trajectory of its group."""
     overdue_s: float
-    """What it has waited, if that is so long that its environment may be torn down; or else 0."""
+    """The time waited, once its environment is at risk of being torn down; otherwise 0."""
 
     @property
     def is_new(self) -> bool:
@@ -58,7 +58,7 @@ class Candidate:
 
 
 class Form(Protocol):
-    """How pairs are compared, and which are none."""
+    """Ranks and filters pairs of turn and replica."""
 
     def rank(self, candidate: Candidate, replica: Replica) -> Key:
         """The pair that ranks highest is placed."""
@@ -67,7 +67,7 @@ class Form(Protocol):
         """Whether the replica has room, beyond its window."""
 
     def suits(self, candidate: Candidate, replica: Replica) -> bool:
-        """Whether the turn had better wait for another replica; asked of the highest pair only."""
+        """False if the turn should wait for another replica; asked of the best pair only."""
 
 
 class War:
@@ -90,7 +90,7 @@ class War:
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    """Ours, at one moment."""
+    """The ranking for replicas of different speeds, valid for one decision."""
 
     order: Order
     replicas: Sequence[Replica]
@@ -134,10 +134,10 @@ def pairs(
     new_queues: Sequence[int],
     new_replicas: Set[PeerId],
 ) -> Iterator[tuple[Candidate, Replica]]:
-    """The pairs to place, one after the other; each must be placed before the next is asked for.
+    """Yields the pairs to place. The caller must place each before taking the next.
 
-    The candidates of a queue are alike, so only the first of each is looked at. Looked at are pairs
-    in which something is new: `new_queues` by their index, replicas by name.
+    The candidates of a queue are alike, so only its first is ranked. A pair is considered only if
+    its queue's index is in `new_queues`, or its replica in `new_replicas`.
     """
     rankings = [
         _Ranking(queues, range(len(queues)) if r.name in new_replicas else new_queues, r, form)
@@ -154,8 +154,7 @@ def pairs(
 
 
 class _Ranking:
-    """The queues, best first, as one replica ranks them; nothing changes that but what is placed
-    there."""
+    """One replica's ranking of the queues. Only a placement on that replica changes it."""
 
     def __init__(
         self,
@@ -169,10 +168,9 @@ class _Ranking:
         self._indexes = indexes
         self._form = form
         self._refused: dict[bool, set[int]] = {True: set(), False: set()}
-        """Queues of new trajectories, and of others."""
+        """The refused queues, keyed by `Candidate.is_new`."""
         self._ranked: list[tuple[Key, int, int]] = []
-        """(rank, free places, -queue), so that of equal pairs the one with most room and then the
-        first queue is larger; smallest first."""
+        """(rank, free slots, -queue), ascending: ties go to more room, then to the first queue."""
         self.rank()
 
     @property
@@ -184,11 +182,11 @@ class _Ranking:
 
     @property
     def queue(self) -> deque[Candidate]:
-        """That of the best."""
+        """The queue of the best pair."""
         return self._queues[-self._ranked[-1][2]]
 
     def rank(self) -> None:
-        """Anew, after something was placed here."""
+        """Recomputes the ranking after a placement."""
         replica, form, num_free = self.replica, self._form, self.replica.num_free
         self._ranked = sorted(
             (form.rank(self._queues[index][0], replica), num_free, -index)
@@ -199,7 +197,7 @@ class _Ranking:
         )
 
     def refuse(self) -> None:
-        """The best had better wait for another replica. After several so will others like it."""
+        """Drops the best pair, and after `REFUSALS_MAX` all others of its kind."""
         is_new = self.queue[0].is_new
         self._refused[is_new].add(-self._ranked.pop()[2])
         if len(self._refused[is_new]) >= REFUSALS_MAX:

@@ -1,10 +1,9 @@
-"""Who learns from which groups of a step that is rolled out, and when a share goes out again.
+"""Assigns a step's groups to learners, and decides when a share is sent again.
 
-Groups are dealt to the members that learn, by name, so that two dispatchers deal alike. A member
-without any gets an empty share: it makes its steps all the same, or the swarm would wait for it.
-What a member took is its own: nobody else gets it, unless the member is gone for `ORPHANED_S` and
-had not learnt from it. What it never took goes to others as soon as it is gone, or has refused for
-`REFUSING_S`; so a step does not hang on whoever leaves in the middle of it.
+Learners are sorted by id, so two dispatchers assign alike. A member without groups gets an empty
+share, because the swarm waits for its steps. Accepted groups are reassigned only if their member is
+gone for `ORPHANED_S` and had not trained on them. Others are reassigned as soon as it is gone, or
+has refused for `REFUSING_S`, so a member that leaves cannot stall the step.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -14,29 +13,28 @@ from typing import assert_never
 from p2pdiloco.protocol.ids import PeerId
 
 RETRY_S = 2.0
-"""Until a share that was not taken is offered again."""
+"""The delay before a failed share is offered again."""
 ORPHANED_S = 15.0
-"""A member that took a share and is gone for so long will not learn from it: silence alone has
-lasted as long as that on a home link."""
+"""An absent member keeps its share for this long: home links have had outages of this length."""
 REFUSING_S = 60.0
-"""A member that has taken nothing for so long, though it lives, learns from nothing this step."""
+"""A live member that accepts nothing for this long gets no groups in this step."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShareRecipient:
-    """A living member that can contribute, as it told of itself last."""
+    """A live member that can contribute, as of its last heartbeat."""
 
     life: int
-    """Another one than before: it was started anew, and has lost what it took."""
+    """The incarnation. A change means that the member restarted and lost its share."""
     steps: int
-    """Since the version that the step is of."""
+    """Inner steps since the step's version."""
     trains: bool
     """Its learner has stepped, so the swarm waits for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class LearnersSeen:
-    """All who are there now."""
+    """The current set of learners."""
 
     learners: Mapping[PeerId, ShareRecipient]
 
@@ -72,24 +70,24 @@ class _Member:
     life: int
     seen_at: float
     offered_at: float
-    """Since when it takes nothing of what it is offered."""
+    """When the pending offer began."""
     refuses: bool = False
     steps: int = 0
-    wanted: set[int] = field(default_factory=set)
-    """Its groups that it has not taken."""
+    pending: set[int] = field(default_factory=set)
+    """Groups that are assigned but not yet accepted."""
     shares: list[set[int]] = field(default_factory=list)
-    """The groups of each share that it took. It learns from one after the other, H steps each."""
-    owes: bool = True
-    """It is to take a share, if only an empty one."""
+    """The groups of each accepted share. They are trained on in order, H steps each."""
+    needs_share: bool = True
+    """The member still needs a share, even an empty one."""
     sending: bool = False
     retry_at: float = float("-inf")
 
     @property
     def num_groups(self) -> int:
-        return len(self.wanted) + sum(map(len, self.shares))
+        return len(self.pending) + sum(map(len, self.shares))
 
-    def give_back(self, inner_steps: int) -> set[int]:
-        """Loses the groups that it took and had not learnt from; says which."""
+    def release_untrained(self, inner_steps: int) -> set[int]:
+        """Removes and returns the accepted groups that were not trained on."""
         num_learnt = self.steps // inner_steps
         lost = set[int]().union(*self.shares[num_learnt:])
         del self.shares[num_learnt:]
@@ -97,8 +95,7 @@ class _Member:
 
 
 class ShareAssignment:
-    """`handle` is the only call that changes anything. It wants to hear of the learners every
-    second; there is no other clock."""
+    """Only `handle` changes state. It has no deadline, and needs `LearnersSeen` every second."""
 
     def __init__(
         self,
@@ -106,31 +103,30 @@ class ShareAssignment:
         inner_steps: int,
         taken: Mapping[PeerId, Collection[int]],
     ) -> None:
-        """`groups` have episodes. `taken` are those that members took of an earlier dispatcher, an
-        empty collection if they took an empty share; of what they say, what is none of `groups` is
-        left out: it cannot be dealt again. A share is learnt from in `inner_steps`."""
+        """`groups` are those with episodes. `taken` lists what members accepted from a previous
+        dispatcher, empty shares too; unknown groups are ignored. A share lasts `inner_steps`."""
         self._inner_steps = inner_steps
         self._taken_before = {peer: set(of).intersection(groups) for peer, of in taken.items()}
-        self._undealt = set(groups).difference(*self._taken_before.values())
+        self._unassigned = set(groups).difference(*self._taken_before.values())
         self._members: dict[PeerId, _Member] = {}
-        self._dealt = False
+        self._has_assigned = False
 
     @property
     def num_waiting(self) -> int:
         """Groups that nobody has taken yet."""
-        return len(self._undealt) + sum(len(m.wanted) for m in self._members.values())
+        return len(self._unassigned) + sum(len(m.pending) for m in self._members.values())
 
     def handle(self, event: Event, now: float) -> list[SendShare]:
         match event:
             case LearnersSeen(learners):
                 for peer in sorted(learners):
                     self._seen(peer, learners[peer], now)
-                self._bury(learners, now)
-                self._deal(learners, now)
+                self._reclaim(learners, now)
+                self._assign(learners, now)
             case ShareTaken(peer, groups):
                 member = self._members[peer]
-                member.sending = member.owes = member.refuses = False
-                member.wanted -= set(groups)
+                member.sending = member.needs_share = member.refuses = False
+                member.pending -= set(groups)
                 member.shares.append(set(groups))
             case ShareFailed(peer):
                 member = self._members[peer]
@@ -143,44 +139,44 @@ class ShareAssignment:
         member = self._members.get(peer)
         if member is None:
             taken = self._taken_before.get(peer)
-            is_in = taken is not None or not self._dealt or learner.trains
-            member = _Member(learner.life, now, now, owes=taken is None and is_in)
+            is_in = taken is not None or not self._has_assigned or learner.trains
+            member = _Member(learner.life, now, now, needs_share=taken is None and is_in)
             member.shares = [] if taken is None else [taken]
             self._members[peer] = member
         elif member.life != learner.life:
-            member.wanted |= member.give_back(self._inner_steps)
+            member.pending |= member.release_untrained(self._inner_steps)
             member.life, member.offered_at, member.refuses = learner.life, now, False
         member.seen_at, member.steps = now, learner.steps
 
-    def _bury(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
-        """Takes back what will not be learnt from."""
+    def _reclaim(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
+        """Reclaims the groups of absent and refusing members."""
         for peer, member in self._members.items():
             is_gone = peer not in learners
-            is_owed = member.owes or member.wanted
-            member.refuses |= bool(is_owed) and now - member.offered_at > REFUSING_S
+            has_offer = member.needs_share or member.pending
+            member.refuses |= bool(has_offer) and now - member.offered_at > REFUSING_S
             if is_gone or member.refuses:
-                self._undealt |= member.wanted
-                member.wanted = set()
+                self._unassigned |= member.pending
+                member.pending = set()
             if is_gone and now - member.seen_at > ORPHANED_S:
-                self._undealt |= member.give_back(self._inner_steps)
+                self._unassigned |= member.release_untrained(self._inner_steps)
 
-    def _deal(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
-        """What belongs to nobody, to whoever has least."""
+    def _assign(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
+        """Gives each unassigned group to the member with the fewest."""
         able = sorted(peer for peer in learners if not self._members[peer].refuses)
         if not able:
             return
-        self._dealt = True
-        for group in sorted(self._undealt):
+        self._has_assigned = True
+        for group in sorted(self._unassigned):
             members = [self._members[peer] for peer in able]
             member = min(members, key=lambda m: m.num_groups)
-            if not member.wanted:
+            if not member.pending:
                 member.offered_at = now
-            member.wanted.add(group)
-        self._undealt.clear()
+            member.pending.add(group)
+        self._unassigned.clear()
 
     def _offers(self, now: float) -> Iterator[SendShare]:
         for peer, member in sorted(self._members.items()):
-            is_due = (member.owes or member.wanted) and not member.sending
+            is_due = (member.needs_share or member.pending) and not member.sending
             if is_due and now >= member.retry_at and now - member.seen_at < RETRY_S:
                 member.sending = True
-                yield SendShare(peer, tuple(sorted(member.wanted)))
+                yield SendShare(peer, tuple(sorted(member.pending)))

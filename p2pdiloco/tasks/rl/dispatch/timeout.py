@@ -1,26 +1,26 @@
-"""How long a learner waits for rollouts before it no longer counts on whoever dispatches them.
+"""Detects a dispatcher that is alive but dispatches nothing.
 
-A synchronizer that opens no round is passed over once one is due; in an rl run none is due before
-the learners have shares, so one that lives and dispatches nothing would hold all up for ever.
+A synchronizer is normally skipped when a round is overdue. In an rl run no round is due before the
+learners have shares, so an idle dispatcher would stall the swarm forever.
 """
 
 from collections.abc import Hashable
 
 PATIENCE_S = 60.0
-"""Without a share, and without a question: a dispatcher asks the workers that it counts on twice a
-second how they are, and everybody several times in this while."""
+"""The timeout without a share or a request. A dispatcher polls its workers twice a second, and
+pings every member several times in this period."""
 
 
 class DispatcherTimeout:
-    """Asked every second or so."""
+    """Poll it about once a second."""
 
     def __init__(self) -> None:
         self._seen: Hashable = None
         self._since = 0.0
 
     def is_over(self, version: int, dispatcher: Hashable, signs: Hashable, now: float) -> bool:
-        """Whether to pass the dispatcher over. `signs` change with all that is heard of it; None if
-        it need do nothing for us."""
+        """Whether to skip the dispatcher. `signs` changes with each request from it, and is None
+        while we need nothing from it."""
         seen = (version, dispatcher, signs)
         if seen != self._seen or signs is None:
             self._seen, self._since = seen, now

@@ -1,4 +1,4 @@
-"""How far each trajectory of a step is, and what may be expected of those not at an end."""
+"""Tracks the progress of a step's trajectories, and estimates their remaining length."""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -10,7 +10,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import Holding, Step, TurnId
 FOLLOW = 0.3
 """alpha of WAR's moving averages: weight of what was observed last."""
 TURNS_PRIOR, NEW_TOKENS_PRIOR = 4.0, 128.0
-"""Believed before anything of the step is known."""
+"""The estimates before the step's first observation."""
 
 
 class TrajectoryStage(Enum):
@@ -39,11 +39,11 @@ class Trajectory:
     id: int
     group: int
     prompt_tokens: int
-    """Of that turn: the whole trajectory before it."""
+    """The trajectory's length before that turn."""
     num_tokens: int
-    """With its answer, once it is generated."""
+    """The length including the answer, once it is generated."""
     since: float
-    """When it came to its stage."""
+    """When the current stage began."""
     stage: TrajectoryStage = TrajectoryStage.WAITING
     turn: int = 0
     worker: PeerId | None = None
@@ -55,15 +55,14 @@ class Trajectory:
     tries: int = 0
     """Times that this turn was placed."""
     deadline: float | None = None
-    """When its worker is no longer waited for."""
+    """When the turn times out."""
 
     @property
     def is_open(self) -> bool:
-        """Not at an end."""
         return self.stage not in (TrajectoryStage.ENDED, TrajectoryStage.GIVEN_UP)
 
     def is_behind(self, turn: int, holding: Holding) -> bool:
-        """Whether somebody who holds this is further than what is known."""
+        """Whether this turn and stage are ahead of the known progress."""
         if not self.is_open:
             return False
         known = self.turn, _ORDER.index(_RANK[self.stage])
@@ -76,8 +75,8 @@ def _average() -> Average:
 
 @dataclass(slots=True)
 class Expectations:
-    """WAR's moving average of turns per group, and the same of tokens per turn; what a group has
-    not shown yet is taken from all."""
+    """WAR's moving averages of turns per trajectory and tokens per turn, by group. A group without
+    observations uses the overall average."""
 
     _turns: dict[int, Average] = field(default_factory=dict)
     _new_tokens: dict[int, Average] = field(default_factory=dict)
@@ -93,16 +92,16 @@ class Expectations:
         self._all_new_tokens.add(new_tokens)
 
     def turns(self, group: int) -> float:
-        """Of a whole trajectory of this group."""
+        """Estimates the turns of a whole trajectory of this group."""
         return self._known(self._turns.get(group), self._all_turns, TURNS_PRIOR)
 
     def turns_left(self, group: int, turn: int) -> float:
-        """This one included. Lengths have a long tail: what has outlived its group's average goes
-        on for half as long as it has."""
+        """Estimates the remaining turns, including this one. Lengths are long-tailed, so a
+        trajectory past its group's average is expected to grow by half."""
         return max(1.0, self.turns(group) - turn, turn / 2)
 
     def new_tokens(self, group: int) -> float:
-        """Of one answer."""
+        """Estimates the length of one answer."""
         return self._known(self._new_tokens.get(group), self._all_new_tokens, NEW_TOKENS_PRIOR)
 
     @staticmethod
@@ -113,7 +112,7 @@ class Expectations:
 
 
 def trajectories_of(step: Step, now: float) -> list[Trajectory]:
-    """All of a step, none begun."""
+    """Returns the step's trajectories in their initial state."""
     return [
         Trajectory(index, group, num_tokens, num_tokens, now)
         for index in range(step.num_trajectories)

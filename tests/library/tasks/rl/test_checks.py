@@ -36,7 +36,7 @@ def moved(answer: Answer, by: int) -> Answer:
 
 
 @pytest.mark.parametrize("answers", [("ab.", "c.", "ddd."), ("abcdef", "c.", "dddddd")])
-def test_an_honest_story_is_believed(answers: tuple[str, ...]) -> None:
+def test_an_honest_transcript_is_believed(answers: tuple[str, ...]) -> None:
     assert check_transcript(told(*answers), RULES) is None
 
 
@@ -60,7 +60,7 @@ def test_an_honest_story_is_believed(answers: tuple[str, ...]) -> None:
         (with_token(HONEST, 7, 3), Reason.WRONG_LENGTH),
     ],
 )
-def test_a_forged_story_is_refused_by_name(forged: Episode, expected: Reason) -> None:
+def test_a_forged_transcript_is_refused_by_name(forged: Episode, expected: Reason) -> None:
     assert reason(check_transcript(forged, RULES)) is expected
 
 
