@@ -1,15 +1,11 @@
-"""The production protocol code in virtual time.
+"""Runs the production protocol code in virtual time. Each layer imports only those below it:
 
-    world.py     runs machines on a heap of events and carries out every action of the protocol
-    errands.py   what nodes ask of each other, carried over the network
-    machine.py   what stands in for a host: its clock, its replica of the weights
-    learner.py   inner steps for ever
-    disk.py      survives a crash; full, slow
-    network.py   links of finite width, loss, cuts in one direction, home routers and their relay
-    faults.py    what goes wrong, by name; lies.py what liars do; schedule.py draws from the seed
-    promises.py  what must hold, as pure functions over what is seen of nodes
-    checkers.py  looks at the promises after every event; bounds.py at what is kept
-    trial.py     one trial
+    trial, goodput*              whole experiments
+    schedule, faults, byzantine  fault injection
+    world                        starts and stops nodes, and dispatches their actions
+    learner, checkers            inner steps; the invariants in `promises` and `bounds`
+    data_plane                   transfers and merges (`handlers`), gossip exchanges (`mixing`)
+    runtime                      the event queue, over `machine`, `disk` and `network`
 
-One seed gives one history, on any machine. `python -m p2pdiloco.simulation SEED` tells it.
+A seed gives the same history on any machine. `python -m p2pdiloco.simulation SEED` prints it.
 """

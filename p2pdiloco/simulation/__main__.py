@@ -1,4 +1,4 @@
-"""`python -m p2pdiloco.simulation SEED [gossip]` tells the history of one trial."""
+"""`python -m p2pdiloco.simulation SEED [gossip]` prints the history of one trial."""
 
 import sys
 
@@ -7,11 +7,11 @@ from p2pdiloco.simulation.trial import run_gossip_trial, run_trial
 
 def main(seed: str, strategy: str = "quorum") -> None:
     run = run_gossip_trial if strategy == "gossip" else run_trial
-    world = run(int(seed), trace=_tell)
+    world = run(int(seed), trace=_print_trace)
     sys.stdout.write(f"{world.num_events} events, history {world.history()}\n")
 
 
-def _tell(now: float, who: str, text: str) -> None:
+def _print_trace(now: float, who: str, text: str) -> None:
     sys.stdout.write(f"{now:8.3f} {who}: {text}\n")
 
 

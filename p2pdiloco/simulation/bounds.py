@@ -1,9 +1,5 @@
 """Everything that a node, its machine and its disk keep has a bound."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from p2pdiloco.protocol.backoff import PAUSES_MAX
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.state import REFUSALS_KEPT, ROUNDS_KEPT, CoreState
@@ -11,18 +7,15 @@ from p2pdiloco.protocol.state_fetcher import CATCH_UPS_MAX
 from p2pdiloco.simulation.disk import SNAPSHOT_EVERY, SNAPSHOTS_KEPT, WRITES_MAX
 from p2pdiloco.simulation.machine import INBOX_MAX, Machine
 from p2pdiloco.simulation.promises import at_most
-
-if TYPE_CHECKING:
-    from p2pdiloco.simulation.world import World
+from p2pdiloco.simulation.runtime import Runtime
 
 MERGES_KEPT = SNAPSHOTS_KEPT * SNAPSHOT_EVERY
 """Payloads of a fragment on disk."""
 
 
-def out_of_bounds(world: World, machine: Machine, state: CoreState) -> str | None:
-    """What there is too much of, if anything."""
-    num_open = 0
-    num_busy = 0
+def out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | None:
+    """Describes the first bound that is exceeded, if any."""
+    num_open = num_busy = 0
     for register, log in zip(state.registers, machine.disk.fragments, strict=True):
         num_open += register.round is not None
         num_busy += register.busy
@@ -33,11 +26,11 @@ def out_of_bounds(world: World, machine: Machine, state: CoreState) -> str | Non
             return f"{len(log.merges)} merges and {len(log.snapshots)} snapshots are on disk"
     kept = (
         ("open rounds", num_open, world.swarm.overlap_steps),
-        ("questions", num_busy, CATCH_UPS_MAX),
+        ("pending catch-ups", num_busy, CATCH_UPS_MAX),
         ("rounds remembered", len(state.rounds), ROUNDS_KEPT),
         ("members", len(state.membership.members), len(world.machines) - 1),
         ("strikes", len(state.strikes), PAUSES_MAX),
-        ("peers of no use", len(state.unhelpful), PAUSES_MAX),
+        ("peers in backoff", len(state.unhelpful), PAUSES_MAX),
         ("refusals", len(state.refusals), REFUSALS_KEPT + 1),
         ("outer gradients", len(machine.shelf), len(machine.replica)),
         ("rounds with outer gradients", len(machine.pulled), num_open),

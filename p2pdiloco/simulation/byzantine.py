@@ -1,34 +1,29 @@
-"""What lying nodes do. Against each kind something else can be promised (ARCHITECTURE.md):
+"""Misbehaving nodes. Each kind comes with its own guarantee.
 
-A `InvalidSender` breaks the protocol: wrong bytes, forged signatures, impossible heads. Everybody refuses
-what it sends and leaves it alone.
+An `InvalidSender` violates the protocol with wrong bytes, forged signatures and impossible heads.
+Other nodes refuse its messages and put it in cooldown.
 
-A `InvalidRecordSender` signs merge records, under its own name, as only it can: of merges that never took place,
-with contributors who gave nothing (it serves the payload, so everybody follows: a synchronizer is
-trusted with its round, and its name stands in the record); two with one parent (the heavier wins);
-with a state that the payload does not lead to (nobody follows for long). Replicas stay identical,
-ledgers say what the records say, and merging goes on when it ends.
+An `InvalidRecordSender` validly signs false merge records: an invented merge (all follow, since it
+serves the payload and a synchronizer is trusted with its round), two records with one parent (the
+heavier wins), or a state that the payload does not produce (none follows for long). Replicas stay
+identical, ledgers match the records, and merging continues afterwards.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from itertools import cycle
 
+from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.wire import (
-    Committed,
-    ContributionReady,
-    Head,
-    Heartbeat,
-    Message,
-    RoundOpened,
-)
 from p2pdiloco.simulation.disk import State, digest
+from p2pdiloco.simulation.faults import OneShot
 from p2pdiloco.simulation.machine import KeyedSigner, Machine
 from p2pdiloco.simulation.world import RUN_ID, World
 from p2pdiloco.strategies.quorum.election import term_of
 
 TIMES = 4
-"""How often a liar lies while the fault lasts."""
+"""How often a node misbehaves while the fault lasts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,29 +36,26 @@ class InvalidSender:
     def begin(self, world: World) -> None:
         machine = world.machines[self.name]
         machine.lying += 1
-        for index in range(TIMES):
-            moment = world.now + index * self.duration_s / TIMES
-            world.at(moment, lambda: _tell_lies(world, machine))
+        _repeat(world, self.duration_s, lambda: _send_invalid(world, machine))
 
     def end(self, world: World) -> None:
         world.machines[self.name].lying -= 1
 
 
 @dataclass(frozen=True, slots=True)
-class InvalidRecordSender:
+class InvalidRecordSender(OneShot):
     """Signs merge records of merges that never took place."""
 
     name: PeerId
     duration_s: float
 
     def begin(self, world: World) -> None:
-        machine = world.machines[self.name]
-        for index in range(TIMES):
-            moment = world.now + index * self.duration_s / TIMES
-            world.at(moment, lambda: _forge(world, machine))
+        _repeat(world, self.duration_s, lambda: _forge(world, world.machines[self.name]))
 
-    def end(self, world: World) -> None:
-        """What it has signed stays true to its signature."""
+
+def _repeat(world: World, duration_s: float, callback: Callable[[], None]) -> None:
+    for index in range(TIMES):
+        world.at(world.now + index * duration_s / TIMES, callback)
 
 
 def _forge(world: World, machine: Machine) -> None:
@@ -75,26 +67,19 @@ def _forge(world: World, machine: Machine) -> None:
     if chain is None or state is None or state.version != chain.version:
         return
     others = [peer for peer in world.machines if peer != machine.name]
-    first = _forged(world, machine, state, fragment)
+    records = [_forged(world, machine, state, fragment)]
     match rng.choice(("garbage", "garbage", "two", "no such state")):
         case "two":
-            second = _forged(world, machine, state, fragment)
-            for index, peer in enumerate(others):
-                world.send(machine, peer, Committed((first, second)[index % 2]))
+            records.append(_forged(world, machine, state, fragment))
         case "no such state":
-            wrong = replace(first, state_digest=digest("state", rng.random()))
-            _tell(world, machine, others, _signed(world, machine, wrong))
-        case _:
-            _tell(world, machine, others, first)
-
-
-def _tell(world: World, machine: Machine, others: list[PeerId], record: Record) -> None:
-    for peer in others:
-        world.send(machine, peer, Committed(record))
+            wrong = replace(records[0], state_digest=digest("state", rng.random()))
+            records = [_signed(world, machine, wrong)]
+    for peer, record in zip(others, cycle(records)):
+        world.send(machine, peer, wire.Committed(record))
 
 
 def _forged(world: World, machine: Machine, state: State, fragment: int) -> Record:
-    """It extends the head as this machine sees it, and leads where it says."""
+    """Invents a self-consistent record that extends this machine's head."""
     assert machine.node
     rng, register = world.rng, machine.node.state.registers[fragment]
     assert register.chain
@@ -127,16 +112,16 @@ def _signed(world: World, machine: Machine, record: Record) -> Record:
     return record
 
 
-def _tell_lies(world: World, machine: Machine) -> None:
+def _send_invalid(world: World, machine: Machine) -> None:
     if not machine.node:
         return
     for peer in world.machines:
         if peer != machine.name:
-            world.send(machine, peer, _lie(world, machine))
+            world.send(machine, peer, _invalid_message(world, machine))
 
 
-def _lie(world: World, machine: Machine) -> Message:
-    """Well-formed messages, as the decoder lets no others in, that are wrong in every other way."""
+def _invalid_message(world: World, machine: Machine) -> wire.Message:
+    """Returns a message that passes the decoder but is wrong in every other way."""
     assert machine.node
     rng, num = world.rng, world.swarm.num_fragments
     fragment = rng.randrange(2 * num)
@@ -160,7 +145,7 @@ def _lie(world: World, machine: Machine) -> Message:
         synchronizer=rng.choice(sorted(world.machines)),
         signature=b"forged",
     )
-    heartbeat = Heartbeat(
+    heartbeat = wire.Heartbeat(
         run_id=f"another {rng.random()}",
         protocol_version=1,
         incarnation=10**6,
@@ -171,11 +156,17 @@ def _lie(world: World, machine: Machine) -> Message:
         step_s=0.0,
         tokens_per_s=1e9,
         local_steps=(10**6,) * num,
-        heads=(Head(10**6, digest("head"), 2**60),) * num,
+        heads=(wire.Head(10**6, digest("head"), 2**60),) * num,
         sightings=(),
     )
-    report = ContributionReady(round_id, 0, 10**6, 2**49, 1, 0.0)
+    report = wire.ContributionReady(round_id, 0, 10**6, 2**49, 1, 0.0)
     short = replace(heartbeat, run_id="simulation", heads=())
     return rng.choice(
-        (Committed(record), heartbeat, short, report, RoundOpened(round_id, record.parent))
+        (
+            wire.Committed(record),
+            heartbeat,
+            short,
+            report,
+            wire.RoundOpened(round_id, record.parent),
+        )
     )

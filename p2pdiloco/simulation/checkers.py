@@ -1,16 +1,12 @@
-"""The promises, looked at after every event. A broken one names the seed.
+"""Checks the invariants ("promises") during a simulation. A violation names the seed.
 
-Each was seen to bite: `tests/simulation/test_checkers.py` plants bugs in the core and says which
-promise notices.
+`tests/library/simulation/test_checkers.py` plants bugs in the core to show that they are caught.
 """
-
-from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import TYPE_CHECKING
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
@@ -21,41 +17,28 @@ from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.simulation import promises
 from p2pdiloco.simulation.bounds import out_of_bounds
+from p2pdiloco.simulation.data_plane import DataPlane
 from p2pdiloco.simulation.disk import State
 from p2pdiloco.simulation.machine import Contribution, Machine
 from p2pdiloco.simulation.promises import FragmentSight, Sight
 from p2pdiloco.strategies.quorum.election import term_of
 
-if TYPE_CHECKING:
-    from p2pdiloco.simulation.world import World
-
 PACE = 0.85
-"""Share of its usual steps that a learner takes at least when nothing goes wrong; its pace varies
-by a tenth.
-"""
-
-
+"""Minimum share of its nominal steps that a learner takes without faults. Steps vary by 10 %."""
 LOOK_ALWAYS_MACHINES = 50
-"""In a larger swarm the promises are looked at after a sample of the events only."""
+"""In a larger swarm, invariants are checked after a sample of the events only."""
 SAMPLED = 16
 
 COPIES = "copies of a merge served by its synchronizer"
 
 
-def _is_small_talk(event: events.Event) -> bool:
-    """What comes every second from everybody; whatever it broke is still broken at the next event
-    of another kind.
-    """
-    return isinstance(event, events.MessageArrived) and isinstance(event.message, Heartbeat)
-
-
 def _weight(head: Record | None) -> tuple[int, int]:
-    """More merged tokens win, then the smaller digest; said here again, independent of the core."""
+    """More merged tokens win, then the smaller digest. This does not rely on the core's code."""
     return (head.tokens_total, -int(head.digest, 16)) if head else (0, 0)
 
 
 def sight_of(machine: Machine, now: float) -> Sight:
-    """What an outsider sees of a node that is up."""
+    """Returns the externally visible state of a running node."""
     node = machine.node
     assert node, f"{machine.name} is down"
     return Sight(
@@ -78,17 +61,16 @@ def _fragment_sight(register: Register, state: State | None) -> FragmentSight | 
 
 
 class PromiseBroken(AssertionError):
-    """What was promised, when and where it was broken, and how to see it again if a command can."""
+    """An invariant was violated. The message says when, where and, if possible, how to replay."""
 
-    def __init__(self, world: World, who: str, what: str):
-        command = world.checkers.replay_command
+    def __init__(self, world: DataPlane, who: str, what: str, command: str | None = None):
         again = f". See it again: {command}" if command else ""
         super().__init__(f"seed {world.seed}, {world.now:.3f} s, {who}: {what}{again}")
 
 
 @dataclass(frozen=True, slots=True)
-class _Stand:
-    """Where a machine stood with a fragment when it was last looked at."""
+class _Position:
+    """A machine's head of one fragment at the last check."""
 
     weight: tuple[int, int]
     version: int
@@ -96,59 +78,60 @@ class _Stand:
 
 
 class Checkers:
-    def __init__(self, world: World):
+    def __init__(self, world: DataPlane):
         self.world = world
         self.replay_command: str | None = None
-        """Makes this very world again; None where only the code that made it can."""
+        """The command that replays this world, if there is one."""
         self.merges: Counter[PeerId] = Counter()
         """Commits by synchronizer."""
         self.last_merge: dict[int, float] = {}
         self.forks = 0
-        """Commits beside another one on the same parent."""
+        """Number of commits whose parent already had another child."""
         self.blind: set[PeerId] = set()
-        """Machines whose donors' records did not reach back to where the lineages part: donors
-        restart with few records. What became of their tokens in between is not known to them.
+        """Machines that cannot account for all their tokens, because their donors' records did not
+        reach back to the fork point. Donors restart with few records.
         """
         self.slowest_spread_s = 0.0
-        """From a commit to the last machine that has it."""
+        """Longest time from a commit until a machine had it."""
         self._samples = len(world.machines) > LOOK_ALWAYS_MACHINES
         self._committed_at: dict[str, float] = {}
         self._children: dict[tuple[int, str], str] = {}
         self._states: dict[tuple[int, str], str] = {}
-        self._stands: dict[tuple[PeerId, int], _Stand] = {}
+        self._positions: dict[tuple[PeerId, int], _Position] = {}
         self._fences: dict[tuple[PeerId, int], tuple[str, tuple[int, int]]] = {}
 
     def broken(self, who: str, what: str) -> PromiseBroken:
-        return PromiseBroken(self.world, who, what)
+        return PromiseBroken(self.world, who, what, self.replay_command)
 
     def hold(self, who: str, broken: str | None) -> None:
-        """Raises what one of the promises says."""
+        """Raises PromiseBroken if `broken` describes a violation."""
         if broken:
             raise self.broken(who, broken)
 
     def sights(self) -> list[Sight]:
         return [sight_of(machine, self.world.now) for machine in self.world.up]
 
-    # ---------------------------------------------------------------- what machines are about to do
+    # ---------------------------------------------------------------- before actions
 
     def started(self, machine: Machine) -> None:
-        """The disk may be behind what the memory was: a restart begins from there."""
+        """Resets the machine's tracked heads, since its disk may lag behind its lost memory."""
         for p in range(len(machine.replica)):
-            self._stands.pop((machine.name, p), None)
+            self._positions.pop((machine.name, p), None)
             self._fences.pop((machine.name, p), None)
-        self._same_states(machine)
+        self._check_states(machine)
 
     def before_actions(
         self, machine: Machine, event: events.Event, wanted: Sequence[actions.Action]
     ) -> None:
-        assert machine.node
         for action in wanted:
             if isinstance(action, actions.PrepareContribution):
-                self._fence_holds(machine, action)
-            elif isinstance(action, actions.CatchUp):
-                self._one_catch_up(machine, action.fragment)
+                self._check_fence(machine, action)
+            elif isinstance(action, actions.CatchUp) and machine.catching_up.get(action.fragment):
+                raise self.broken(
+                    machine.name, f"two catch-ups of fragment {action.fragment} at once"
+                )
 
-    def _fence_holds(self, machine: Machine, action: actions.PrepareContribution) -> None:
+    def _check_fence(self, machine: Machine, action: actions.PrepareContribution) -> None:
         """A round with an older (term, attempt) than one that was joined gets no contribution."""
         assert machine.node
         chain = machine.node.state.registers[action.round.fragment].chain
@@ -161,15 +144,11 @@ class Checkers:
             )
         self._fences[key] = (chain.digest, action.round.fence)
 
-    def _one_catch_up(self, machine: Machine, fragment: int) -> None:
-        if machine.catching_up.get(fragment):
-            raise self.broken(machine.name, f"two catch-ups of fragment {fragment} at once")
-
     def installing(
         self, machine: Machine, fragment: int, version: int, state: State | None
     ) -> None:
-        """The learner receives what the replica holds, and nothing twice, which would throw away
-        its steps; only what was loaded anew is another matter, after memory went wrong.
+        """The learner receives the replica's state, and only once, since an install discards its
+        steps. A state that was reloaded after memory corruption counts as new.
         """
         learner = machine.learner
         if state is None or state.version != version:
@@ -188,9 +167,7 @@ class Checkers:
         merged: Sequence[Contribution],
         parts: Sequence[Contributor],
     ) -> None:
-        """Outer gradients are merged into the state that they were taken against, with their own
-        counters.
-        """
+        """Outer gradients are merged into their base state, with their own counters."""
         for contribution, part in zip(merged, parts, strict=True):
             if contribution.base != state.digest:
                 raise self.broken(
@@ -214,7 +191,7 @@ class Checkers:
             raise self.broken(machine.name, f"{record} counts a contributor twice")
 
     def woke(self, machine: Machine) -> None:
-        """A deadline that has passed is dealt with; else the shell would wake the node for ever."""
+        """A woken node handles its expired deadline, or the daemon would wake it in a loop."""
         node = machine.node
         if node and node.deadline is not None and node.deadline < machine.local(self.world.now):
             raise self.broken(machine.name, "it was woken and did not deal with its deadline")
@@ -225,28 +202,29 @@ class Checkers:
         node = machine.node
         if not node or node.state.gone:
             return
-        self._learner_goes_on(machine)
-        if self._samples and not self._is_drawn(event):
+        self._check_not_blocked(machine)
+        if self._samples and not self._is_sampled(event):
             return
         for p in range(len(machine.replica)):
-            self._lineage(machine, node, p)
+            self._check_lineage(machine, node, p)
         if isinstance(event, events.StepsDone):
-            self._ledger(machine)
-        if not _is_small_talk(event):
+            self._check_ledger(machine)
+        # Heartbeats are frequent, and a bound that one exceeds still shows at the next event.
+        if not (isinstance(event, events.MessageArrived) and isinstance(event.message, Heartbeat)):
             self.hold(machine.name, out_of_bounds(self.world, machine, node.state))
 
-    def _is_drawn(self, event: events.Event) -> bool:
-        """In a large swarm: whatever changes a lineage, and of the rest one in `SAMPLED`."""
+    def _is_sampled(self, event: events.Event) -> bool:
+        """Selects every event that changes a lineage, and one in `SAMPLED` of the others."""
         changes = isinstance(event, events.StateReached | events.RoundMerged)
         return changes or self.world.num_events % SAMPLED == 0
 
-    def _lineage(self, machine: Machine, node: Node, fragment: int) -> None:
-        """Versions go back only towards a heavier lineage, or to come again to the same head after
-        our own state was damaged; equal heads mean equal states.
+    def _check_lineage(self, machine: Machine, node: Node, fragment: int) -> None:
+        """Versions go back only to switch to a heavier lineage or to repair a damaged state. Equal
+        heads mean equal states.
         """
         register = node.state.registers[fragment]
         chain, key = register.chain, (machine.name, fragment)
-        before = self._stands.get(key)
+        before = self._positions.get(key)
         if chain is None:
             if before or machine.replica[fragment]:
                 raise self.broken(machine.name, f"fragment {fragment} was forgotten")
@@ -257,47 +235,47 @@ class Checkers:
         state = machine.replica[fragment]
         if state is None or state.version != chain.version:
             raise self.broken(machine.name, f"chain at v{chain.version}, replica at {state}")
-        self._same_states(machine)
+        self._check_states(machine)
         took_s = self.world.now - self._committed_at.get(digest, self.world.now)
         self.slowest_spread_s = max(self.slowest_spread_s, took_s)
         if before and not self.world.swarm.gossip:
             grew = self._grew_from(before, chain.head)
             if not grew:
-                self._is_heavier(machine, before, register)
+                self._check_heavier(machine, before, register)
             shared = before.version if grew else self._fork_point(before, chain.head)
             if chain.base > shared:
                 self.blind.add(machine.name)
-        self._stands[key] = _Stand(_weight(chain.head), chain.version, digest)
+        self._positions[key] = _Position(_weight(chain.head), chain.version, digest)
 
-    def _is_heavier(self, machine: Machine, before: _Stand, register: Register) -> None:
+    def _check_heavier(self, machine: Machine, before: _Position, register: Register) -> None:
         chain, pursuit = register.chain, register.pursuit
         assert chain
-        aim = pursuit.lineage[-1] if pursuit else chain.head
-        mended = register.mended_at == machine.node.state.now if machine.node else False
-        if max(_weight(aim), _weight(chain.head)) <= before.weight and not mended:
+        target = pursuit.lineage[-1] if pursuit else chain.head
+        repaired = register.mended_at == machine.node.state.now if machine.node else False
+        if max(_weight(target), _weight(chain.head)) <= before.weight and not repaired:
             raise self.broken(
                 machine.name,
                 f"fragment {register.index} went from v{before.version} to v{chain.version} of a "
                 f"lineage that is not heavier",
             )
 
-    def _fork_point(self, before: _Stand, head: Record | None) -> int:
+    def _fork_point(self, before: _Position, head: Record | None) -> int:
         """The newest version that both lineages have."""
         ours = {r.digest: r.version for r in self.chain_of(self.world.records.get(before.digest))}
         return max((ours.get(record.digest, 0) for record in self.chain_of(head)), default=0)
 
-    def _grew_from(self, before: _Stand, head: Record | None) -> bool:
+    def _grew_from(self, before: _Position, head: Record | None) -> bool:
         while head and head.version > before.version:
             if head.parent == before.digest:
                 return True
             head = self.world.records.get(head.parent)
         return False
 
-    def _same_states(self, machine: Machine) -> None:
+    def _check_states(self, machine: Machine) -> None:
         sight = sight_of(machine, self.world.now)
         self.hold(machine.name, promises.identical_states(self._states, sight))
 
-    def _ledger(self, machine: Machine) -> None:
+    def _check_ledger(self, machine: Machine) -> None:
         sight = sight_of(machine, self.world.now)
         self.hold(machine.name, promises.ledger_adds_up(sight))
         own = machine.tokens_this_life * len(machine.replica) + machine.processed_before
@@ -306,16 +284,13 @@ class Checkers:
                 machine.name, f"{own} tokens processed, the ledger says {sight.tokens}"
             )
 
-    def _learner_goes_on(self, machine: Machine) -> None:
+    def _check_not_blocked(self, machine: Machine) -> None:
         learner = machine.learner
-        if (
-            learner.stepping
-            and not learner.stalled
-            and self.world.now > learner.next_boundary + 1e-6
-        ):
+        running = learner.stepping and not learner.stalled
+        if running and self.world.now > learner.next_boundary + 1e-6:
             raise self.broken(machine.name, f"the learner waits ({learner.next_boundary:.3f} s)")
 
-    # ---------------------------------------------------------------- at times
+    # ---------------------------------------------------------------- on demand
 
     def one_lineage(self) -> None:
         """The heads of each fragment lie on one chain."""
@@ -329,13 +304,10 @@ class Checkers:
     def took_turns(self, tolerance: float) -> None:
         """Equal machines made about equally many merges."""
         merges = {str(name): self.merges[name] for name in self.world.machines}
-        broken = promises.taken_in_turns(merges, merges, tolerance)
-        self.hold("swarm", broken)
+        self.hold("swarm", promises.taken_in_turns(merges, merges, tolerance))
 
     def took_some_turns(self, terms_min: int, share_max: float) -> None:
-        """The same where machines were away at times: of the merges of so many terms nobody made a
-        larger share.
-        """
+        """After `terms_min` terms, no machine has made more than `share_max` of the merges."""
         term_merges = self.world.swarm.term_merges
         terms = {term_of(record.version, term_merges) for record in self.world.records.values()}
         if len(terms) >= terms_min:
@@ -344,12 +316,12 @@ class Checkers:
             self.hold(busiest, promises.at_most("of the merges are its own", share, share_max))
 
     def spared_uplinks(self, copies_max: float) -> None:
-        """No synchronizer served one of its merges to more than so many others."""
+        """No synchronizer served more than `copies_max` copies of one of its merges."""
         most = max(self.world.errands.copies.values(), default=0.0)
         self.hold("swarm", promises.at_most(COPIES, most, copies_max))
 
     def mostly_spared_uplinks(self, copies_max: float) -> None:
-        """The same for most merges: after a fault many may be missing one that few have."""
+        """Bounds only the median, since after a fault many may need a merge that few have."""
         usual = median(self.world.errands.copies.values())
         self.hold("swarm", promises.at_most(COPIES, usual, copies_max))
 
@@ -360,9 +332,7 @@ class Checkers:
                 raise self.broken("swarm", f"fragment {p} was not merged since {since:.1f} s")
 
     def resumed_since(self, since: float) -> None:
-        """Everybody trains, on one lineage, and every fragment was merged again. Steps that were
-        begun on a slow machine are over.
-        """
+        """All nodes train at full speed on one lineage, and every fragment was merged again."""
         self.one_lineage()
         self.merged_since(since)
         for machine in self.world.up:
@@ -371,8 +341,8 @@ class Checkers:
                 raise self.broken(machine.name, "its learner does not train at its pace")
 
     def mixed_since(self, since: float) -> None:
-        """Everybody, but for those who are left alone for something wrong, has mixed every fragment
-        with somebody after that moment, and all are in about the same round.
+        """Every node that is not in cooldown has mixed every fragment after `since`, and all nodes
+        are at most one round apart.
         """
         world = self.world
         for p in range(world.swarm.num_fragments):
@@ -389,8 +359,8 @@ class Checkers:
     def mixed_alike(
         self, since: float, until: float, one_sided_max: float, spread_max: float
     ) -> None:
-        """Both ends count an exchange or neither does: always between these times, in which nothing
-        fails any more, and nearly always before. So nobody drifts away.
+        """Both ends count an exchange or neither does: always in this fault-free period, and nearly
+        always before it. Therefore no node drifts away.
         """
         mixings = self.world.mixings
         if late := mixings.one_sided(since, until):
@@ -402,8 +372,8 @@ class Checkers:
             self.hold("swarm", promises.at_most(f"drifts, fragment {p}", spread, spread_max))
 
     def all_settled(self) -> None:
-        restless = [sight.name for sight in self.sights() if not sight.settled]
-        self.hold("swarm", f"{restless} do not settle" if restless else None)
+        unsettled = [sight.name for sight in self.sights() if not sight.settled]
+        self.hold("swarm", f"{unsettled} do not settle" if unsettled else None)
 
     def kept_pace(self, before: Sequence[Sight]) -> None:
         """No learner waited for anything since `before`."""
@@ -415,7 +385,7 @@ class Checkers:
             self.hold(machine.name, promises.kept_training(earlier, now, steps_min=due))
 
     def chain_of(self, head: Record | None) -> list[Record]:
-        """Newest first, down to version 1."""
+        """Returns the records from `head` down to version 1."""
         chain = []
         while head:
             chain.append(head)
@@ -423,9 +393,7 @@ class Checkers:
         return chain
 
     def ledgers_meet_lineages(self) -> None:
-        """What each living node calls merged is what the records from version 1 on say of it; the
-        records add up to `tokens_total`.
-        """
+        """Each running node's merged tokens match the records, which add up to `tokens_total`."""
         merged: Counter[PeerId] = Counter()
         for p in range(self.world.swarm.num_fragments):
             heads = [m.node.state.registers[p].chain for m in self.world.up if m.node]

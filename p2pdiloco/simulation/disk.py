@@ -1,6 +1,4 @@
-"""A disk that knows states and merges only by their digests; it survives a crash, and can be full
-or slow.
-"""
+"""A simulated disk that stores digests only. It survives a crash and can be full or slow."""
 
 import hashlib
 from collections.abc import Sequence
@@ -13,7 +11,7 @@ from p2pdiloco.protocol.lineage import RECORDS_KEPT, Chain, Record
 SNAPSHOT_EVERY = 4
 SNAPSHOTS_KEPT = 2
 WRITES_MAX = 64
-"""Writes that may wait for a slow disk; what comes on top is not written, as on a full one."""
+"""Length of a slow disk's queue. Further writes fail, as on a full disk."""
 
 
 def digest(*parts: object) -> str:
@@ -44,11 +42,10 @@ class Snapshot:
 
 @dataclass
 class FragmentLog:
-    """One fragment on disk: snapshots now and then, the merges since the oldest kept one, and the
-    records of older ones.
+    """One fragment on disk: periodic snapshots, the merges since the oldest, and older records.
 
-    It has a `gap` after something could not be written: the next write begins anew. The records of
-    merges that it `missed` are in memory until then.
+    A failed write leaves a `gap`, so the next write is a snapshot. Until then the `missed` records
+    stay in memory.
     """
 
     snapshots: list[Snapshot] = field(default_factory=list)
@@ -58,14 +55,14 @@ class FragmentLog:
     missed: dict[int, Record] = field(default_factory=dict)
 
     def miss(self, records: Sequence[Record]) -> None:
-        """The disk did not take these."""
+        """Notes that these records could not be written."""
         self.gap = True
         self.missed |= {record.version: record for record in records}
 
     def put_snapshot(
         self, state: State, vouching: Sequence[Record], following: Sequence[Record] = ()
     ) -> None:
-        """Begins anew from a snapshot: of what was here, what lies on its lineage stays."""
+        """Restarts the log from a snapshot, keeping the entries that lie on its lineage."""
         first = vouching[0].version if vouching else 0
         self.records = {v: r for v, r in (self.records | self.missed).items() if v < first}
         self.records |= {record.version: record for record in vouching}
@@ -90,20 +87,18 @@ class FragmentLog:
             self.merges = {v: r for v, r in self.merges.items() if v > oldest}
 
     def offered(self) -> tuple[SnapshotInfo, ...]:
-        """What this machine offers as a donor, newest first."""
-        return tuple(_info(snapshot) for snapshot in reversed(self.snapshots))
+        """Returns the snapshots that this machine offers as a donor, newest first."""
+        return tuple(SnapshotInfo(s.state.version, s.state.digest) for s in self.snapshots[::-1])
 
     def has_snapshot(self, snapshot: SnapshotInfo) -> bool:
-        return snapshot in map(_info, self.snapshots)
+        return snapshot in self.offered()
 
     def has_merge(self, record: Record) -> bool:
         held = self.merges.get(record.version)
         return held is not None and held.payload_digest == record.payload_digest
 
     def load(self) -> tuple[Chain, State] | None:
-        """What a restart begins with: all records that connect, and the newest state that they
-        lead to.
-        """
+        """Returns the connected records and the newest state that they lead to."""
         if not self.snapshots:
             return None
         newest = self.snapshots[-1]
@@ -126,14 +121,10 @@ class FragmentLog:
         return Chain(oldest.version - 1, oldest.parent, lineage[::-1][-RECORDS_KEPT:])
 
 
-def _info(snapshot: Snapshot) -> SnapshotInfo:
-    return SnapshotInfo(snapshot.state.version, snapshot.state.digest)
-
-
 @dataclass
 class Disk:
-    """`saved` is the node's last save, made into JSON and back at a restart. Writes take `write_s`
-    each, one after the other; `waiting` of them are not done, the last at `free_at`.
+    """`saved` is the node's last save, which a restart passes through JSON. Writes are serial and
+    take `write_s` each. `waiting` of them are pending, and the last ends at `free_at`.
     """
 
     fragments: list[FragmentLog]
@@ -149,7 +140,7 @@ class Disk:
         return cls([FragmentLog() for _ in range(num_fragments)], incarnation=incarnation)
 
     def power_lost(self) -> None:
-        """What waited to be written is gone."""
+        """Drops the pending writes."""
         self.waiting, self.free_at = 0, 0.0
         for log in self.fragments:
             log.forget_gap()

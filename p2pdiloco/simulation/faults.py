@@ -1,6 +1,4 @@
-"""What goes wrong, by name. Each fault begins at a moment and ends after a while; `schedule.py`
-draws them from the seed, and `lies.py` says what liars do.
-"""
+"""Faults that can be injected into a world. Misbehaving nodes are in `byzantine.py`."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -17,6 +15,11 @@ class Fault(Protocol):
     def duration_s(self) -> float: ...
     def begin(self, world: World) -> None: ...
     def end(self, world: World) -> None: ...
+
+
+class OneShot:
+    def end(self, world: World) -> None:
+        """There is nothing to undo: the nodes must recover by themselves."""
 
 
 # -------------------------------------------------------------------- processes
@@ -56,15 +59,12 @@ class Leave:
 
 
 @dataclass(frozen=True, slots=True)
-class LearnerDeath:
+class LearnerDeath(OneShot):
     name: PeerId
     duration_s: float = 0.0
 
     def begin(self, world: World) -> None:
         world.kill_learner(world.machines[self.name])
-
-    def end(self, world: World) -> None:
-        """The daemon itself starts it again."""
 
 
 @dataclass(slots=True)
@@ -87,7 +87,7 @@ class Stall:
 
 @dataclass(frozen=True, slots=True)
 class SlowMachine:
-    """Its owner plays a game."""
+    """Other load slows the machine's computations by `factor`."""
 
     name: PeerId
     duration_s: float
@@ -106,7 +106,7 @@ class SlowMachine:
 
 
 @dataclass(frozen=True, slots=True)
-class ClockJump:
+class ClockJump(OneShot):
     """The machine was suspended, and its clock counts that."""
 
     name: PeerId
@@ -115,9 +115,6 @@ class ClockJump:
 
     def begin(self, world: World) -> None:
         world.jump(world.machines[self.name], self.seconds)
-
-    def end(self, world: World) -> None:
-        """The clock stays where it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +156,7 @@ class SlowDisk:
 
 
 @dataclass(frozen=True, slots=True)
-class Rot:
+class Rot(OneShot):
     """A bit of a fragment's anchor flips in memory."""
 
     name: PeerId
@@ -170,9 +167,6 @@ class Rot:
         machine = world.machines[self.name]
         if machine.node and machine.replica[self.fragment]:
             machine.rotten.add(self.fragment)
-
-    def end(self, world: World) -> None:
-        """The node itself finds and mends it."""
 
 
 # -------------------------------------------------------------------- the network
@@ -195,23 +189,21 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class OneWay:
-    """What `senders` send does not reach `receivers`; the other way all is well. Everybody as
-    senders makes a receiver deaf, which still beats; everybody as receivers makes a sender mute.
-    """
+    """Drops traffic from `senders` to `receivers`. The reverse direction still works."""
 
     senders: tuple[PeerId, ...]
     receivers: tuple[PeerId, ...]
     duration_s: float
 
     def begin(self, world: World) -> None:
-        for sender, receiver in self._ways():
+        for sender, receiver in self._directions():
             world.network.block(sender, receiver)
 
     def end(self, world: World) -> None:
-        for sender, receiver in self._ways():
+        for sender, receiver in self._directions():
             world.network.unblock(sender, receiver)
 
-    def _ways(self) -> Iterator[tuple[PeerId, PeerId]]:
+    def _directions(self) -> Iterator[tuple[PeerId, PeerId]]:
         return ((s, r) for s in self.senders for r in self.receivers if s != r)
 
 

@@ -1,10 +1,10 @@
 """Goodput and uptime of a run under failures: the paper's table, beside what it published.
 
 *Goodput* is the share of the allocated chip time spent on inner steps that were finished. What does
-not count: stops, chips that are out of use, the step that a failure tears, and a learner's start
+not count: stops, chips that are out of use, the step that a failure aborts, and a learner's start
 and catching up. What does: every finished step, also one whose tokens a merge overwrote; how many
-tokens were merged is told apart. *Uptime* is the share of slots of `RESOLUTION_S` in which anybody
-trained; at every instant, `uptime_instant`.
+tokens were merged is reported separately. *Uptime* is the share of `RESOLUTION_S` slots in which
+any learner trained; `uptime_instant` counts every pause, however short.
 
 Data parallel comes from the failure process alone (`goodput_parallel.py`), the decoupled rows from
 the production protocol under it (`goodput_decoupled.py`).
@@ -44,9 +44,7 @@ PUBLISHED: dict[tuple[str, int], int] = {
     }.items()
     for chips, percent in zip(CHIPS, percents, strict=True)
 }
-"""Decoupled DiLoCo, Table 1 (1.7 in our notes): goodput in percent at one interruption per chip and
-year.
-"""
+"""Decoupled DiLoCo, Table 1: goodput in percent at one interruption per chip and year."""
 FAILURES_PER_SEED = 10_000
 CHIPS_MAX = 1_000_000_000
 LEARNERS_MAX = 64
@@ -70,7 +68,7 @@ class Cell:
     uptime_instant: float
     published: float | None
     merging: Merging | None
-    """Of the decoupled rows: sums over the seeds, and the mean efficiency."""
+    """Only decoupled rows have this: sums over the seeds, and the mean efficiency."""
 
     @property
     def difference(self) -> float | None:
@@ -132,59 +130,48 @@ class _Sample:
 def run_table(
     question: Question, begin: Callable[[str, int], None] = lambda row, chips: None
 ) -> Iterator[Cell]:
-    """Row by row; `begin` is told what is being simulated."""
-    for row, sample in _rows(question):
+    """Yields the cells row by row, and calls `begin` before simulating each."""
+    cluster = question.cluster
+    for row, learners in zip(question.rows, (1, 1, *question.learners), strict=True):
         for chips in question.chips:
             begin(row, chips)
-            samples = [sample(chips, seed) for seed in range(question.seeds)]
-            yield _cell(question.cluster, row, chips, samples)
+            samples = [_run(cluster, row, learners, chips, seed) for seed in range(question.seeds)]
+            yield _cell(cluster, row, chips, samples)
 
 
-def _rows(question: Question) -> Iterator[tuple[str, Callable[[int, int], _Sample]]]:
-    cluster = question.cluster
-
-    def span_s(chips: int) -> float:
-        return FAILURES_PER_SEED * cluster.interruption_s / chips
-
-    def parallel(kind: str, chips: int, seed: int) -> _Sample:
-        make = rigid_runs if kind == RIGID else elastic_runs
-        rng = random.Random(f"{kind} {chips} {seed}")
-        job = [window(make(cluster, chips, rng), 0.0, span_s(chips))]
-        return _Sample(
-            goodput(job, span_s(chips), cluster.step_s),
-            uptime(job, span_s(chips), RESOLUTION_S),
-            uptime(job, span_s(chips), 0.0),
-        )
-
-    def decoupled(learners: int, chips: int, seed: int) -> _Sample:
-        got = run_decoupled(cluster, chips, learners, span_s(chips), seed)
+def _run(cluster: Cluster, row: str, learners: int, chips: int, seed: int) -> _Sample:
+    span_s = FAILURES_PER_SEED * cluster.interruption_s / chips
+    if row not in (RIGID, ELASTIC):
+        got = run_decoupled(cluster, chips, learners, span_s, seed)
         return _Sample(got.goodput, got.uptime, got.uptime_instant, got.merging)
-
-    for kind in (RIGID, ELASTIC):
-        yield kind, lambda chips, seed, kind=kind: parallel(kind, chips, seed)  # type: ignore[misc]
-    for m in question.learners:
-        yield f"M={m}", lambda chips, seed, m=m: decoupled(m, chips, seed)  # type: ignore[misc]
+    runs = rigid_runs if row == RIGID else elastic_runs
+    job = [window(runs(cluster, chips, random.Random(f"{row} {chips} {seed}")), 0.0, span_s)]
+    return _Sample(
+        goodput(job, span_s, cluster.step_s),
+        uptime(job, span_s, RESOLUTION_S),
+        uptime(job, span_s, 0.0),
+    )
 
 
 def _cell(cluster: Cluster, row: str, chips: int, samples: Sequence[_Sample]) -> Cell:
     shares = [sample.goodput for sample in samples]
     published = PUBLISHED.get((row, chips)) if cluster == Cluster() else None
     half = half_width(shares)
-    middle = fmean(shares)
+    mean = fmean(shares)
     return Cell(
         row=row,
         chips=chips,
-        goodput=middle,
-        low=None if half is None else max(0.0, middle - half),
-        high=None if half is None else min(1.0, middle + half),
+        goodput=mean,
+        low=None if half is None else max(0.0, mean - half),
+        high=None if half is None else min(1.0, mean + half),
         uptime=fmean(sample.uptime for sample in samples),
         uptime_instant=fmean(sample.uptime_instant for sample in samples),
         published=None if published is None else published / 100,
-        merging=_together([sample.merging for sample in samples if sample.merging]),
+        merging=_combine([sample.merging for sample in samples if sample.merging]),
     )
 
 
-def _together(seeds: Sequence[Merging]) -> Merging | None:
+def _combine(seeds: Sequence[Merging]) -> Merging | None:
     if not seeds:
         return None
     return Merging(
@@ -205,7 +192,7 @@ NORMAL_95 = 1.96
 
 
 def half_width(samples: Sequence[float]) -> float | None:
-    """Of the 95 % interval of the mean; None for one sample."""
+    """Returns the half-width of the mean's 95 % confidence interval, or None for one sample."""
     freedom = len(samples) - 1
     if freedom < 1:
         return None

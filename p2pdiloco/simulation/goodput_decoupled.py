@@ -1,22 +1,19 @@
 """M learners under failures, merging by the production protocol.
 
-Each learner is an elastic job with a share of the chips (`goodput_parallel.elastic_runs`) and one
-machine of the `World`: when its job stops, its node is killed; when the job can go on, its node has
-started from its disk, and catches up from its peers, while the others go on merging whoever is
-there.
-The World's checkers look at every event: a learner that waited for anything would end the run with
-`PromiseBroken`.
+Each learner is an elastic job with a share of the chips, and one machine of the `World`. When its
+job stops, its node is killed; it then restarts from disk and catches up while the others keep
+merging. A learner that blocks ends the run with `PromiseBroken`.
 
-The protocol code is not fast enough for the thousands of failures that a narrow interval needs, so
-a cell has two factors: the share of time that failures leave to M independent learners, from a long
-run of the failure process alone, and the *efficiency*: what the protocol made of that time in a
-window of the World, where catching up and torn steps are the loss. Goodput is their
-product.
+The protocol code is too slow for the thousands of failures that a narrow interval needs. Goodput is
+therefore the product of two factors: the share of time that failures leave to M independent
+learners, from a long run of the failure process alone, and the protocol's *efficiency* in a short
+window of the World, where catch-ups and aborted steps are the loss.
 """
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from p2pdiloco.simulation.goodput_failures import Cluster
 from p2pdiloco.simulation.goodput_parallel import (
@@ -29,12 +26,13 @@ from p2pdiloco.simulation.goodput_parallel import (
 )
 from p2pdiloco.simulation.learner import LEARNER_START_S
 from p2pdiloco.simulation.machine import Machine
-from p2pdiloco.simulation.world import Swarm, World
+from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.world import World
 
 LEAD_S = 20.0
-"""Everybody starts and has the genesis weights, before the first failure."""
+"""Warm-up before the first failure, in which all nodes start and fetch the genesis weights."""
 WINDOW_LEARNER_STEPS = 1200
-"""The window of a World in steps of all its learners together, but `WINDOW_STEPS_MIN` of each."""
+"""Window length in steps, summed over the learners. Each takes at least `WINDOW_STEPS_MIN`."""
 WINDOW_STEPS_MIN = 100
 INNER_STEPS = 24
 """H of the paper."""
@@ -42,6 +40,12 @@ NUM_FRAGMENTS = 6
 """P of our run spec; the paper has 24. Fewer merges, each of more, cost the simulator less."""
 OVERLAP_STEPS = 2
 LOOK_EVERY_S = 0.5
+PAPER_SWARM = Swarm(
+    num_machines=8,
+    num_fragments=NUM_FRAGMENTS,
+    inner_steps=INNER_STEPS,
+    overlap_steps=OVERLAP_STEPS,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,15 +54,15 @@ class Merging:
 
     window_s: float
     efficiency: float
-    """Steps taken, of those that fitted into the time that failures left."""
+    """Steps taken, as a share of those that fit into the time that failures left."""
     num_merges: int
     num_contributions: int
     num_forks: int
     merged_tokens: int
     processed_tokens: int
-    """Both as the ledgers of the nodes that were up at the end say."""
+    """Both counts come from the ledgers of the nodes that were up at the end."""
     longest_pause_s: float
-    """In which nobody finished a step."""
+    """Longest time in which no learner finished a step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +72,7 @@ class Decoupled:
     goodput: float
     uptime: float
     uptime_instant: float
-    """Of all learners at every instant, however short the pause."""
+    """Uptime that counts every pause, however short."""
     merging: Merging
 
 
@@ -94,36 +98,28 @@ def merge_under_failures(cluster: Cluster, num_chips: int, num_learners: int, se
     window_s = cluster.step_s * max(WINDOW_STEPS_MIN, WINDOW_LEARNER_STEPS / num_learners)
     rng = random.Random(f"window {seed}")
     settled_s = 2 * (cluster.return_s + cluster.standby_s)
-    jobs = [
-        window(
-            elastic_runs(cluster, num_chips / num_learners, rng), settled_s, settled_s + window_s
-        )
-        for _ in range(num_learners)
-    ]
-    swarm = Swarm(
+    endless = (elastic_runs(cluster, num_chips / num_learners, rng) for _ in range(num_learners))
+    jobs = [window(each, settled_s, settled_s + window_s) for each in endless]
+    swarm = replace(
+        PAPER_SWARM,
         num_machines=num_learners,
-        num_fragments=NUM_FRAGMENTS,
-        inner_steps=INNER_STEPS,
-        overlap_steps=OVERLAP_STEPS,
         step_s=cluster.step_s,
         step_spread=cluster.step_spread,
     )
     world = World(seed, swarm)
     world.start_all()
     world.run(until=LEAD_S)
-    watch = _Watch(world)
+    meter = _Meter(world)
     for machine, runs in zip(world.machines.values(), jobs, strict=True):
         _schedule(world, machine, runs, LEAD_S - settled_s, LEAD_S + window_s)
     world.run(until=LEAD_S + window_s)
-    return watch.result(window_s, stepping_s(jobs))
+    return meter.result(window_s, stepping_s(jobs))
 
 
 def _schedule(
     world: World, machine: Machine, runs: Sequence[Run], shift_s: float, end: float
 ) -> None:
-    """Kills and starts the node as its chips dictate; its learner's process starts within the
-    stop.
-    """
+    """Kills and starts the node along with its job. The learner's startup overlaps the stop."""
 
     def begin(speed: float) -> None:
         machine.learner.slowdown = 1 / speed
@@ -135,14 +131,14 @@ def _schedule(
     for run in runs:
         if run.speed > 0:
             ready_s = max(stopped_s, run.start + shift_s - LEARNER_START_S)
-            world.at(ready_s, lambda speed=run.speed: begin(speed))  # type: ignore[misc]
+            world.at(ready_s, partial(begin, run.speed))
         stopped_s = run.end + shift_s
         if stopped_s < end:
             world.at(stopped_s, lambda: world.crash(machine))
 
 
-class _Watch:
-    """Counts from now on."""
+class _Meter:
+    """Measures steps, merges and pauses from its creation on."""
 
     def __init__(self, world: World):
         self.world = world
@@ -151,19 +147,19 @@ class _Watch:
         self._forks = world.checkers.forks
         self._since = world.now
         self._longest_s = 0.0
-        self._look()
+        self._sample()
 
     def _worked_s(self) -> float:
         """Time of the finished steps of all learners, with all their chips."""
         learners = [machine.learner for machine in self.world.machines.values()]
         return sum(learner.steps_total * learner.step_s for learner in learners)
 
-    def _look(self) -> None:
+    def _sample(self) -> None:
         world, worked_s = self.world, self._worked_s()
         if worked_s > self._seen_s:
             self._seen_s, self._since = worked_s, world.now
         self._longest_s = max(self._longest_s, world.now - self._since)
-        world.at(world.now + LOOK_EVERY_S, self._look)
+        world.at(world.now + LOOK_EVERY_S, self._sample)
 
     def result(self, window_s: float, possible_s: float) -> Merging:
         world = self.world

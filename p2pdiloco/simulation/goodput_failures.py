@@ -1,11 +1,11 @@
 """Chips that fail and return, and how long everything takes.
 
 Chips fail independently, each once per `interruption_s` in the mean, so a cluster of N chips sees a
-Poisson process of rate N / interruption_s (Decoupled DiLoCo 1.7 in our notes: MTBF = MTBI / N).
+Poisson process of rate N / interruption_s (Decoupled DiLoCo: MTBF = MTBI / N).
 Delays are exponentiated-Weibull, as the paper says; it prints neither means nor shapes. The means
 below were calibrated once against its Table 1, all rows together, see
 `benchmarks/results/goodput.md`; the shapes are ours and hardly matter, since goodput depends on the
-means alone wherever a failure during a stop is taken in by that stop.
+means alone wherever a failure during a stop is absorbed by that stop.
 """
 
 import heapq
@@ -20,7 +20,7 @@ YEAR_S = 365.25 * 24 * 3600
 DELAY_SHAPE = 1.5
 """Exponent of the Weibull distribution; 1 would be memoryless."""
 DELAY_POWER = 2
-"""Of the distribution function: no delay is very short. An integer, for the mean's closed form."""
+"""Power of the CDF, which makes very short delays rare. An integer, for a closed-form mean."""
 
 
 def delay_s(mean_s: float, rng: random.Random) -> float:
@@ -44,10 +44,7 @@ _UNIT_MEAN = _unit_mean()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
-    """What fails and how long it takes to go on; the same values for every row of the table.
-
-    Raises UserError for values that mean nothing.
-    """
+    """Failure rates and recovery times, shared by all rows. Invalid values raise UserError."""
 
     interruption_s: float = YEAR_S
     """Mean time between interruptions of one chip: a year in the paper."""
@@ -61,9 +58,7 @@ class Cluster:
     it, and a rigid one hands it back.
     """
     scale_down_s: float = 18.0
-    """Mean stop of an elastic job after a failure: it notices, and goes on with the other slices,
-    which hold the whole state.
-    """
+    """Mean stop of an elastic job after a failure. The other slices hold the whole state."""
     scale_up_s: float = 14.0
     """Mean stop of an elastic job that takes returned slices in."""
     restart_s: float = 66.0
@@ -116,14 +111,14 @@ class Failures:
         return self._returns[0] if self._returns else math.inf
 
     def fail(self) -> float:
-        """The next failure happens; returns when that was."""
+        """Applies the next failure and returns its time."""
         now = self.next_s
         heapq.heappush(self._returns, now + delay_s(self._cluster.return_s, self._rng))
         self.next_s = now + self._rng.expovariate(self._rate)
         return now
 
     def take_return(self) -> float:
-        """The slice that works again first; returns when."""
+        """Takes the next slice to recover and returns its recovery time."""
         return heapq.heappop(self._returns)
 
     def returned_until(self, when: float) -> int:
@@ -143,7 +138,7 @@ class Standby:
         self._since: deque[float] = deque()
 
     def take(self, now: float) -> bool:
-        """Whether one stands by, which is then taken."""
+        """Takes a standby slice, and returns whether there was one."""
         while self._failures.next_return_s <= now:
             self._since.append(self._failures.take_return())
         while self._since and self._since[0] < now - self._standby_s:

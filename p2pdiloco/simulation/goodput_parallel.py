@@ -1,16 +1,15 @@
-"""Data parallel under failures: when it runs, when it stands, and at what speed it runs.
+"""Data parallel under failures: when a job runs, and at what speed.
 
 *Rigid*: a failure stops everybody until the failed slice is replaced and all chips have started
 anew. *Elastic*: a failure stops everybody for a short while, then training goes on with the slices
 that are left; those that return are taken in later. Both keep the state in the memory of the slices
 that are left, so a failure costs the step under way and the stop, no checkpoint is read. A failure
-during a stop is taken in by that stop.
+during a stop is absorbed by that stop.
 
 A learner of Decoupled DiLoCo is an elastic job with a share of the chips, so `elastic_runs` is what
 its swarm is made of as well (`goodput_decoupled.py`).
 """
 
-import heapq
 import itertools
 import math
 import random
@@ -34,7 +33,7 @@ class Run:
     """Whether a failure ended it, in the middle of a step."""
 
     def useful_s(self, step_s: float) -> float:
-        """Time of the same steps with all chips, without the step that a failure tore."""
+        """Returns the equivalent time on all chips, less the step that a failure aborted."""
         full_s = (self.end - self.start) * self.speed
         return math.floor(full_s / step_s) * step_s if self.torn else full_s
 
@@ -46,7 +45,7 @@ class Run:
 
 
 def elastic_runs(cluster: Cluster, num_chips: float, rng: random.Random) -> Iterator[Run]:
-    """For ever, ascending; the gaps are the stops."""
+    """Yields runs endlessly, in time order. The gaps between them are the stops."""
     failures = Failures(cluster, num_chips, rng)
     num_slices = max(1.0, num_chips / cluster.slice_chips)
     start, num_out = 0.0, 0
@@ -70,7 +69,7 @@ def _until_stop(failures: Failures, standby_s: float) -> tuple[int, bool, float]
 
 
 def rigid_runs(cluster: Cluster, num_chips: float, rng: random.Random) -> Iterator[Run]:
-    """For ever, ascending; the gaps are the stops."""
+    """Yields runs endlessly, in time order. The gaps between them are the stops."""
     failures = Failures(cluster, num_chips, rng)
     standby = Standby(failures, cluster.standby_s)
     start = 0.0
@@ -84,7 +83,7 @@ def rigid_runs(cluster: Cluster, num_chips: float, rng: random.Random) -> Iterat
 
 
 def window(runs: Iterable[Run], start: float, end: float) -> list[Run]:
-    """What of the runs lies in a window."""
+    """Clips the runs to a window."""
     reach = itertools.takewhile(lambda run: run.start < end, runs)
     return [run.within(start, end) for run in reach if run.end > start]
 
@@ -101,16 +100,10 @@ def stepping_s(jobs: Sequence[Sequence[Run]]) -> float:
 
 
 def uptime(jobs: Sequence[Sequence[Run]], span_s: float, resolution_s: float) -> float:
-    """Share of the time without pauses in which no job trains; of each pause, `resolution_s` is
-    forgiven.
-    """
-    merged = heapq.merge(*([run for run in runs if run.speed > 0] for runs in jobs), key=_start)
+    """Returns the share of time in which any job trains, ignoring `resolution_s` per pause."""
+    running = (run for runs in jobs for run in runs if run.speed > 0)
     down_s, up_to = 0.0, 0.0
-    for run in merged:
+    for run in sorted(running, key=lambda run: run.start):
         down_s += max(0.0, run.start - up_to - resolution_s)
         up_to = max(up_to, run.end)
     return 1 - (down_s + max(0.0, span_s - up_to - resolution_s)) / span_s
-
-
-def _start(run: Run) -> float:
-    return run.start

@@ -1,16 +1,16 @@
-"""What the paper does not have: volunteers at home, and no central syncer.
+"""Goodput of volunteers at home without a central synchronizer, which the paper does not cover.
 
-N people own a machine each; it is on for hours and off for hours, heavy-tailed; some close the lid
-(kill), some stop it properly. All nodes run the production protocol in the `World`, over home links
-(`network.HOME_LINKS`: 10 to 40 Mbit/s up, half of them behind routers that nobody can dial). Who
-comes fetches what it lacks over its downlink; the synchronizer is one of them.
+Each machine is on and off for heavy-tailed periods of hours, and is either killed or stopped
+gracefully. All run the production protocol over `network.HOME_LINKS` (10 to 40 Mbit/s up, half
+behind NATs). A joining node downloads what it lacks, and the synchronizer is one of the nodes.
 """
 
 import math
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import fmean, median
 
 from p2pdiloco.protocol.ids import PeerId
@@ -19,17 +19,18 @@ from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.simulation.goodput_parallel import RESOLUTION_S
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.network import HOME_LINKS
-from p2pdiloco.simulation.world import Swarm, World
+from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.world import World
 
 SESSION_S = 3 * 3600.0
 ABSENCE_S = 6 * 3600.0
 """Means of how long a machine is on and off."""
 SESSION_SHAPE = 0.7
-"""Of their Weibull distributions; below 1: most sessions are short, a few last for days."""
+"""Weibull shape of both periods. Below 1, most sessions are short and a few last for days."""
 PAST_S = 14 * 24 * 3600.0
-"""Sessions are drawn from so long ago, that whoever is on at the beginning is usual."""
+"""Sessions are drawn from this far back, so that the run starts in the steady state."""
 LID_SHARE = 0.5
-"""Of sessions that end without goodbye."""
+"""Share of sessions that end with a kill, as when a laptop is closed."""
 PARAMETERS = 10_700_000
 """The run spec's preset `small`."""
 STEP_S = 10.0
@@ -38,14 +39,12 @@ INNER_STEPS = 24
 NUM_FRAGMENTS = 6
 OVERLAP_STEPS = 2
 LEAD_S = 600.0
-"""The swarm runs for so long before anything is counted."""
+"""Warm-up before the measurement begins."""
 
 
 @dataclass(frozen=True, slots=True)
 class Volunteers:
-    """Shares are of the time that the nodes were online, from the end of the lead on; 0 where that
-    was none.
-    """
+    """Shares are relative to the nodes' online time after the warm-up, or 0 if there was none."""
 
     num_volunteers: int
     hours: float
@@ -81,11 +80,11 @@ def run_volunteers(num_volunteers: int, hours: float, seed: int) -> Volunteers:
         state_bytes=8 * PARAMETERS // NUM_FRAGMENTS,
     )
     world = World(seed, swarm)
-    house = _House(world, LEAD_S + hours * 3600)
+    population = _Population(world, LEAD_S + hours * 3600)
     world.run(until=LEAD_S)
-    house.count_from_now()
-    world.run(until=house.end)
-    return house.result()
+    population.count_from_now()
+    world.run(until=population.end)
+    return population.result()
 
 
 def sessions(rng: random.Random, end: float) -> Iterator[tuple[float, float]]:
@@ -93,18 +92,18 @@ def sessions(rng: random.Random, end: float) -> Iterator[tuple[float, float]]:
     usual = SESSION_S + ABSENCE_S
     now = -PAST_S - rng.uniform(0, usual)
     while now < end:
-        off = now + _stretch(rng, SESSION_S)
+        off = now + _draw_duration(rng, SESSION_S)
         if off > 0:
             yield max(now, 0.0), min(off, end)
-        now = off + _stretch(rng, ABSENCE_S)
+        now = off + _draw_duration(rng, ABSENCE_S)
 
 
-def _stretch(rng: random.Random, mean_s: float) -> float:
+def _draw_duration(rng: random.Random, mean_s: float) -> float:
     return rng.weibullvariate(mean_s / math.gamma(1 + 1 / SESSION_SHAPE), SESSION_SHAPE)
 
 
-class _House:
-    """Everybody's sessions, and what is counted of them."""
+class _Population:
+    """Schedules the sessions of all volunteers and collects their statistics."""
 
     def __init__(self, world: World, end: float):
         self.world, self.end = world, end
@@ -114,15 +113,15 @@ class _House:
         self._online: dict[PeerId, list[tuple[float, float]]] = {}
         self._totals: dict[PeerId, Totals] = {}
         self._slots = self._slots_up = 0
-        self._looks_online = self._looks_stepping = 0
+        self._samples_online = self._samples_stepping = 0
         for machine in world.machines.values():
             rng = random.Random(f"sessions {world.seed} {machine.name}")
             self._online[machine.name] = list(sessions(rng, end))
             for on, off in self._online[machine.name]:
-                world.at(on, lambda m=machine: self._begin(m))  # type: ignore[misc]
+                world.at(on, partial(self._begin, machine))
                 if off < end:
                     leave = world.crash if rng.random() < LID_SHARE else world.leave
-                    world.at(off, lambda m=machine, leave=leave: self._stop(m, leave))  # type: ignore[misc]
+                    world.at(off, partial(self._stop, machine, leave))
 
     def _begin(self, machine: Machine) -> None:
         self.joins += 1
@@ -137,15 +136,15 @@ class _House:
         world = self.world
         self._since, self.joins = world.now, 0
         self._records = set(world.records)
-        self._look()
+        self._sample()
 
-    def _look(self) -> None:
+    def _sample(self) -> None:
         stepping = [machine.learner.stepping for machine in self.world.up]
         self._slots += 1
         self._slots_up += any(stepping)
-        self._looks_online += len(stepping)
-        self._looks_stepping += sum(stepping)
-        self.world.at(self.world.now + RESOLUTION_S, self._look)
+        self._samples_online += len(stepping)
+        self._samples_stepping += sum(stepping)
+        self.world.at(self.world.now + RESOLUTION_S, self._sample)
 
     def result(self) -> Volunteers:
         world, hours = self.world, (self.end - self._since) / 3600
@@ -159,7 +158,7 @@ class _House:
             hours=hours,
             online=total_s / (self.end - self._since),
             joins=self.joins,
-            computing=self._looks_stepping / max(1, self._looks_online),
+            computing=self._samples_stepping / max(1, self._samples_online),
             merged=sum(merged_s.values()) / total_s if total_s else 0.0,
             merged_median=median(shares) if shares else 0.0,
             uptime=self._slots_up / self._slots,
@@ -172,17 +171,17 @@ class _House:
     def _online_s(self, name: PeerId) -> float:
         return sum(max(0.0, off - max(on, self._since)) for on, off in self._online[name])
 
-    def _merged_s(self, merges: Sequence[Record]) -> Counter[PeerId]:
+    def _merged_s(self, merges: Sequence[Record]) -> dict[PeerId, float]:
         """Time of the steps in the records, a step counting once in each fragment."""
-        merged_s: Counter[PeerId] = Counter()
+        merged_s: dict[PeerId, float] = defaultdict(float)
         for record in merges:
             for part in record.contributors:
                 step_s = self.world.machines[part.peer].learner.step_s
-                merged_s[part.peer] += part.steps * step_s / NUM_FRAGMENTS  # type: ignore[assignment]
+                merged_s[part.peer] += part.steps * step_s / NUM_FRAGMENTS
         return merged_s
 
     def _fates(self) -> dict[str, float]:
-        """What is pending with a machine that is off was lost with its session."""
+        """Returns token shares by outcome. Pending tokens of an offline machine count as lost."""
         world = self.world
         fates: Counter[str] = Counter()
         for name, machine in world.machines.items():

@@ -1,39 +1,29 @@
-"""What a node asks of others, carried out over the network: outer gradients are pulled and merged,
-records fetched, states and merges caught up with, chunk by chunk, from whoever has them.
-"""
-
-from __future__ import annotations
+"""Simulates the actions that move data: pulls, merges, record fetches and chunked catch-ups."""
 
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.simulation.disk import State, digest, genesis_digest
 from p2pdiloco.simulation.machine import Contribution, Machine
-
-if TYPE_CHECKING:
-    from p2pdiloco.simulation.world import World
+from p2pdiloco.simulation.runtime import STALL_S, Runtime
 
 GENESIS_DONOR = PeerId("genesis-donor")
 MERGE_S = 0.05
 APPLY_S = 0.02
-STALL_S = 1.0
-"""A stream to a peer that does not answer is given up after this."""
 CHUNK_BYTES = 1 << 20
 CHUNKS_MAX = 10
-"""Pieces in which a body travels; each can come from another donor. Large bodies have larger
-pieces here, so that a simulated one costs no more."""
+"""Chunks per body, each from any donor. Larger bodies get larger chunks, to bound the events."""
 DONORS_AT_ONCE = 4
-"""A body of several chunks comes from so many donors, those who are quick giving more of it."""
+"""Donors that share the chunks of one body. Faster ones serve more of them."""
 
 
 @dataclass(slots=True)
 class Transfer:
-    """A CatchUp under way: items are fetched in chunks, each from one of the first `donors`: those
-    that have not failed with the current item. `liars` gave chunks of it.
+    """A CatchUp in progress. `donors` have not failed on the current item, and `liars` have sent
+    invalid chunks of it.
     """
 
     catch_up: actions.CatchUp
@@ -43,7 +33,7 @@ class Transfer:
     liars: set[PeerId] = field(default_factory=set)
 
     def next_item(self) -> bool:
-        """Whether there is one."""
+        """Advances to the next item and returns whether there is one."""
         self.item, self.donors = self.item + 1, list(self.catch_up.donors)
         return self.item < self.num_items
 
@@ -52,7 +42,7 @@ class Transfer:
         return len(self.catch_up.records) + (self.catch_up.snapshot is not None)
 
     def record(self) -> Record | None:
-        """What the current item is: a merge, or None for the snapshot."""
+        """Returns the record of the current item, or None if it is the snapshot."""
         index = self.item - (self.catch_up.snapshot is not None)
         return self.catch_up.records[index] if index >= 0 else None
 
@@ -61,7 +51,7 @@ def num_chunks(num_bytes: int) -> int:
     return min(-(-num_bytes // CHUNK_BYTES), CHUNKS_MAX)
 
 
-def _has(machine: Machine, transfer: Transfer) -> bool:
+def _has_item(machine: Machine, transfer: Transfer) -> bool:
     """Whether the machine has the current item, in memory or on disk."""
     if record := transfer.record():
         return machine.has_merge(record)
@@ -71,24 +61,22 @@ def _has(machine: Machine, transfer: Transfer) -> bool:
 
 
 class ActionHandlers:
-    def __init__(self, world: World):
+    def __init__(self, world: Runtime):
         self.world = world
         self.refused_bytes: Counter[str] = Counter()
         self.copies: dict[str, float] = {}
         """Payload digest -> copies of it that the machine which made it has served."""
 
     def reaches(self, machine: Machine, peer: PeerId) -> Machine | None:
-        other = self.world.machines.get(peer)
-        usable = other and other.answers and self.world.network.connected(machine.name, peer)
-        return other if usable else None
+        return self.world.reaches(machine, peer)
 
     # ---------------------------------------------------------------- rounds
 
     def shelve(
         self, machine: Machine, round_id: RoundId, base: str, steps: int, tokens: int
     ) -> None:
-        """A snapshot of the learner was encoded against the anchor: it lies ready to be pulled."""
-        if self._is_rotten(machine, round_id.fragment):
+        """Makes an encoded outer gradient available for the synchronizer to pull."""
+        if self._detect_corruption(machine, round_id.fragment):
             failed = events.ContributionFailed(round_id, "the anchor is damaged")
             self.world.handle(machine, failed)
             return
@@ -99,13 +87,8 @@ class ActionHandlers:
         self.world.handle(machine, answer)
 
     def pull(self, machine: Machine, round_id: RoundId, peer: PeerId) -> None:
-        world = self.world
         machine.pulled.setdefault(round_id, {})
-        delay_s = STALL_S
-        if self.reaches(machine, peer):
-            arrives = world.network.carry(peer, machine.name, world.swarm.payload_bytes, world.now)
-            delay_s = arrives - world.now
-        world.soon(machine, delay_s, lambda: self._pull_ends(machine, round_id, peer))
+        self.world.download(machine, peer, lambda: self._pull_ends(machine, round_id, peer))
 
     def _pull_ends(self, machine: Machine, round_id: RoundId, peer: PeerId) -> None:
         other = self.reaches(machine, peer)
@@ -116,8 +99,7 @@ class ActionHandlers:
             reason = "no such contribution" if other else "unreachable"
             answer = events.PullFailed(round_id, peer, reason)
         elif other is not machine and (not wanted or wanted.synchronizer != machine.name):
-            reason = "it is not for this synchronizer"
-            answer = events.PullFailed(round_id, peer, reason)
+            answer = events.PullFailed(round_id, peer, "it is not for this synchronizer")
         elif other.lying and other is not machine:
             self.refused_bytes[peer] += 1
             answer = events.PullFailed(round_id, peer, "values that are not finite", hostile=True)
@@ -128,8 +110,7 @@ class ActionHandlers:
         self.world.handle(machine, answer)
 
     def merge(self, machine: Machine, round_id: RoundId, parts: tuple[Contributor, ...]) -> None:
-        merge_s = MERGE_S * machine.slowdown
-        self.world.soon(machine, merge_s, lambda: self._merged(machine, round_id, parts))
+        self.world.compute(machine, MERGE_S, lambda: self._merged(machine, round_id, parts))
 
     def _merged(self, machine: Machine, round_id: RoundId, parts: tuple[Contributor, ...]) -> None:
         world = self.world
@@ -139,18 +120,17 @@ class ActionHandlers:
         if state is None or state.version != round_id.version - 1:
             world.handle(machine, events.MergeFailed(round_id, "the replica has moved on"))
             return
-        if self._is_rotten(machine, round_id.fragment):
+        if self._detect_corruption(machine, round_id.fragment):
             world.handle(machine, events.MergeFailed(round_id, "the anchor is damaged"))
             return
-        merged = [pulled[part.peer] for part in parts]
-        world.checkers.merging(machine, state, merged, parts)
-        payload = digest("payload", [contribution.digest for contribution in merged])
+        world.check_merge(machine, round_id, parts)
+        payload = digest("payload", [pulled[part.peer].digest for part in parts])
         machine.merged[round_id] = after = state.apply(payload)
         num_bytes = world.swarm.payload_bytes
         world.handle(machine, events.RoundMerged(round_id, payload, num_bytes, after.digest))
 
-    def _is_rotten(self, machine: Machine, fragment: int) -> bool:
-        """Before anything is built upon a state, it is looked at; the node is told."""
+    def _detect_corruption(self, machine: Machine, fragment: int) -> bool:
+        """Checks a state before it is used, and reports corruption to the node."""
         state = machine.replica[fragment]
         if fragment in machine.rotten and state:
             self.world.handle(machine, events.StateDamaged(fragment, state.version))
@@ -158,7 +138,6 @@ class ActionHandlers:
 
     def commit(self, machine: Machine, record: Record) -> None:
         round_id = RoundId(record.fragment, record.version, record.term, record.attempt)
-        self.world.checkers.committing(machine, record)
         self.world.records[record.digest] = record
         self._put(machine, record, machine.merged.pop(round_id))
         machine.pulled.pop(round_id, None)
@@ -206,28 +185,23 @@ class ActionHandlers:
 
     def _next_chunk(self, machine: Machine, transfer: Transfer) -> None:
         world = self.world
-        if _has(machine, transfer):
-            apply_s = APPLY_S * machine.slowdown
-            world.soon(machine, apply_s, lambda: self._item_arrives(machine, transfer))
+        if _has_item(machine, transfer):
+            world.compute(machine, APPLY_S, lambda: self._item_arrives(machine, transfer))
             return
         if not transfer.donors:
-            self._fails(machine, transfer, "no donor has what is needed")
+            self._fail(machine, transfer, "no donor has what is needed")
             return
-        donor = self._quickest(transfer)
-        has = self._holds(machine, donor, transfer)
-        if has is None:
-            world.soon(machine, STALL_S, lambda: self._donor_fails(machine, transfer, donor))
-        elif not has:
-            refused_s = world.network.round_trip_s(machine.name, donor)
-            world.soon(machine, refused_s, lambda: self._donor_fails(machine, transfer, donor))
+        donor = self._fastest_donor(transfer)
+        has = self._donor_has_item(machine, donor, transfer)
+        if not has:
+            delay_s = STALL_S if has is None else world.network.round_trip_s(machine.name, donor)
+            world.soon(machine, delay_s, lambda: self._donor_fails(machine, transfer, donor))
         else:
             chunk_s = self._carry_chunk(machine, donor, transfer)
             world.soon(machine, chunk_s, lambda: self._chunk_ends(machine, transfer, donor))
 
-    def _quickest(self, transfer: Transfer) -> PeerId:
-        """Of the donors that are asked at once, the one that is through with the next chunk first;
-        the first of them all if there is but one chunk.
-        """
+    def _fastest_donor(self, transfer: Transfer) -> PeerId:
+        """Picks the donor that would finish the next chunk first; for one chunk, the first."""
         world, at_once = self.world, transfer.donors[:DONORS_AT_ONCE]
         if num_chunks(self._num_bytes(transfer)) == 1:
             return at_once[0]
@@ -255,16 +229,16 @@ class ActionHandlers:
         transfer.donors.remove(donor)
         self._next_chunk(machine, transfer)
 
-    def _holds(self, machine: Machine, donor: PeerId, transfer: Transfer) -> bool | None:
+    def _donor_has_item(self, machine: Machine, donor: PeerId, transfer: Transfer) -> bool | None:
         """Whether the donor has the current item; None when it cannot be reached."""
         if donor == GENESIS_DONOR:
             snapshot = transfer.catch_up.snapshot
             return transfer.record() is None and snapshot is not None and snapshot.version == 0
         other = self.reaches(machine, donor)
-        return _has(other, transfer) if other else None
+        return _has_item(other, transfer) if other else None
 
     def _chunk_ends(self, machine: Machine, transfer: Transfer, donor: PeerId) -> None:
-        """A chunk that arrived stays, whoever gave it; wrong bytes show when the item is whole."""
+        """Keeps a chunk from any donor. Invalid bytes show only when the item is complete."""
         if donor != GENESIS_DONOR and not self.reaches(machine, donor):
             self._donor_fails(machine, transfer, donor)
             return
@@ -276,14 +250,13 @@ class ActionHandlers:
             return
         transfer.chunk = 0
         if transfer.liars:
-            self._refuse_liars(machine, transfer)
+            self._reject_invalid_donors(machine, transfer)
             self._next_chunk(machine, transfer)
             return
-        apply_s = APPLY_S * machine.slowdown
-        self.world.soon(machine, apply_s, lambda: self._item_arrives(machine, transfer))
+        self.world.compute(machine, APPLY_S, lambda: self._item_arrives(machine, transfer))
 
-    def _refuse_liars(self, machine: Machine, transfer: Transfer) -> None:
-        """The whole was not what it should be: everything is fetched again, from others."""
+    def _reject_invalid_donors(self, machine: Machine, transfer: Transfer) -> None:
+        """Drops the donors that caused a digest mismatch, so that others serve the item again."""
         for donor in sorted(transfer.liars):
             self.refused_bytes[donor] += 1
             self.world.handle(machine, events.WrongBytes(donor, "bytes of another digest"))
@@ -293,23 +266,23 @@ class ActionHandlers:
 
     def _item_arrives(self, machine: Machine, transfer: Transfer) -> None:
         record = transfer.record()
-        if record and self._is_rotten(machine, record.fragment):
-            self._fails(machine, transfer, "the anchor is damaged")
+        if record and self._detect_corruption(machine, record.fragment):
+            self._fail(machine, transfer, "the anchor is damaged")
             return
         state = self._apply(machine, record) if record else self._load(machine, transfer.catch_up)
         if record and state.digest != record.state_digest:
-            self._fails(machine, transfer, "our state had diverged", diverged=True)
+            self._fail(machine, transfer, "our state had diverged", diverged=True)
             return
         if record:
             self._put(machine, record, state)
-        fragment, goes_on = transfer.catch_up.fragment, transfer.next_item()
-        if not goes_on:
+        fragment, has_more = transfer.catch_up.fragment, transfer.next_item()
+        if not has_more:
             machine.catching_up[fragment] -= 1
         event = events.StateReached(fragment, state.version, state.digest, record)
         self.world.handle(machine, event)
         if record is None:
-            self.world.save(machine)  # the lineage on disk is another, on which others are lost
-        if goes_on:
+            self.world.save(machine)  # the saved ledger must match the new lineage on disk
+        if has_more:
             self._next_chunk(machine, transfer)
 
     @staticmethod
@@ -330,7 +303,7 @@ class ActionHandlers:
             log.miss(vouching)
         return state
 
-    def _fails(
+    def _fail(
         self, machine: Machine, transfer: Transfer, reason: str, diverged: bool = False
     ) -> None:
         fragment = transfer.catch_up.fragment

@@ -1,4 +1,4 @@
-"""What stands in for a host: its clock, its disk, its replica of the weights, without tensors.
+"""A simulated host: its clock, disk, learner and replica of the weights, without tensors.
 
 A state is only its digest, made from the parent's digest and the payload's, so two replicas agree
 when and only when they applied the same merges in the same order.
@@ -10,18 +10,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from p2pdiloco.node import Node
+from p2pdiloco.protocol import actions
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.simulation.disk import Disk, State, digest
-from p2pdiloco.simulation.learner import LearnerModel
 
+ENCODE_S = 0.05
 INBOX_MAX = 512
-"""Messages of peers that wait at a machine that stands still; more are refused, as by the
-daemon."""
+"""Messages that a stalled machine queues. It refuses more, as the daemon does."""
 
 
 class KeyedSigner:
-    """Signatures that anybody could forge but nobody here does, unless a fault says so."""
+    """Makes cheap, insecure signatures. Only injected faults forge them."""
 
     def __init__(self, me: PeerId):
         self.me = me
@@ -30,7 +30,7 @@ class KeyedSigner:
         return hashlib.blake2b(data, key=self.me.encode(), digest_size=16).digest()
 
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool:
-        return hashlib.blake2b(data, key=peer.encode(), digest_size=16).digest() == signature
+        return KeyedSigner(peer).sign(data) == signature
 
 
 @dataclass
@@ -44,7 +44,7 @@ class Clock:
         return now * self.rate + self.offset
 
     def when(self, shown: float) -> float:
-        """The true time at which it will show that, if nothing happens to it before."""
+        """Returns the virtual time at which the clock will read `shown`, at its current rate."""
         return (shown - self.offset) / self.rate
 
     def jump(self, seconds: float) -> None:
@@ -52,7 +52,7 @@ class Clock:
         self.offset += seconds
 
     def go_at(self, rate: float, now: float) -> None:
-        """Changes its pace; what it shows stays continuous."""
+        """Changes the rate without a jump in the reading."""
         assert rate > 0
         self.offset += now * (self.rate - rate)
         self.rate = rate
@@ -60,7 +60,7 @@ class Clock:
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """An encoded outer gradient on the shelf; `base` is the state digest it was made from."""
+    """An encoded outer gradient. `base` is the digest of the state it was computed against."""
 
     round: RoundId
     peer: PeerId
@@ -83,11 +83,86 @@ class Offer:
 
 
 @dataclass
-class Machine:
-    """One host. `node` is None while it is down; `life` counts its starts, so that what was begun
-    in an earlier life ends with it.
+class LearnerModel:
+    """The state of a learner, which steps at its own pace once it has every fragment.
 
-    While it is `stalled` nothing happens in it: `backlog` is what will happen when it goes on.
+    It trains on `held`. At the next step boundary it installs `waiting` and snapshots `asked`.
+    """
+
+    num_fragments: int
+    step_s: float
+    tokens_per_step: int
+    alive: bool = False
+    life: int = 0
+    slowdown: float = 1.0
+    stalled: int = 0
+    resume: Callable[[], None] | None = None
+    """The step boundary that fell due during a stall."""
+    stepping: bool = False
+    held: list[State | None] = field(default_factory=list)
+    steps: list[int] = field(default_factory=list)
+    waiting: dict[int, State] = field(default_factory=dict)
+    asked: dict[int, RoundId] = field(default_factory=dict)
+    ending: dict[int, actions.CutRound | actions.FinishRound] = field(default_factory=dict)
+    """Rounds of gossip to be ended at the next boundary, by fragment."""
+    visits: list[actions.TakeValues | actions.BlendValues] = field(default_factory=list)
+    """Below-quorum mixing requests for the next boundary."""
+    held_for: set[int] = field(default_factory=set)
+    """Fragments after whose snapshot the learner blocks."""
+    cut: set[int] = field(default_factory=set)
+    """Fragments whose round was cut. The learner blocks until their next state arrives."""
+    steps_total: int = 0
+    next_boundary: float = 0.0
+    pace_s: float = 0.0
+    """Step time in the current batch of steps, which is simulated as one event."""
+    num_ahead: int = 1
+    """Number of steps in the current batch."""
+    stretch: int = 0
+    """Serial number of the batch. Shortening a batch invalidates its scheduled event."""
+
+    def start(self) -> None:
+        self.alive, self.stepping, self.life = True, False, self.life + 1
+        self.held = [None] * self.num_fragments
+        self.steps = [0] * self.num_fragments
+        self.waiting, self.asked, self.ending = {}, {}, {}
+        self.visits, self.held_for, self.cut = [], set(), set()
+
+    def stop(self) -> None:
+        self.alive, self.stepping, self.resume = False, False, None
+
+    def step(self, num: int) -> None:
+        self.steps = [steps + num for steps in self.steps]
+        self.steps_total += num
+
+    def cut_short(self, now: float) -> bool:
+        """Ends the batch at the next step boundary. Returns whether that shortened it."""
+        left = int((self.next_boundary - now) / self.pace_s) if self.stepping else 0
+        left = max(0, min(left, self.num_ahead - 1))
+        self.num_ahead -= left
+        self.next_boundary -= left * self.pace_s
+        return left > 0
+
+    def receive(self, fragment: int) -> int:
+        """Overwrites a fragment; returns the tokens counted on the version before."""
+        self.cut.discard(fragment)
+        tokens = self.steps[fragment] * self.tokens_per_step
+        self.held[fragment], self.steps[fragment] = self.waiting.pop(fragment), 0
+        return tokens
+
+    def go_on_from(self, fragment: int, state: State) -> int:
+        """Like `receive`, for a state that the learner computed itself."""
+        self.waiting[fragment] = state
+        return self.receive(fragment)
+
+    @property
+    def complete(self) -> bool:
+        return all(self.held)
+
+
+@dataclass
+class Machine:
+    """One host. `node` is None while it is down. `life` changes at each start and stop, which
+    cancels pending callbacks. While it is `stalled`, callbacks queue up in `backlog`.
     """
 
     name: PeerId
@@ -101,7 +176,7 @@ class Machine:
     """Digests of payloads of merges that never took place."""
     stalled: int = 0
     slowdown: float = 1.0
-    """Everything that it computes takes so many times as long."""
+    """Factor on the duration of every computation."""
     backlog: deque[Callable[[], None]] = field(default_factory=deque)
     messages_waiting: int = 0
     messages_refused: int = 0
@@ -115,16 +190,16 @@ class Machine:
     catching_up: dict[int, int] = field(default_factory=dict)
     """Fragment -> catch-ups under way."""
     rotten: set[int] = field(default_factory=set)
-    """Fragments whose state in memory is no longer what it was."""
+    """Fragments whose state in memory is corrupted."""
     tokens_this_life: int = 0
     processed_before: int = 0
     offers: dict[tuple[int, str], Offer] = field(default_factory=dict)
     """By fragment and part: what partners in gossip may fetch."""
     received: dict[tuple[MixId, PeerId], float] = field(default_factory=dict)
-    """Their vectors."""
+    """Vectors fetched from gossip partners."""
 
     def forget(self) -> None:
-        """What a process loses when it ends."""
+        """Clears the state that is lost when the process ends."""
         self.shelf, self.pulled, self.merged, self.catching_up = {}, {}, {}, {}
         self.backlog.clear()
         self.offers, self.received = {}, {}
@@ -136,11 +211,11 @@ class Machine:
 
     @property
     def answers(self) -> bool:
-        """Whether somebody who asks it for something gets an answer."""
+        """Whether the machine answers requests."""
         return self.node is not None and not self.stalled
 
     def has_merge(self, record: Record) -> bool:
-        """In memory or on disk."""
+        """Whether the merge's payload is in memory or on disk."""
         newest = self.newest[record.fragment]
         in_memory = newest is not None and newest.payload_digest == record.payload_digest
         if in_memory or record.payload_digest in self.forged:

@@ -1,33 +1,25 @@
-"""What nodes ask for that gossip: vectors are swapped and mixed, learners go on from there.
+"""Simulates the actions of gossip: nodes exchange and mix vectors, and learners install them.
 
 A vector is one number, and an outer gradient a draw of unit noise: enough to see whether the
 members keep their sum and how far they drift apart.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.protocol.mixing_plan import Row
 from p2pdiloco.simulation.disk import SNAPSHOTS_KEPT, Snapshot, State, digest
-from p2pdiloco.simulation.learner import ENCODE_S
-from p2pdiloco.simulation.machine import Machine, Offer
-
-if TYPE_CHECKING:
-    from p2pdiloco.simulation.world import World
+from p2pdiloco.simulation.machine import ENCODE_S, Machine, Offer
+from p2pdiloco.simulation.runtime import Runtime
 
 MIX_S = 0.02
 
 
 class Mixings:
-    """`values` are those of all states that ever were, by digest; of genesis states 0.
-
-    `counted` tells which ends counted each exchange, and when.
+    """`values` maps each state's digest to its value, which is 0 at genesis. `counted` records
+    which ends counted each exchange, and when.
     """
 
-    def __init__(self, world: World):
+    def __init__(self, world: Runtime):
         self.world = world
         self.values: dict[str, float] = {}
         self.counted: dict[tuple[MixId, frozenset[PeerId]], dict[PeerId, float]] = {}
@@ -50,14 +42,10 @@ class Mixings:
     # ---------------------------------------------------------------- fetching
 
     def fetch(self, machine: Machine, mix: MixId, peer: PeerId) -> None:
-        world, delay_s = self.world, 1.0
-        if world.errands.reaches(machine, peer):
-            num_bytes = world.swarm.payload_bytes
-            delay_s = world.network.carry(peer, machine.name, num_bytes, world.now) - world.now
-        world.soon(machine, delay_s, lambda: self._arrives(machine, mix, peer))
+        self.world.download(machine, peer, lambda: self._arrives(machine, mix, peer))
 
     def _arrives(self, machine: Machine, mix: MixId, peer: PeerId) -> None:
-        other = self.world.errands.reaches(machine, peer)
+        other = self.world.reaches(machine, peer)
         offer = other.offers.get((mix.fragment, mix.part)) if other else None
         answer: events.Event = events.MixFetched(mix, peer)
         if not offer or offer.mix != mix or machine.name not in offer.partners:
@@ -71,13 +59,12 @@ class Mixings:
     # ---------------------------------------------------------------- ending a round
 
     def end(self, machine: Machine, action: actions.CutRound | actions.FinishRound) -> None:
-        """At the learner's next boundary; one that stands still goes on at once."""
+        """Ends a round at the learner's next step boundary, or at once if it is blocked."""
         learner, p = machine.learner, action.fragment
         if isinstance(action, actions.FinishRound) and p in learner.cut:
             self._finish_cut(machine, action)
         elif learner.alive:
             learner.ending[p] = action
-            self.world.training.cut_short(machine)
         else:
             self.fail(machine, action)
 
@@ -86,7 +73,7 @@ class Mixings:
         self.world.handle(machine, failed)
 
     def reached(self, machine: Machine, action: actions.CutRound | actions.FinishRound) -> None:
-        """The learner has come to the boundary."""
+        """Cuts or finishes the round now that the learner is at a step boundary."""
         world, p = self.world, action.fragment
         outer = world.rng.gauss(0, 1)
         if isinstance(action, actions.CutRound):
@@ -94,33 +81,32 @@ class Mixings:
             cut = events.RoundCut(p, action.round)
             mix = MixId(p, action.round, "outer")
             self._offer(machine, Offer(mix, action.partners, outer))
-            world.soon(machine, ENCODE_S * machine.slowdown, lambda: world.handle(machine, cut))
+            world.compute(machine, ENCODE_S, lambda: world.handle(machine, cut))
             return
-        state = self._stepped(machine, action, outer)
+        state = self._outer_step(machine, action, outer)
         tokens = machine.learner.go_on_from(p, state)
         world.handle(machine, events.FragmentInstalled(p, state.version, tokens))
-        world.soon(machine, MIX_S * machine.slowdown, lambda: self._hold(machine, action, state))
+        world.compute(machine, MIX_S, lambda: self._store(machine, action, state))
 
     def _finish_cut(self, machine: Machine, action: actions.FinishRound) -> None:
         p, learner = action.fragment, machine.learner
         outer = machine.offers[p, "outer"].value
-        state = self._stepped(machine, action, outer)
+        state = self._outer_step(machine, action, outer)
         life = learner.life
 
-        def go_on() -> None:
+        def resume() -> None:
             if learner.life != life or not learner.alive:
                 self.fail(machine, action)
                 return
-            learner.cut.discard(p)
             tokens = learner.go_on_from(p, state)
             self.world.handle(machine, events.FragmentInstalled(p, state.version, tokens))
-            self._hold(machine, action, state)
-            self.world.training.go_on_if_whole(machine)
+            self._store(machine, action, state)
+            self.world.resume_learner(machine)
 
-        self.world.soon(machine, MIX_S * machine.slowdown, go_on)
+        self.world.compute(machine, MIX_S, resume)
 
-    def _stepped(self, machine: Machine, action: actions.FinishRound, outer: float) -> State:
-        """The state after the outer step: plain, of rate 1."""
+    def _outer_step(self, machine: Machine, action: actions.FinishRound, outer: float) -> State:
+        """Returns the state after a plain outer step with learning rate 1."""
         p, before = action.fragment, machine.replica[action.fragment]
         assert before and before.version == action.round, (machine.name, action, before)
         start = MixId(p, action.round, "start")
@@ -132,14 +118,14 @@ class Mixings:
         return state
 
     def _mixed(self, machine: Machine, mix: MixId, row: Row) -> float:
-        """What the partners change: a sum of weighted differences."""
+        """Returns the weighted sum of the partners' differences from our value."""
         mine = machine.offers[mix.fragment, mix.part].value
         for peer in row.partners:
             pair = frozenset((machine.name, peer))
             self.counted.setdefault((mix, pair), {})[machine.name] = self.world.now
         return sum(w * (machine.received[mix, p] - mine) for p, w in row.partners.items())
 
-    def _hold(self, machine: Machine, action: actions.FinishRound, state: State) -> None:
+    def _store(self, machine: Machine, action: actions.FinishRound, state: State) -> None:
         p, world = action.fragment, self.world
         machine.replica[p] = state
         log = machine.disk.fragments[p]
@@ -155,15 +141,14 @@ class Mixings:
     # ---------------------------------------------------------------- below the quorum
 
     def visit(self, machine: Machine, action: actions.TakeValues | actions.BlendValues) -> None:
-        """At the learner's next boundary."""
+        """Queues the action for the learner's next step boundary."""
         if not machine.learner.alive:
             self.world.handle(machine, _lost(action))
             return
         machine.learner.visits.append(action)
-        self.world.training.cut_short(machine)
 
     def visited(self, machine: Machine, action: actions.TakeValues | actions.BlendValues) -> None:
-        """The values are not modelled: what counts is who mixes with whom, and when."""
+        """Executes a queued action. Only partners and timing are modelled, not the values."""
         world, p = self.world, action.fragment
         held, mix = machine.learner.held[p], MixId(p, action.round, "local")
         if isinstance(action, actions.TakeValues):
@@ -176,10 +161,10 @@ class Mixings:
         self._mixed(machine, mix, action.row)
         world.handle(machine, events.ValuesBlended(p, action.round))
 
-    # ---------------------------------------------------------------- looking
+    # ---------------------------------------------------------------- statistics
 
     def one_sided(self, since: float, until: float) -> int:
-        """Exchanges that one end counted in this time, and the other never did."""
+        """Returns how many exchanges of this period were counted by one end only."""
         ends = self.counted.values()
         return sum(len(each) == 1 and since <= min(each.values()) < until for each in ends)
 

@@ -1,8 +1,7 @@
-"""The promises, as pure functions over what can be seen of nodes from outside.
+"""The invariants, as pure functions of the externally visible state of nodes.
 
-Whoever watches nodes states the same promises: the simulator after its events, the chaos test of
-real processes from their status pages. Each function returns the sentence that says what is broken,
-or None. A digest may be shortened, if the same watcher always shortens it alike.
+The simulator and the chaos test of real processes share them. Each returns a description of the
+violation, or None. Digests may be shortened, if consistently.
 """
 
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
@@ -28,11 +27,10 @@ class FragmentSight:
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """One look at a node.
+    """One observation of a node.
 
-    `at` is in seconds of the watcher's clock, `life` counts the node's starts. A fragment is None
-    while the node holds none. `steps` are inner steps of its learner; they may begin anew with
-    each `life`.
+    `at` is in seconds on the observer's clock, and `life` counts the node's starts. A missing
+    fragment is None. `steps` counts inner steps and may reset at a restart.
     """
 
     name: str
@@ -58,19 +56,17 @@ def identical_states(known: MutableMapping[tuple[int, str], str], sight: Sight) 
 
 
 def one_lineage(sights: Sequence[Sight]) -> str | None:
-    """At an equal version all nodes stand on the same record."""
-    heads: dict[tuple[int, int], FragmentSight] = {}
-    for p, sight, held in _all_held(sights):
-        other = heads.setdefault((p, held.version), held)
-        if other.head != held.head:
-            return f"fragment {p} v{held.version}: {sight.name} stands on another lineage"
+    """Nodes at the same version have the same head record."""
+    heads: dict[tuple[int, int], str] = {}
+    for sight in sights:
+        for p, held in enumerate(sight.fragments):
+            if held and heads.setdefault((p, held.version), held.head) != held.head:
+                return f"fragment {p} v{held.version}: {sight.name} stands on another lineage"
     return None
 
 
 def on_one_chain(sights: Sequence[Sight], parents: Mapping[str, str]) -> str | None:
-    """All heads of a fragment lie on the chain of the heaviest. `parents` leads from the digest of
-    a record to that of the one before it.
-    """
+    """All heads of a fragment lie on the heaviest chain. `parents` maps digest to parent."""
     for p, column in enumerate(_columns(sights)):
         missing = [name for name, held in column if held is None]
         if missing:
@@ -94,8 +90,8 @@ def one_head(sights: Sequence[Sight]) -> str | None:
         if len({held.head if held else None for _, held in column}) > 1:
             versions = {name: held.version if held else None for name, held in column}
             return f"fragment {p}: different heads, at versions {versions}"
-    restless = [sight.name for sight in sights if not sight.settled]
-    return f"{restless} do not settle" if restless else None
+    unsettled = [sight.name for sight in sights if not sight.settled]
+    return f"{unsettled} do not settle" if unsettled else None
 
 
 # -------------------------------------------------------------------- tokens
@@ -111,7 +107,7 @@ def ledger_adds_up(sight: Sight) -> str | None:
 
 
 def no_token_vanishes(before: Sight, after: Sight) -> str | None:
-    """In one life, what was processed stays processed."""
+    """The count of processed tokens never falls, except at a restart."""
     earlier, later = before.tokens.processed, after.tokens.processed
     if before.life == after.life and later < earlier:
         return f"{earlier} tokens had been processed, now {later}"
@@ -119,7 +115,7 @@ def no_token_vanishes(before: Sight, after: Sight) -> str | None:
 
 
 def ledger_meets_records(sight: Sight, merged: int) -> str | None:
-    """What a node calls merged is what the records of the lineage say of it."""
+    """A node's count of merged tokens matches the records of the lineage."""
     if sight.tokens.merged != merged:
         return (
             f"the records say that {merged} of its tokens are merged, its ledger says "
@@ -129,8 +125,8 @@ def ledger_meets_records(sight: Sight, merged: int) -> str | None:
 
 
 def ledgers_meet_lineage(sights: Sequence[Sight]) -> str | None:
-    """What all nodes together call merged is what their lineage has merged; `sights` are of all
-    that ever took part, on one head.
+    """The ledgers' merged tokens add up to the lineage's. `sights` must cover every node that ever
+    took part, all on one head.
     """
     merged = sum(sight.tokens.merged for sight in sights)
     total = sum(
@@ -146,7 +142,7 @@ def ledgers_meet_lineage(sights: Sequence[Sight]) -> str | None:
 
 
 def moved_on(before: Sequence[Sight], after: Sequence[Sight]) -> str | None:
-    """Of each fragment there is a newer version than the newest before."""
+    """Every fragment has advanced to a newer version."""
     for p, (old, new) in enumerate(zip(_newest(before), _newest(after), strict=True)):
         if new <= old:
             return f"fragment {p} was not merged: it is still at v{new}"
@@ -154,7 +150,7 @@ def moved_on(before: Sequence[Sight], after: Sequence[Sight]) -> str | None:
 
 
 def kept_training(before: Sight, after: Sight, steps_min: float) -> str | None:
-    """The learner waited for nothing between two looks in one life."""
+    """The learner did not block between two observations without a restart."""
     steps = after.steps - before.steps
     if before.life == after.life and steps < steps_min:
         passed_s = after.at - before.at
@@ -170,9 +166,7 @@ def at_most(what: str, count: float, most: float) -> str | None:
 
 
 def taken_in_turns(merges: Mapping[str, int], names: Iterable[str], tolerance: float) -> str | None:
-    """Equal members synchronize about equally often: each merge count lies within `tolerance` of
-    the mean, as a share of it.
-    """
+    """Each member's merge count is within the relative `tolerance` of the mean."""
     counts = {name: merges.get(name, 0) for name in names}
     mean = sum(counts.values()) / len(counts)
     for name, count in counts.items():
@@ -181,22 +175,13 @@ def taken_in_turns(merges: Mapping[str, int], names: Iterable[str], tolerance: f
     return None
 
 
-# -------------------------------------------------------------------- looking
+# -------------------------------------------------------------------- helpers
 
 
-def _columns(
-    sights: Sequence[Sight],
-) -> list[list[tuple[str, FragmentSight | None]]]:
+def _columns(sights: Sequence[Sight]) -> list[list[tuple[str, FragmentSight | None]]]:
     """By fragment, what each node holds of it."""
     num = len(sights[0].fragments) if sights else 0
     return [[(sight.name, sight.fragments[p]) for sight in sights] for p in range(num)]
-
-
-def _all_held(sights: Sequence[Sight]) -> Iterable[tuple[int, Sight, FragmentSight]]:
-    for sight in sights:
-        for p, held in enumerate(sight.fragments):
-            if held:
-                yield p, sight, held
 
 
 def _newest(sights: Sequence[Sight]) -> list[int]:

@@ -1,6 +1,4 @@
-"""One trial: a swarm with faults drawn from a seed, then calm, then everybody settles; all promises
-are looked at.
-"""
+"""A trial injects faults drawn from a seed, then checks that the swarm recovers and settles."""
 
 import random
 from collections.abc import Callable
@@ -9,32 +7,33 @@ from contextlib import suppress
 from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
+from p2pdiloco.simulation.runtime import Swarm, Trace
 from p2pdiloco.simulation.schedule import draw_schedule, inflict
-from p2pdiloco.simulation.world import Swarm, World
+from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube
 
 FAULTS_BEGIN_S = 8.0
 FAULTS_END_S = 45.0
 RESUME_S = 30.0
-"""After the last fault, all living nodes are on one lineage and train, and each fragment was merged
-again within this: the patience with a synchronizer that is of no use, and a round. States that are
-missing must fit through the uplinks of those who have them: at most 1.6 MB each here. (With 8 MB,
-four members that fetch four fragments from one DSL line take longer than this.)
+"""Time allowed after the last fault until all nodes train on one lineage and each fragment has
+merged again: one synchronizer timeout plus a round. Missing states must fit through the donors'
+uplinks, so they are at most 1.6 MB. (At 8 MB, four members that fetch four fragments from one DSL
+line take longer.)
 """
 WATCHED_S = 10.0
-"""At the end of which no learner has waited for anything."""
+"""Period after recovery in which no learner may block."""
 SETTLE_S = 15.0
 TERMS_MIN = 8
 SHARE_MAX = 0.8
-"""Of the merges of so many terms, by one machine. Of fewer terms one may have all by chance. The
-most in 600 trials was 0.68, by one of three; a machine whose turn it always is makes more than 0.8
-in every second trial, and leaves the rest to others while it is away.
+"""Largest share of the merges by one machine, checked from `TERMS_MIN` terms on, since with fewer
+one may get all by chance. The maximum in 600 trials was 0.68, by one of three machines. A machine
+that wins every election exceeds 0.8 in half of the trials.
 """
 STEP_S = 1.0
-"""How often it is looked whether a promise is kept already: its time need not be waited for."""
+"""Interval between recovery checks, which let a trial end before its time limit."""
 
 
-def run_trial(seed: int, trace: Callable[[float, str, str], None] | None = None) -> World:
+def run_trial(seed: int, trace: Trace | None = None) -> World:
     """Raises PromiseBroken; returns the world at the end."""
     rng = random.Random(seed)
     payload_bytes = rng.choice((30_000, 200_000))
@@ -66,13 +65,13 @@ LARGE = Swarm(
     payload_bytes=200_000,
     state_bytes=1_600_000,
 )
-"""So many members that a merge is passed on from one to the other; fewer all ask who made it."""
+"""A swarm large enough to relay merges. In a smaller one, all members ask the synchronizer."""
 COPIES_MAX = 10
-"""Of most merges, served by their synchronizer: 4 to 8, and 14 or 15 if everybody asks it first."""
+"""Limit on the median copies that a synchronizer serves: normally 4-8, or 14-15 if all ask it."""
 
 
 def run_large_trial(seed: int) -> World:
-    """The same for a swarm whose synchronizers' uplinks are to be spared."""
+    """Runs a trial on a large swarm, and also checks the load on the synchronizers' uplinks."""
     rng = random.Random(seed)
     world = World(seed, LARGE)
     world.start_all()
@@ -91,7 +90,7 @@ def _suffer(world: World, rng: random.Random) -> None:
 
 
 def finish(world: World) -> None:
-    """From now on nothing goes wrong any more: what must hold afterwards."""
+    """Runs on without faults and checks that the swarm recovers and settles."""
     checkers, calm_from = world.checkers, world.now
     resumed_by = calm_from + RESUME_S
     _until(world, resumed_by, lambda: checkers.resumed_since(calm_from))
@@ -112,19 +111,20 @@ MIXES: tuple[tuple[Topology, Topology | None, bool], ...] = (
 )
 """Mix1, Mix2, and whether that ends by a quorum."""
 MIXED_S = 60.0
-"""After the last fault, everybody has mixed again within this: some rounds, in which the partner
-may be one that is left alone for wrong bytes, or missing (of five in a hypercube one mixes in every
-third round alone).
+"""Time allowed after the last fault until every node has mixed again. It spans several rounds,
+since a partner may be in cooldown or missing (one of five in a hypercube mixes only every third
+round).
 """
 ONE_SIDED_MAX = 0.25
 """Share of the exchanges that one end alone counts, while messages are lost and machines die."""
 SPREAD_MAX = 60.0
-"""Drifts of one round, after the last fault: pairs settle at 3 (a tenth of seeds is above 6), and
-who came back from a long absence is further off for some rounds."""
+"""Limit on disagreement after the last fault, in units of one round's drift. Pairs settle at 3 (a
+tenth of seeds exceed 6), and a node back from a long absence is further off for some rounds.
+"""
 
 
-def run_gossip_trial(seed: int, trace: Callable[[float, str, str], None] | None = None) -> World:
-    """The same for a swarm without a synchronizer."""
+def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:
+    """Runs a trial on a swarm that gossips."""
     rng = random.Random(seed)
     mix1, mix2, by_quorum = rng.choice(MIXES)
     swarm = Swarm(
@@ -146,7 +146,7 @@ def run_gossip_trial(seed: int, trace: Callable[[float, str, str], None] | None 
 
 
 def finish_gossip(world: World) -> None:
-    """From now on nothing goes wrong any more."""
+    """Runs on without faults and checks that the swarm recovers and settles."""
     checkers, calm_from, plan = world.checkers, world.now, world.swarm.gossip
     assert plan
     _until(world, calm_from + MIXED_S, lambda: checkers.mixed_since(calm_from))
@@ -160,7 +160,7 @@ def finish_gossip(world: World) -> None:
 
 
 def _until(world: World, limit: float, holds: Callable[[], None]) -> None:
-    """Runs until a promise is kept; raises what is broken if it is not by then."""
+    """Runs until the check passes. Raises its violation if it still fails at `limit`."""
     while world.now + STEP_S < limit:
         world.run(until=world.now + STEP_S)
         with suppress(PromiseBroken):

@@ -1,0 +1,14 @@
+"""The runtime plus the handlers that move data. Learners and checkers build on this layer."""
+
+from p2pdiloco.simulation.handlers import GENESIS_DONOR, ActionHandlers
+from p2pdiloco.simulation.mixing import Mixings
+from p2pdiloco.simulation.network import RELAY_LINK
+from p2pdiloco.simulation.runtime import Runtime, Swarm, Trace
+
+
+class DataPlane(Runtime):
+    def __init__(self, seed: int, swarm: Swarm, trace: Trace | None = None):
+        super().__init__(seed, swarm, trace)
+        self.network.attach(GENESIS_DONOR, RELAY_LINK)
+        self.errands = ActionHandlers(self)
+        self.mixings = Mixings(self)

@@ -1,0 +1,190 @@
+"""The bottom layer of the simulator: an event queue in virtual time, machines and their network."""
+
+import heapq
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from p2pdiloco.node import Node
+from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.simulation.disk import WRITES_MAX, Disk
+from p2pdiloco.simulation.machine import Clock, LearnerModel, Machine
+from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
+
+Trace = Callable[[float, str, str], None]
+"""Receives every note, fault and commit as (virtual time, source, text)."""
+STALL_S = 1.0
+"""Timeout of a request to a peer that does not answer."""
+DRIFT = 0.03
+"""Maximum relative clock drift: 1,000 times that of quartz, but real on an overcommitted VM."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Swarm:
+    """The machines and the run spec."""
+
+    num_machines: int
+    num_fragments: int = 3
+    inner_steps: int = 8
+    overlap_steps: int = 2
+    quorum: int = 1
+    grace_factor: float = 0.8
+    term_merges: int = 4
+    step_s: float = 0.6
+    step_spread: float = 0.3
+    """Step times are drawn from `step_s * (1 +- step_spread)`; each step varies by a tenth."""
+    network: Quality = HOME
+    links: LinkKind = HALL_LINKS
+    payload_bytes: int = 100_000
+    """Size of one fragment's outer gradient or merge."""
+    state_bytes: int = 1_000_000
+    """Size of one fragment's full state."""
+    quiet_steps: int = 1
+    """Steps batched into one event while no request is pending. Counters lag by as many."""
+    persist_s: float = 2.0
+    """Interval between saves of the ledger."""
+    discovery_s: float = 15.0
+    """Interval between peer discoveries."""
+    gossip: GossipPlan | None = None
+    """If set, the swarm gossips and has no synchronizer."""
+    blocks: bool = False
+    """Synchronous DiLoCo."""
+    mixes_below_quorum: bool = False
+
+    @property
+    def times(self) -> SyncTimes:
+        return SyncTimes(
+            inner_steps=self.inner_steps,
+            num_fragments=self.num_fragments,
+            overlap_steps=self.overlap_steps,
+            quorum=self.quorum,
+            grace_factor=self.grace_factor,
+        )
+
+
+class Runtime(ABC):
+    def __init__(self, seed: int, swarm: Swarm, trace: Trace | None = None):
+        self.seed = seed
+        self.swarm = swarm
+        self.rng = random.Random(seed)
+        self.now = 0.0
+        self.trace = trace
+        self.network = Network(self.rng, swarm.network)
+        self.machines = {m.name: m for m in map(self._new_machine, range(swarm.num_machines))}
+        self.records: dict[str, Record] = {}
+        self.num_events = 0
+        self._heap: list[tuple[float, int, Callable[[], None]]] = []
+        self._serial = 0
+
+    @abstractmethod
+    def handle(self, machine: Machine, event: events.Event) -> None:
+        """Passes an event to the machine's node."""
+
+    @abstractmethod
+    def check_merge(
+        self, machine: Machine, round_id: RoundId, parts: Sequence[Contributor]
+    ) -> None:
+        """Raises if the pulled outer gradients must not be merged into the machine's replica."""
+
+    @abstractmethod
+    def resume_learner(self, machine: Machine) -> None:
+        """Lets a blocked learner continue if it has all its fragments again."""
+
+    def _new_machine(self, index: int) -> Machine:
+        rng, swarm = self.rng, self.swarm
+        name, num = PeerId(f"machine-{index:03d}"), swarm.num_fragments
+        self.network.attach(name, swarm.links.draw(rng))
+        step_s = swarm.step_s * (1 + swarm.step_spread * rng.uniform(-1, 1))
+        return Machine(
+            name=name,
+            disk=Disk.empty(num),
+            learner=LearnerModel(num, step_s, tokens_per_step=rng.choice((128, 256, 512))),
+            clock=Clock(rate=1 + rng.uniform(-DRIFT, DRIFT), offset=rng.uniform(0, 1e4)),
+            replica=[None] * num,
+            newest=[None] * num,
+        )
+
+    def at(self, when: float, happen: Callable[[], None]) -> None:
+        """Schedules a callback. Callbacks due at the same time run in scheduling order."""
+        self._serial += 1
+        heapq.heappush(self._heap, (max(when, self.now), self._serial, happen))
+
+    def run(self, until: float) -> None:
+        """Lets virtual time pass. Raises PromiseBroken, which names the seed."""
+        while self._heap and self._heap[0][0] <= until:
+            self.now, _, happen = heapq.heappop(self._heap)
+            happen()
+        self.now = until
+
+    def soon(self, machine: Machine, delay_s: float, happen: Callable[[], None]) -> None:
+        """Schedules work of the daemon. A crash cancels it and a stall defers it."""
+        life = machine.life
+
+        def fire() -> None:
+            if machine.life != life:
+                return
+            if machine.stalled:
+                machine.backlog.append(happen)
+            else:
+                happen()
+
+        self.at(self.now + delay_s, fire)
+
+    def compute(self, machine: Machine, duration_s: float, done: Callable[[], None]) -> None:
+        self.soon(machine, duration_s * machine.slowdown, done)
+
+    def tell(self, who: str, text: str) -> None:
+        if self.trace:
+            self.trace(self.now, who, text)
+
+    @property
+    def up(self) -> list[Machine]:
+        return [m for m in self.machines.values() if m.node]
+
+    def node(self, name: PeerId) -> Node:
+        node = self.machines[name].node
+        assert node, f"{name} is down"
+        return node
+
+    def reaches(self, machine: Machine, peer: PeerId) -> Machine | None:
+        """Returns the peer's machine if it would answer a request from `machine`."""
+        other = self.machines.get(peer)
+        usable = other and other.answers and self.network.connected(machine.name, peer)
+        return other if usable else None
+
+    def download(self, machine: Machine, peer: PeerId, done: Callable[[], None]) -> None:
+        """Calls `done` when one payload has arrived from the peer, or the request has timed out."""
+        delay_s, num_bytes = STALL_S, self.swarm.payload_bytes
+        if self.reaches(machine, peer):
+            delay_s = self.network.carry(peer, machine.name, num_bytes, self.now) - self.now
+        self.soon(machine, delay_s, done)
+
+    def save(self, machine: Machine) -> None:
+        """Persists what the node needs after a restart."""
+        assert machine.node
+        self.write(machine, partial(setattr, machine.disk, "saved", machine.node.save()))
+
+    def write(self, machine: Machine, write: Callable[[], None]) -> bool:
+        """Queues a disk write, in order. Returns False if the disk or its queue is full."""
+        disk = machine.disk
+        if disk.full or disk.waiting >= WRITES_MAX:
+            return False
+        if disk.write_s == 0 and disk.free_at <= self.now:
+            write()
+            return True
+        disk.free_at = max(disk.free_at, self.now) + disk.write_s
+        disk.waiting += 1
+        self.at(disk.free_at, partial(self._written, machine, machine.life, write))
+        return True
+
+    @staticmethod
+    def _written(machine: Machine, life: int, write: Callable[[], None]) -> None:
+        if machine.life == life:
+            machine.disk.waiting -= 1
+            write()
