@@ -19,7 +19,7 @@ from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.network import HOME_LINKS, Quality
 from p2pdiloco.simulation.trial import run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
-from p2pdiloco.strategies.quorum import contributor, election
+from p2pdiloco.strategies.quorum import contributor, election, follower
 from p2pdiloco.strategies.quorum.follower import Follower
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
@@ -53,7 +53,7 @@ def lost_branches_stay_merged(patch: pytest.MonkeyPatch) -> None:
 
 
 def fences_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    judged = contributor._why_not
+    judged = contributor._reason_to_decline
 
     def why_not(
         node: CoreState, register: Register, sender: str, message: RoundOpened
@@ -61,17 +61,17 @@ def fences_are_ignored(patch: pytest.MonkeyPatch) -> None:
         register.fence, register.offer = (0, 0), None
         return judged(node, register, sender, message)  # type: ignore[arg-type]
 
-    patch.setattr(contributor, "_why_not", why_not)
+    patch.setattr(contributor, "_reason_to_decline", why_not)
 
 
 def the_learner_receives_twice(patch: pytest.MonkeyPatch) -> None:
-    handed = contributor.hand_over
+    handed = follower.hand_over
 
     def hand_over(node: CoreState, register: Register) -> None:
         handed(node, register)
         register.handed = None
 
-    patch.setattr(contributor, "hand_over", hand_over)
+    patch.setattr(follower, "hand_over", hand_over)
 
 
 def rounds_never_end(patch: pytest.MonkeyPatch) -> None:

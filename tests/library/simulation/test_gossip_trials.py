@@ -1,6 +1,7 @@
 """Production nodes that gossip, in virtual time."""
 
 import pytest
+from seeds import seeds
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
@@ -11,9 +12,6 @@ from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish, finish_gossip, run_gossip_trial
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube, ring
-
-NUM_TRIALS = 20
-TRIALS_PER_BLOCK = 10
 
 
 def name(index: int) -> PeerId:
@@ -52,10 +50,9 @@ def count(world: World) -> int:
 # -------------------------------------------------------------------- drawn faults
 
 
-@pytest.mark.parametrize("block", range(NUM_TRIALS // TRIALS_PER_BLOCK))
-def test_the_promises_hold_under_drawn_faults(block: int) -> None:
-    for seed in range(block * TRIALS_PER_BLOCK, (block + 1) * TRIALS_PER_BLOCK):
-        run_gossip_trial(seed)
+@pytest.mark.parametrize("seed", seeds(20, quick=5))
+def test_the_promises_hold_under_drawn_faults(seed: int) -> None:
+    run_gossip_trial(seed)
 
 
 def test_one_seed_gives_one_history() -> None:
@@ -183,7 +180,7 @@ def test_a_machine_that_lost_its_disk_begins_where_the_others_are() -> None:
 # -------------------------------------------------------------------- below the quorum
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_a_swarm_that_loses_its_quorum_mixes_and_is_one_lineage_again_afterwards(
     seed: int,
 ) -> None:

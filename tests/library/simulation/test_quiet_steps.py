@@ -1,6 +1,6 @@
 """Learners whose quiet steps are simulated in one event train, merge and answer like all others."""
 
-from p2pdiloco.simulation.learner import LearnerModel
+from p2pdiloco.simulation.machine import LearnerModel
 from p2pdiloco.simulation.world import Swarm, World
 
 

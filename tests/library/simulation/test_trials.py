@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from seeds import seeds
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import BRANCH
@@ -34,8 +35,6 @@ CHUNK_S = 0.05
 """About what a chunk of 1 MiB takes in these tests."""
 RETURN_S = 8.0
 """In which one that is back with its disk takes part in a merge: a heartbeat, H steps, a round."""
-NUM_TRIALS = 500
-TRIALS_PER_BLOCK = 10
 
 
 def name(index: int) -> PeerId:
@@ -78,13 +77,12 @@ def run_until(world: World, what: str, happens: object, within_s: float) -> None
 # -------------------------------------------------------------------- drawn faults
 
 
-@pytest.mark.parametrize("block", range(NUM_TRIALS // TRIALS_PER_BLOCK))
-def test_the_promises_hold_under_drawn_faults(block: int) -> None:
-    for seed in range(block * TRIALS_PER_BLOCK, (block + 1) * TRIALS_PER_BLOCK):
-        run_trial(seed)
+@pytest.mark.parametrize("seed", seeds(500, quick=50))
+def test_the_promises_hold_under_drawn_faults(seed: int) -> None:
+    run_trial(seed)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10, quick=1))
 def test_they_hold_in_a_large_swarm_which_spares_uplinks(seed: int) -> None:
     run_large_trial(seed)
 
@@ -205,7 +203,7 @@ def test_a_synchronizer_killed_in_every_term_holds_nobody_up() -> None:
     assert world.checkers.forks == 0
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_newcomers_who_never_heard_of_the_dead_wait_for_nobody(seed: int) -> None:
     """Who draws synchronizers from other members than those who knew the dead, draws others: each
     side waited for one of the other, for as long as its patience lasted.
@@ -258,7 +256,7 @@ def test_ledgers_are_exact_when_nodes_restart() -> None:
     assert merged == sum(head.tokens_total for head in heads if head)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_below_the_quorum_nothing_is_merged_and_training_goes_on(seed: int) -> None:
     """Who returns does not know of the member that is still dead, so the two do not know the same
     candidates, at whatever attempt they have arrived.
@@ -277,7 +275,7 @@ def test_below_the_quorum_nothing_is_merged_and_training_goes_on(seed: int) -> N
     assert len(world.records) > merges
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_who_waited_for_a_quorum_for_weeks_merges_when_another_returns(seed: int) -> None:
     """It has counted an attempt each time it lost patience; who returns counts from 0."""
     world = world_of(2, seed, quorum=2)
@@ -439,7 +437,7 @@ def test_after_a_partition_the_tokens_of_the_losing_branch_are_named() -> None:
     assert all(named[member] > 0 for member in side)
 
 
-def test_a_liar_is_left_alone_and_harms_nobody() -> None:
+def test_an_invalid_sender_is_penalized_and_harms_nobody() -> None:
     world = world_of(5, num_fragments=2)
     world.run(until=inflict(world, [(10.0, InvalidSender(name(3), 20.0))]))
     honest = [m for m in world.up if m.name != name(3)]
@@ -447,7 +445,7 @@ def test_a_liar_is_left_alone_and_harms_nobody() -> None:
     finish(world)
 
 
-def test_a_forger_is_followed_where_it_keeps_its_word_and_nowhere_else() -> None:
+def test_forged_records_are_followed_only_if_they_are_consistent() -> None:
     world = world_of(4)
     world.run(
         until=inflict(
