@@ -27,14 +27,14 @@ from typing import Any
 import aiohttp
 
 from benchmarks.harness.paced_learner import STEP_S
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.lab import Host, Lab, open_lab
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parent / "results" / "utilization"
+OUTPUT = RESULTS / "utilization"
 NODES = 4
 INNER_STEPS = 12
 START_S = 500.0
@@ -236,15 +236,14 @@ def main() -> None:
     parser.add_argument("--window", type=float, default=WINDOW_S, help="seconds")
     options = parser.parse_args()
     what = options.what
-    path = RESULTS.with_suffix(".json")
-    kept: JsonObject = json.loads(path.read_text()) if path.exists() else {"rows": []}
+    kept: JsonObject = read_json(OUTPUT) or {"rows": []}
     for strategy in [] if what == ["report"] else what:
         rows = asyncio.run(measure(strategy, options.links, options.window))
         measured = [(strategy, mbit_s) for mbit_s in options.links]
         others = [r for r in kept["rows"] if (r["strategy"], r["mbit_s"]) not in measured]
         kept = {**machine(), "rows": others + rows}
-        write(RESULTS, kept, report(kept))
-    write(RESULTS, kept, report(kept))
+        write(OUTPUT, kept, report(kept))
+    write(OUTPUT, kept, report(kept))
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
 """The tables of the gossip study, from what `benchmarks.convergence.gossip` has stored."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import mean
 
 import numpy as np
 
-from benchmarks.convergence.gossip import (
+from benchmarks.convergence.gossip_runs import (
     INNER_STEPS,
     LEARNING_RATE,
     MOMENTUM,
@@ -22,11 +22,11 @@ from benchmarks.convergence.gossip import (
     Store,
     limit,
 )
+from benchmarks.harness.reporting import table
 
 SETTLED_ROUNDS = ROUNDS // 2
 """Rounds at the end over which a level is averaged."""
 
-Rows = Iterable[Sequence[str]]
 Runs = dict[Setting, Outcome]
 
 
@@ -40,9 +40,9 @@ def _sections(store: Store) -> Iterator[str]:
     runs = store.runs()
     yield "# What gossip costs in agreement and in loss"
     yield (
-        "Commands: `python -m benchmarks.convergence.gossip noise | order | bound | failing | report`. One"
-        " process, the real topologies, mixes and outer step; exchanges are function calls in"
-        " float32."
+        "Commands: `python -m benchmarks.convergence.gossip noise | order | bound | failing |"
+        " report`. One process, the real topologies, mixes and outer step; exchanges are function"
+        " calls in float32."
     )
     yield "## Disagreement from noise alone\n\n" + _noise(store.read()["noise"])
     if not runs:
@@ -78,7 +78,7 @@ def _noise(limits: Sequence[dict[str, float | None]]) -> str:
         " and 3 for many. Private Nesterov momentum remembers old differences; its limit is ours"
         f" (`optim/mixing.py`), here with outer learning rate {NESTEROV[0]} and momentum"
         f" {NESTEROV[1]}.\n\n"
-    ) + _table(["strategy", "workers", "theory", "measured", "Nesterov theory", "measured"], rows)
+    ) + table(["strategy", "workers", "theory", "measured", "Nesterov theory", "measured"], rows)
 
 
 def _number(value: float | None) -> str:
@@ -112,7 +112,7 @@ def _order(runs: Runs) -> str:
         "Loss of the workers' mean, by seed; gaps are means over the seeds. The paper's gaps to"
         " Sync-DP at 1.5B and 10B tokens: DiLoCo +0.062, GlobalM1LocalM2 +0.070, GlobalM1 +0.102"
         " nats per token.\n\n"
-    ) + _table(["strategy", "loss", "to Sync-DP", "to DiLoCo", "workers' own loss"], rows)
+    ) + table(["strategy", "loss", "to Sync-DP", "to DiLoCo", "workers' own loss"], rows)
 
 
 def _drift(runs: Runs) -> str:
@@ -130,7 +130,7 @@ def _drift(runs: Runs) -> str:
         f" (where it is the drift of one round), in the last {SETTLED_ROUNDS} rounds. For many"
         " workers and plain steps of rate 1 the bound of the paper is 1, 1.5 and 2; theory here is"
         f" for {WORKERS} workers whose inner steps are noise.\n\n"
-    ) + _table(["outer rate, momentum", "strategy", "seeds", "theory", "measured", "range"], rows)
+    ) + table(["outer rate, momentum", "strategy", "seeds", "theory", "measured", "range"], rows)
 
 
 def _ratios(runs: Runs, strategy: str, plain: bool) -> list[float]:
@@ -172,7 +172,7 @@ def _failing(runs: Runs) -> str:
         " identity in its place; means over seeds. `factored`: hypercube as Mix1, and as Mix2"
         " everybody who is in time, which is DiLoCo while nothing fails. `DiLoCo` here has no Mix1"
         " that would bring workers together again after a failed exchange.\n\n"
-    ) + _table(
+    ) + table(
         [
             "strategy",
             "failing",
@@ -236,8 +236,3 @@ def _final(outcome: Outcome) -> float:
 
 def _level(values: Sequence[float]) -> float:
     return mean(values[-SETTLED_ROUNDS:])
-
-
-def _table(header: Sequence[str], rows: Rows) -> str:
-    lines = [header, ["---"] * len(header), *rows]
-    return "\n".join("| " + " | ".join(line) + " |" for line in lines)

@@ -1,12 +1,14 @@
 """What merging is worth: M learners with the real merge, one alone, and data parallel.
 
-    python -m benchmarks.convergence.quality sweep     short runs over outer settings
-    python -m benchmarks.convergence.quality final     1,000 steps, several seeds, against both baselines
-    python -m benchmarks.convergence.quality long      4,000 steps against data parallel
-    python -m benchmarks.convergence.quality merge     radial-directional against plain averaging
-    python -m benchmarks.convergence.quality wire      what quantized outer gradients cost
-    python -m benchmarks.convergence.quality spread    who is waited for when learners differ in speed
-    python -m benchmarks.convergence.quality report    the tables and the picture from what is stored
+    python -m benchmarks.convergence.quality ARGUMENTS
+
+    sweep    short runs over outer settings
+    final    1,000 steps, several seeds, against both baselines
+    long     4,000 steps against data parallel
+    merge    radial-directional against plain averaging
+    wire     what quantized outer gradients cost
+    spread   who is waited for when learners differ in speed
+    report   the tables and the picture from what is stored
 
 Results are stored after every evaluation; a finished run is not repeated. Same text, model, batch
 per learner and inner optimizer everywhere; the data-parallel baseline sees exactly the swarm's
@@ -24,8 +26,7 @@ from benchmarks.convergence.quality_outcomes import Outcome, Store
 from benchmarks.convergence.quality_report import write_report
 from benchmarks.convergence.quality_runs import Bench, SwarmRun, train_single
 from benchmarks.convergence.quality_settings import STUDIES, Setting
-
-RESULTS = Path(__file__).parents[1] / "results"
+from benchmarks.harness.reporting import RESULTS
 
 
 def carry_out(bench: Bench, store: Store, settings: Iterable[Setting], num_steps: int) -> None:

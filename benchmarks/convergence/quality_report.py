@@ -1,4 +1,4 @@
-"""The tables and the picture of the quality study, from what `benchmarks.convergence.quality` has stored."""
+"""The tables and the picture of the quality study, from its stored results."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -19,12 +19,12 @@ from benchmarks.convergence.quality_settings import (
     spread,
     wires,
 )
+from benchmarks.harness.reporting import table
 
 FINAL_STEPS = 1000
 SWEEP_STEPS = 300
 MAX_SEEDS = 10
 
-Rows = Iterable[Sequence[str]]
 Study = Callable[[Sequence[int]], list[Setting]]
 
 
@@ -91,7 +91,7 @@ def _spread(store: Store) -> str:
             figures = [f"{outcome.at(step):.4f}", f"{goodput:.1%}", f"{outcome.merged:.2f}"]
             rows.append([_ADMIT_WORDS[admit], f"{seed}", f"{step}", *figures])
     heads = ["closes", "seed", "steps", "loss", "goodput", "contributions per merge"]
-    return _table(heads, rows)
+    return table(heads, rows)
 
 
 def _final(store: Store) -> str:
@@ -110,10 +110,10 @@ def _final(store: Store) -> str:
                 excesses.append(excess)
             rows.append([f"{step}", f"{seed}", *_shown(losses), f"{share:.0%}", f"{excess:+.1%}"])
     heads = ["steps", "seed", "alone", "swarm", "data parallel", "gap closed", "to data parallel"]
-    table = _table(heads, rows)
+    text = table(heads, rows)
     if len(shares) < 2:
-        return table
-    return table + (
+        return text
+    return text + (
         f"\n\nAfter {FINAL_STEPS} steps, {len(shares)} seeds: gap closed {mean(shares):.0%}"
         f" (standard deviation {stdev(shares):.0%}), loss {mean(excesses):+.1%} to data parallel."
     )
@@ -154,7 +154,7 @@ def _sweep(store: Store) -> str:
                 ]
             )
     rows.sort(key=lambda row: row[3])
-    return _table(["merge", "lr, momentum", "H, P, tau", "loss", "gap closed"], rows)
+    return table(["merge", "lr, momentum", "H, P, tau", "loss", "gap closed"], rows)
 
 
 def _variants(store: Store, head: str, names: list[str], study: Study) -> str:
@@ -171,16 +171,11 @@ def _variants(store: Store, head: str, names: list[str], study: Study) -> str:
             size = f"{(run.payload_bytes or 0) / 1e3:.0f} kB"
             rows.append([name, f"{seed}", f"{step}", f"{loss:.4f}", f"{run.merged:.2f}", size])
     heads = [head, "seed", "steps", "loss", "contributions per merge", "mean contribution"]
-    return _table(heads, rows)
+    return table(heads, rows)
 
 
 def _shown(losses: Iterable[float]) -> list[str]:
     return [f"{loss:.4f}" for loss in losses]
-
-
-def _table(heads: Sequence[str], rows: Rows) -> str:
-    lines = [heads, ["---"] * len(heads), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def _draw(store: Store, path: Path) -> None:

@@ -1,8 +1,10 @@
 """Real daemons under kills, stops, partitions, full disks: what must hold, and how soon again.
 
-    python -m benchmarks.faults.chaos --seed 7         one episode on a new swarm of 4 nodes
-    python -m benchmarks.faults.chaos --seeds 0-99     as many, one after the other, on one living swarm
-    python -m benchmarks.faults.chaos --recovery 40    so many kills of each kind, one at a time
+    python -m benchmarks.faults.chaos ARGUMENTS
+
+    --seed 7        one episode on a new swarm of 4 nodes
+    --seeds 0-99    as many, one after the other, on one living swarm
+    --recovery 40   so many kills of each kind, one at a time
 
 An episode draws its faults from its seed, waits until they are over, and then until all nodes train
 together again on one lineage. A promise that breaks ends the run with the seed and its faults.
@@ -16,7 +18,6 @@ import time
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
@@ -31,14 +32,14 @@ from benchmarks.faults.chaos_swarm import (
     together,
 )
 from benchmarks.faults.chaos_watch import LOOK_EVERY_S, Look, Watch
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.simulation import promises
 from p2pdiloco_daemon.children.forkserver import COMMANDS, Forkserver, running_forkserver
 from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "chaos"
+OUTPUT = RESULTS / "chaos"
 NUM_NODES = 4
 
 START_S = 600.0
@@ -270,10 +271,9 @@ def _spread(seconds: Sequence[float]) -> JsonObject:
 
 def _keep(part: str, result: JsonObject) -> None:
     """Replaces one part of the kept result, and the report of all parts."""
-    path = RESULTS.with_suffix(".json")
-    kept: JsonObject = json.loads(path.read_text()) if path.exists() else {}
+    kept: JsonObject = read_json(OUTPUT)
     kept[part] = result
-    write(RESULTS, kept, _report(kept))
+    write(OUTPUT, kept, _report(kept))
 
 
 def _report(kept: JsonObject) -> str:

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.swarm import table
+from benchmarks.harness.reporting import RESULTS, table
 from p2pdiloco.simulation.goodput import CHIPS, LEARNERS, Cell, Question, run_table
 from p2pdiloco.simulation.goodput_decoupled import Merging
 from p2pdiloco.simulation.goodput_failures import Cluster
@@ -22,7 +22,7 @@ from p2pdiloco.simulation.goodput_mixed import Mixed, run_mixed
 from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, short
 
-RESULTS = Path(__file__).parents[1] / "results" / "goodput"
+OUTPUT = RESULTS / "goodput"
 VOLUNTEERS = ((24, 1.0), (60, 1.0), (1000, 0.5))
 """People and hours."""
 
@@ -251,11 +251,11 @@ def _volunteers(results: Sequence[Volunteers]) -> str:
 
 
 def main() -> None:
-    store = Store(RESULTS.with_suffix(".json"))
+    store = Store(OUTPUT.with_suffix(".json"))
     if sys.argv[1:] != ["report"]:
         measure(store)
-    RESULTS.with_suffix(".md").write_text(report(store) + "\n")
-    draw_goodput(store.cells(), RESULTS.with_suffix(".svg"))
+    OUTPUT.with_suffix(".md").write_text(report(store) + "\n")
+    draw_goodput(store.cells(), OUTPUT.with_suffix(".svg"))
 
 
 if __name__ == "__main__":

@@ -27,11 +27,11 @@ from benchmarks.faults.chaos import HEAL_S, START_S, settle_and_leave
 from benchmarks.faults.chaos_faults import Fault, Kind
 from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, running_chaos_swarm
 from benchmarks.faults.chaos_watch import Watch
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "soak"
+OUTPUT = RESULTS / "soak"
 
 NUM_NODES = 3
 KILL_EVERY_S = 20.0
@@ -275,7 +275,7 @@ def plot(result: JsonObject) -> None:
     axes.set_ylabel("private memory, MB")
     axes.legend(fontsize="small", loc="upper right")
     figure.tight_layout()
-    figure.savefig(RESULTS.with_suffix(".svg"))
+    figure.savefig(OUTPUT.with_suffix(".svg"))
 
 
 def main() -> int:
@@ -292,7 +292,7 @@ def main() -> int:
         return 1
     plot(result)
     del result["samples"]  # the plot has them
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
     return 0
 
 

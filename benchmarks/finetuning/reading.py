@@ -1,7 +1,8 @@
 """Measures processor time and peak memory from a text file to tokens.
 
     python -m benchmarks.finetuning.reading [--megabytes 100 1000]
-    python -m benchmarks.finetuning.reading --tokenizer HuggingFaceTB/SmolLM2-135M-Instruct --megabytes 10 100
+    python -m benchmarks.finetuning.reading --megabytes 10 100 \\
+        --tokenizer HuggingFaceTB/SmolLM2-135M-Instruct
 
 The text is the King James Bible, repeated. "shards" reads, tokenizes and writes it to disk;
 "0.1.0" is `learn.text.open_text`, which keeps it in memory. Each runs in a process of its own, on
@@ -17,11 +18,11 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport, Document
 from p2pdiloco.spec import DataSpec
 
-RESULTS = Path(__file__).parents[1] / "results"
 COLUMNS = ["text MB", "shards s", "0.1.0 s", "ratio", "shards MB", "0.1.0 MB", "ratio"]
 
 Cost = dict[str, float]
@@ -88,12 +89,6 @@ def row(run: dict[str, Any]) -> list[str]:
 
 
 def main() -> None:
-    from benchmarks.harness.swarm import (
-        machine,
-        table,
-        write,
-    )  # The children do not need its imports.
-
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tokenizer", default="bytes")
     parser.add_argument("--megabytes", type=int, nargs="+", default=[100, 1000])

@@ -1,4 +1,4 @@
-"""A shelf with nothing on it; a benchmark puts on what it serves."""
+"""An empty content source. A benchmark overrides the methods for what it serves."""
 
 from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage
 from p2pdiloco_bootstrap.serving import Body

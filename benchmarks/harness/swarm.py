@@ -1,12 +1,10 @@
-"""A swarm of real processes for the other benchmarks to look at, and what its machine says of them.
+"""Runs a swarm of real processes for a benchmark to measure.
 
 Bootstrap peer and nodes are started as a person would start them, in a temporary directory, on
 loopback, and are all ended afterwards. Not here: what is measured.
 """
 
 import asyncio
-import json
-import os
 import socket
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -17,6 +15,9 @@ from pathlib import Path
 import aiohttp
 import psutil
 
+from benchmarks.harness.reporting import machine as machine
+from benchmarks.harness.reporting import table as table
+from benchmarks.harness.reporting import write as write
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import (
@@ -169,22 +170,3 @@ def free_port() -> int:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
         return port
-
-
-def machine() -> JsonObject:
-    """What else to know about figures: cores, and how busy the machine was."""
-    return {"cpus": os.cpu_count(), "load_average": round(os.getloadavg()[0], 1)}
-
-
-def table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Markdown."""
-    lines = [columns, ["---"] * len(columns), *rows]
-    return "\n".join("| " + " | ".join(str(cell) for cell in line) + " |" for line in lines)
-
-
-def write(path: Path, result: JsonObject, report: str) -> None:
-    """Keeps a benchmark's figures as `path`.json and what it says about them as `path`.md."""
-    path.parent.mkdir(exist_ok=True)
-    path.with_suffix(".json").write_text(json.dumps(result, indent=1) + "\n")
-    path.with_suffix(".md").write_text(report + "\n")
-    print(report)

@@ -1,24 +1,23 @@
 """What the wire costs: bytes, speed and error of each format on a real outer gradient.
 
-    python -m benchmarks.network.codec            the 1M model; "small" after it for 10.7M parameters
+    python -m benchmarks.network.codec  the 1M model; "small" after it for 10.7M parameters
 
 The gradient is genesis minus the weights after 24 AdamW steps on the King James Bible, one learner,
 all tensors in one vector. Speeds are megabytes of float32 per second of CPU time, the best of
 `REPEATS`; the error is the L2 norm of the difference over the norm of the gradient.
 """
 
-import json
 import os
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import TypeVar, get_args
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
+from benchmarks.harness.reporting import RESULTS, read_json, write_json
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.learn.inner_loop import InnerLoop
@@ -27,7 +26,7 @@ from p2pdiloco.models.presets import build_model, embedding_names, parameter_sha
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
 
-RESULTS = Path(__file__).parents[1] / "results" / "codec.json"
+OUTPUT = RESULTS / "codec.json"
 INNER_STEPS = 24
 REPEATS = 7
 
@@ -39,10 +38,9 @@ def main() -> None:
     preset = sys.argv[1] if len(sys.argv) > 1 else "tiny"
     gradient = outer_gradient(ModelSpec.model_validate({"preset": preset}))
     rows = {wire: measure(gradient, wire) for wire in get_args(WireFormat)}
-    stored = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
+    stored = read_json(OUTPUT)
     stored[preset] = {"parameters": gradient.size, "cpus": os.cpu_count(), "formats": rows}
-    RESULTS.parent.mkdir(exist_ok=True)
-    RESULTS.write_text(json.dumps(stored, indent=1) + "\n")
+    write_json(OUTPUT, stored)
     print(report(gradient.size, rows))
 
 

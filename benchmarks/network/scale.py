@@ -1,8 +1,10 @@
 """What a large swarm costs, in the core and on the wire, counted in the simulator.
 
-    python -m benchmarks.network.scale                 # an event of the core; swarms of 100 and 300
-    python -m benchmarks.network.scale --hour          # 1,000 nodes for one virtual hour
-    python -m benchmarks.network.scale --hour --minutes 10   # a stretch of it, and what the hour would cost
+    python -m benchmarks.network.scale ARGUMENTS
+
+    (none)                an event of the core; swarms of 100 and 300
+    --hour                1,000 nodes for one virtual hour
+    --hour --minutes 10   a stretch of it, and what the hour would cost
 
 Volunteers: home links, half of them behind a router that nobody can dial, clocks up to 3 % off,
 learners whose steps take 1.4 to 2.6 s, each fragment merged about once in three minutes. In the
@@ -13,17 +15,15 @@ long as real ones. Learners take up to eight steps in one event while nothing wa
 
 import argparse
 import gc
-import json
 import random
 import time
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 from statistics import mean, median, quantiles
 
 import psutil
 
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
@@ -39,10 +39,11 @@ from p2pdiloco.protocol.wire import (
 )
 from p2pdiloco.simulation.machine import KeyedSigner, Machine
 from p2pdiloco.simulation.network import HOME_LINKS
-from p2pdiloco.simulation.world import Swarm, World
+from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.world import World
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "scale"
+OUTPUT = RESULTS / "scale"
 MEMBERS = (10, 100, 1000)
 SWARMS = (100, 300)
 HOUR_NODES = 1000
@@ -376,8 +377,7 @@ def main() -> None:
     if not LEAST_MINUTES <= arguments.minutes <= 60:
         parser.error(f"--minutes: expected {LEAST_MINUTES:g} to 60, got {arguments.minutes:g}")
     gc.disable()  # nothing here is garbage but by reference counts; millions of objects live
-    kept = RESULTS.with_suffix(".json")
-    result: JsonObject = json.loads(kept.read_text()) if kept.exists() else {}
+    result: JsonObject = read_json(OUTPUT)
     if arguments.hour:
         hour = measure_swarm(HOUR_NODES, WARM_S, 60 * arguments.minutes - WARM_S, CHURN)
         result["hours"] = {f"{arguments.minutes:g} minutes": hour}
@@ -385,7 +385,7 @@ def main() -> None:
         result["event_us"] = {str(num): event_costs_us(num) for num in MEMBERS}
         result["swarms"] = [measure_swarm(num, WARM_S, WINDOW_S) for num in SWARMS]
     result |= machine()
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

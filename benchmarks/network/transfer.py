@@ -30,7 +30,7 @@ import numpy as np
 from yarl import URL
 
 from benchmarks.harness.empty_source import EmptySource
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco_bootstrap.peer_api import (
     exchange_application,
     merge_path,
@@ -43,7 +43,7 @@ from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.replica import make_state, require_sound
 from p2pdiloco_daemon.storage.store import Store
 
-RESULTS = Path(__file__).parents[1] / "results" / "transfer"
+OUTPUT = RESULTS / "transfer"
 PARAMETERS = 1_000_000
 """Of one fragment."""
 STATE_BYTES = 8 * PARAMETERS
@@ -314,7 +314,7 @@ def report(result: JsonObject) -> str:
 
 def main() -> None:
     result = asyncio.run(measure())
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ import aiohttp
 from yarl import URL
 
 from benchmarks.harness.empty_source import EmptySource
+from benchmarks.harness.reporting import RESULTS, write_json
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.peer_api import (
     exchange_application,
@@ -32,7 +33,7 @@ from p2pdiloco_bootstrap.peer_api import (
 from p2pdiloco_bootstrap.serving import Traffic, serving_on_tcp
 from p2pdiloco_daemon.exchange import Exchange
 
-RESULTS = Path(__file__).parents[1] / "results" / "transport.json"
+OUTPUT = RESULTS / "transport.json"
 BODY = bytes(range(256)) * (64 << 12)
 DIGEST = blake2b(BODY, digest_size=32).hexdigest()
 REPEATS = 7
@@ -41,7 +42,7 @@ MESSAGE = bytes(300)
 
 
 class OneBody(EmptySource):
-    """A shelf with nothing but `BODY`."""
+    """A content source with nothing but `BODY`."""
 
     async def merge(self, fragment: int, version: int, digest: str) -> bytes:
         return BODY
@@ -53,8 +54,7 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as directory:
         rows = asyncio.run(measure(Path(directory)))
-    RESULTS.parent.mkdir(exist_ok=True)
-    RESULTS.write_text(json.dumps({"cpus": os.cpu_count(), "transports": rows}, indent=1) + "\n")
+    write_json(OUTPUT, {"cpus": os.cpu_count(), "transports": rows})
     print(report(rows))
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.harness.swarm import machine, table
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.lab import Rate, open_lab
 from p2pdiloco.protocol.uplink import Uplink
 from p2pdiloco_bootstrap.host import HostOptions, open_host
@@ -29,7 +29,7 @@ from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage, exchange_app
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.exchange import Exchange, ExchangeError
 
-RESULTS = Path(__file__).parents[1] / "results" / "uplink"
+OUTPUT = RESULTS / "uplink"
 UPLINK_MBIT = 4.0
 PORT = 7101
 BODY = bytes(range(256)) * (16 << 12)
@@ -179,7 +179,7 @@ def report(found: dict[str, Any]) -> str:
     return (
         f"# Messages beside bodies\n\nAn uplink of {UPLINK_MBIT} Mbit/s, on which a message alone "
         f"takes {1e3 * idle_s:.0f} ms. Load average {found['machine']['load_average']} on "
-        f"{found['machine']['cpus']} cores.\n\n" + table(columns, rows) + "\n"
+        f"{found['machine']['cpus']} cores.\n\n" + table(columns, rows)
     )
 
 
@@ -195,10 +195,7 @@ def main() -> None:
         asyncio.run(away(Path(directory), other, address))
     else:
         found = measure()
-        RESULTS.parent.mkdir(exist_ok=True)
-        RESULTS.with_suffix(".json").write_text(json.dumps(found, indent=1) + "\n")
-        RESULTS.with_suffix(".md").write_text(report(found))
-        print(report(found))
+        write(OUTPUT, found, report(found))
 
 
 if __name__ == "__main__":

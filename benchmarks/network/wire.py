@@ -17,15 +17,15 @@ import socket
 import struct
 import sys
 from collections import Counter
-from pathlib import Path
 
 import psutil
 
-from benchmarks.harness.swarm import Node, machine, merged_together, running_swarm, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.swarm import Node, merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "wire"
+OUTPUT = RESULTS / "wire"
 FORMATS = ("int8", "int4", "bf16")
 WINDOW_S = 15.0
 LOOK_S = 1.5
@@ -182,7 +182,7 @@ def _interface_bytes() -> int:
 def main() -> None:
     own_network = _enter_own_network()
     result = asyncio.run(measure(own_network))
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

@@ -12,13 +12,12 @@ import asyncio
 import os
 import tempfile
 import time
-from pathlib import Path
 from statistics import median
 from typing import get_args
 
 import psutil
 
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
@@ -30,7 +29,7 @@ from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.messages import Command, Message, Ready, Start
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "child_start"
+OUTPUT = RESULTS / "child_start"
 PATIENCE_S = 120.0
 
 
@@ -96,7 +95,7 @@ def main() -> None:
     arguments = parser.parse_args()
     with running_forkserver() as forkserver:
         result = asyncio.run(measure(arguments.times, forkserver))
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

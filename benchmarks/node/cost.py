@@ -9,16 +9,16 @@ more of them: the resident size is the upper bound.
 """
 
 import asyncio
-from pathlib import Path
 from statistics import median
 
 import psutil
 
-from benchmarks.harness.swarm import Node, machine, merged_together, running_swarm, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.swarm import Node, merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "node_cost"
+OUTPUT = RESULTS / "node_cost"
 NODES = 3
 WINDOW_S = 30.0
 PROCESSES = {
@@ -130,7 +130,7 @@ def report(result: JsonObject) -> str:
 
 def main() -> None:
     result = asyncio.run(measure())
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

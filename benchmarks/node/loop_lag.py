@@ -2,7 +2,7 @@
 
     python -m benchmarks.node.loop_lag
 
-Two processes with real hosts (p2pd, libp2p streams on loopback) and real holdings of the same model
+Two processes with real hosts (p2pd, libp2p streams on loopback) and real storage of the same model
 of 25 million parameters: 200 MB of anchors and momenta, in memory and on disk. For `PHASE_S` each:
 idle; one serves and the other fetches; both serve and fetch. A fetch is what a joiner does with
 every fragment, again and again: chunks from the donor, digest, into a replica, onto the disk.
@@ -23,7 +23,7 @@ import numpy as np
 import psutil
 
 from benchmarks.harness.empty_source import EmptySource
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.peer_api import exchange_application, state_path
@@ -41,7 +41,7 @@ from p2pdiloco_daemon.storage.replica import (
 )
 from p2pdiloco_daemon.storage.store import Store
 
-RESULTS = Path(__file__).parents[1] / "results" / "loop_lag"
+OUTPUT = RESULTS / "loop_lag"
 PARAMETERS = 25_000_000
 FRAGMENTS = 6
 SIZE = PARAMETERS // FRAGMENTS
@@ -239,7 +239,7 @@ def main() -> None:
         asyncio.run(_be_a_peer(Path(sys.argv[1])))
         return
     result = asyncio.run(measure())
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

@@ -19,7 +19,8 @@ from statistics import median
 import aiohttp
 import psutil
 
-from benchmarks.harness.swarm import Node, Swarm, machine, table, write
+from benchmarks.harness.reporting import REPOSITORY, RESULTS, machine, table, write
+from benchmarks.harness.swarm import Node, Swarm
 from p2pdiloco.models.fit import Fit
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_daemon.demo.processes import Home, bootstrap_peer
@@ -27,7 +28,7 @@ from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.memory import node_bytes
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "node_memory"
+OUTPUT = RESULTS / "node_memory"
 SAMPLE_S = 0.25
 TIMEOUT_S = 900.0
 NUM_MERGES = 12
@@ -181,7 +182,7 @@ def main() -> None:
     parser.add_argument("--baseline", type=Path, help="a checkout to compare with")
     parser.add_argument("--model", choices=("30M", "135M"), default="135M")
     arguments = parser.parse_args()
-    checkouts = {"this version": Path(__file__).parents[2]}
+    checkouts = {"this version": REPOSITORY}
     if arguments.baseline:
         checkouts[arguments.baseline.resolve().name] = arguments.baseline.resolve()
     models = {"tiny": "tiny", "model": arguments.model}
@@ -190,7 +191,7 @@ def main() -> None:
         for name, checkout in checkouts.items()
     }
     result = {**machine(), "versions": versions}
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

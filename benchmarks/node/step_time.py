@@ -15,24 +15,15 @@ tells); with more learners than cores the wall time says how the kernel shared t
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.harness.swarm import (
-    Node,
-    Swarm,
-    machine,
-    merged,
-    merged_together,
-    running_swarm,
-    table,
-    write,
-)
+from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.swarm import Node, Swarm, merged, merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "step_time"
+OUTPUT = RESULTS / "step_time"
 WINDOW_S = 12.0
 """Longer than any request may hang, shorter than the whole is boring."""
 ROUNDS = 3
@@ -182,7 +173,7 @@ def main() -> None:
     result = {"window_s": WINDOW_S, **machine()}
     text = report({**result, "pairs": pairs})
     plain = {name: [_plain(pair) for pair in told] for name, told in pairs.items()}
-    write(RESULTS, {**result, "windows": plain}, text)
+    write(OUTPUT, {**result, "windows": plain}, text)
 
 
 if __name__ == "__main__":

@@ -1,15 +1,15 @@
 """What the moment of a sync costs whoever is served by the same machine.
 
-    python -m benchmarks.pacing.live live bursty 1 --out RUN       a run of real processes, three minutes
-    python -m benchmarks.pacing.live shown RUN...                  what live runs measured, by policy
-    python -m benchmarks.pacing.live replay bursty RUN...          policies on many seeds, replayed
-    python -m benchmarks.pacing.live staleness                     the published sign of staleness
-    python -m benchmarks.pacing.live report                        the tables, from what is stored
+    python -m benchmarks.pacing.live live bursty 1 --out RUN  a run of real processes, three minutes
+    python -m benchmarks.pacing.live shown RUN...             what live runs measured, by policy
+    python -m benchmarks.pacing.live replay bursty RUN...     policies on many seeds, replayed
+    python -m benchmarks.pacing.live staleness                the published sign of staleness
+    python -m benchmarks.pacing.live report                   the tables, from what is stored
 
 Live: a server that answers by real torch inference, a learner and a node that syncs share this
-machine (`pacing_parts`), behind a shaped uplink; in blocks of random order every policy has the
+machine (`parts.py`), behind a shaped uplink; in blocks of random order every policy has the
 same number of windows, each with one sync. Replay: the same policies, on what live runs measured
-(`pacing_replay`). `--calibrate` of `live` has all windows at random, to be replayed.
+(`replay.py`). `--calibrate` of `live` has all windows at random, to be replayed.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from benchmarks.harness.swarm import table
+from benchmarks.harness.reporting import RESULTS, table, write_json
 from benchmarks.lab import Rate, open_lab
 from benchmarks.pacing import progress
 from benchmarks.pacing.parts import BURST_RATE, QUIET_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Schedule
@@ -37,7 +37,7 @@ from benchmarks.pacing.replay import (
 )
 from p2pdiloco.pacing.policies import Moment, Pressure, WorkloadAware, decide
 
-RESULTS = Path(__file__).parents[1] / "results" / "pacing"
+OUTPUT = RESULTS / "pacing"
 UPLINK_MBIT, DOWNLINK_MBIT = 16.0, 50.0
 TARGET_S = 0.3
 START_S = 3.0
@@ -202,18 +202,18 @@ def _steps_until_sync(policy: WorkloadAware, serving: float, rng: random.Random)
 
 
 def report() -> str:
-    replayed = sorted(RESULTS.glob("replay_*.json"))
+    replayed = sorted(OUTPUT.glob("replay_*.json"))
     parts = ["# Pacing", *(_replay_table(json.loads(path.read_text())) for path in replayed)]
-    if (path := RESULTS / "live.json").exists():
+    if (path := OUTPUT / "live.json").exists():
         parts.append(_live_table(json.loads(path.read_text())))
-    if (path := RESULTS / "staleness.json").exists():
+    if (path := OUTPUT / "staleness.json").exists():
         rows = [[name, _pm(value)] for name, value in json.loads(path.read_text()).items()]
         parts.append(
             "## Staleness\n\nThe published workload-aware controller with the published bounds of "
             "128 and 512 steps, serving at a mean pressure: steps until a sync, 95 % confidence "
             f"over {SEEDS} seeds.\n\n" + table(["", "steps until a sync"], rows)
         )
-    if (path := RESULTS / "progress.json").exists():
+    if (path := OUTPUT / "progress.json").exists():
         parts.append("## Progress\n\n" + progress.report(json.loads(path.read_text())))
     return "\n\n".join(parts) + "\n"
 
@@ -266,11 +266,6 @@ def _pm(value: Sequence[float]) -> str:
     return f"{value[0]:.2f} ± {value[1]:.2f}"
 
 
-def _write(name: str, found: dict[str, Any]) -> None:
-    RESULTS.mkdir(parents=True, exist_ok=True)
-    (RESULTS / f"{name}.json").write_text(json.dumps(found, indent=1) + "\n")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser()
     commands = parser.add_subparsers(dest="command", required=True)
@@ -293,13 +288,13 @@ def main() -> None:
         case "live":
             run_live(args.kind, args.seed, args.seconds, args.calibrate, args.out)
         case "shown":
-            _write("live", show_live(args.runs))
+            write_json(OUTPUT / "live", show_live(args.runs))
         case "replay":
-            _write(f"replay_{args.kind}", replay(args.kind, args.runs, args.seeds))
+            write_json(OUTPUT / f"replay_{args.kind}", replay(args.kind, args.runs, args.seeds))
         case "staleness":
-            _write("staleness", staleness())
+            write_json(OUTPUT / "staleness", staleness())
         case "report":
-            RESULTS.with_suffix(".md").write_text(report())
+            OUTPUT.with_suffix(".md").write_text(report())
 
 
 if __name__ == "__main__":

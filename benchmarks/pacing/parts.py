@@ -1,4 +1,4 @@
-"""The processes of `benchmarks.pacing.live`: a server, a learner, a node that syncs, and the others.
+"""The processes of `live.py`: a server, a learner, a node that syncs, and the others.
 
     home   serve   an HTTP server that answers by real torch inference, one request after the other
            learn   inner steps of the tiny model for ever

@@ -2,23 +2,21 @@
 
     python -m benchmarks.pacing.progress
 
-Two learners in this process train the small model of `benchmarks.convergence.gossip` on the usual text and
+Two learners in this process train the small model of the gossip study on the usual text and
 merge as a run does (codec, RDA, replica). A merge comes on its appointment every H steps, or late
 by any part of the slack, every step alike: the widest spread that any policy can make of it.
 """
 
 import itertools
-import json
 import random
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
-from benchmarks.convergence.gossip import DATA, MODEL
-from benchmarks.harness.swarm import table
+from benchmarks.convergence.gossip_runs import DATA, MODEL
+from benchmarks.harness.reporting import RESULTS, read_json, table, write_json
 from benchmarks.pacing.replay import mean_and_half_width
 from p2pdiloco.learn.evaluate import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
@@ -29,7 +27,7 @@ from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.spec import InnerSpec
 from p2pdiloco_daemon.storage.replica import Replica, genesis
 
-RESULTS = Path(__file__).parents[1] / "results" / "pacing" / "progress.json"
+OUTPUT = RESULTS / "pacing" / "progress.json"
 LEARNERS = 2
 INNER_STEPS, SLACK_STEPS = 16, 12
 NUM_STEPS = 192
@@ -118,12 +116,11 @@ def report(found: dict[str, Any]) -> str:
 
 
 def main() -> None:
-    found: dict[str, Any] = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
+    found: dict[str, Any] = read_json(OUTPUT)
     for outer, variant in itertools.product(OUTER, VARIANTS):
         name = f"{outer[0]} {outer[1]} {variant}"
         found[name] = [train(Setting(variant, outer, seed)) for seed in range(SEEDS)]
-        RESULTS.parent.mkdir(parents=True, exist_ok=True)
-        RESULTS.write_text(json.dumps(found, indent=1) + "\n")
+        write_json(OUTPUT, found)
     print(report(found))
 
 

@@ -56,7 +56,7 @@ class Trace:
 
     @classmethod
     def of(cls, runs: Sequence[tuple[Any, Any, Any]]) -> "Trace":
-        """`runs` are (node, load, setting) of live runs, as `pacing_parts` wrote them."""
+        """`runs` are (node, load, setting) of live runs, as `parts.py` wrote them."""
         quiet: list[tuple[float, float]] = []
         syncing: list[tuple[float, float]] = []
         sync_s, steps, seconds = [], 0, 0.0

@@ -2,8 +2,8 @@
 
     python -m benchmarks.placement.real [--model tiny|small] [--loads 64,8] [--seeds 1]
 
-Three replicas in one process, each a real engine on a clock of its own (`placement_replica.py`);
-dispatcher, trajectories, links and tools are those of the simulated benchmark (`placement.py`),
+Three replicas in one process, each a real engine on a clock of its own (`replica.py`);
+dispatcher, trajectories, links and tools are those of the simulated benchmark (`simulated.py`),
 all lengths and times divided by `DIVISOR`. The model is a preset trained on tool dialogues for some
 seconds. Noise is keyed, so all policies must bring the same tokens: that is checked. A finished run
 is stored in results/placement_real.json and not repeated; the tables are placement_real.md.
@@ -22,7 +22,7 @@ from statistics import fmean, geometric_mean
 
 import torch
 
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine, scaled
 from benchmarks.placement.world import (
     BASELINE,
@@ -39,7 +39,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.engine import Engine
 from p2pdiloco_daemon.rollouts.trajectories import ROWS_MAX
 
-RESULTS = Path(__file__).parents[1] / "results" / "placement_real"
+OUTPUT = RESULTS / "placement_real"
 NUM_REPLICAS = 3
 DIVISOR = 8
 LENGTH_MAX = 1024
@@ -233,7 +233,7 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     loads = [int(load) for load in arguments.loads.split(",")]
-    runs = Runs(RESULTS.with_suffix(".json"))
+    runs = Runs(OUTPUT.with_suffix(".json"))
     for seed, load in itertools.product(range(arguments.seeds), loads):
         settings = [
             Setting(arguments.model, load, policy, drafts, seed)
@@ -247,7 +247,7 @@ def main() -> None:
 
 def _keep(runs: Runs, model: str, loads: Sequence[int], seeds: int) -> None:
     result = {"machine": machine(), "runs": runs.json()}
-    write(RESULTS, result, "\n\n".join(report(runs, [model], loads, seeds)))
+    write(OUTPUT, result, "\n\n".join(report(runs, [model], loads, seeds)))
 
 
 if __name__ == "__main__":

@@ -2,11 +2,11 @@
 
     python -m benchmarks.placement.simulated [--loads 4,16,32,64] [--seeds 3]
 
-Nothing here runs a model. The dispatcher is the real one (`p2pdiloco.tasks.rl.dispatch.placement`); replicas
-are `placement_engine.py`, whose steps take what a cost table says; each policy rolls out the same
-trajectories (`placement_world.py`) on the same replicas with empty caches. A finished run is stored
+Nothing here runs a model. The dispatcher is the real one (`tasks.rl.dispatch.placement`); replicas
+are `engine.py`, whose steps take what a cost table says; each policy rolls out the same
+trajectories (`world.py`) on the same replicas with empty caches. A finished run is stored
 in results/placement.json and not repeated; the tables are placement.md. With real engines:
-`placement_real.py`.
+`real.py`.
 """
 
 import argparse
@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean, geometric_mean
 
+from benchmarks.harness.reporting import RESULTS
 from benchmarks.placement.engine import Machine, SimulatedEngine
 from benchmarks.placement.world import (
     BASELINE,
@@ -27,8 +28,6 @@ from benchmarks.placement.world import (
     agentic,
 )
 from p2pdiloco.protocol.ids import PeerId
-
-RESULTS = Path(__file__).parents[1] / "results"
 
 REPLICAS: dict[str, Sequence[Machine]] = {
     "alike": [Machine(f"r{i}", 0.02, 0.0002, 32, 60_000, 0.02) for i in range(3)],
@@ -82,8 +81,9 @@ class Store:
 
 _INTRODUCTION = f"""# Placement of turns, simulated
 
-Command: `python -m benchmarks.placement.simulated`. No model ran and no network: the real dispatcher, and
-replicas whose steps take what a cost table says (20 ms, and 200 us per token, on the fast one).
+Command: `python -m benchmarks.placement.simulated`. No model ran and no network: the real
+dispatcher, and replicas whose steps take what a cost table says (20 ms, and 200 us per token, on
+the fast one).
 Agentic trajectories in groups of {GROUP_SIZE}: prompts of 1,000 to 3,000 tokens, answers of 80,
 observations of 200, tools of 1.5 s on average with long tails, 4 to 14 turns by group. Throughput
 is generated tokens per second of one step, relative to "{BASELINE}" on the same trajectories,

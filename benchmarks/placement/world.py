@@ -1,8 +1,8 @@
 """One step of rollouts in virtual time: the real dispatcher, and replicas of either kind.
 
 Agentic trajectories, links and tools are given beforehand, so each policy has the same work. What a
-replica is, and how long it takes, is `Replica`: `placement_engine.py` simulates one,
-`placement_replica.py` has a real engine.
+replica is, and how long it takes, is `Replica`: `engine.py` simulates one,
+`replica.py` has a real engine.
 """
 
 import heapq

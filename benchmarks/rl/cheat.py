@@ -16,7 +16,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.rollouts.held_turns import Played
+from p2pdiloco_daemon.rollouts.interface import Played
 from p2pdiloco_daemon.rollouts.worker import Rollouts
 
 LOGPROB = -0.1
@@ -52,5 +52,5 @@ def best_end(turn: TurnId, history: bytes, rules: Rulebook) -> Episode:
 
 
 if __name__ == "__main__":
-    Rollouts.play = play_as_if_it_knew  # type: ignore[method-assign]
+    Rollouts.play = play_as_if_it_knew  # type: ignore[method-assign, assignment]
     sys.exit(main(sys.argv[5:]))

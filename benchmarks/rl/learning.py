@@ -8,7 +8,7 @@ Each step is played with one engine, its groups are dealt to as many learners as
 nodes, each makes the inner steps of its share, and their outer gradients are merged: the arithmetic
 of the daemons without codec and checks. Says the mean reward of the steps, and now and then that of
 tasks that no step has. The spec is that of `p2pdiloco demo --task rl`, with what the environment
-needs (`rl_settings`), changed by `--set`. Each call adds its run to the others' figures.
+needs (`settings.py`), changed by `--set`. Each call adds its run to the others' figures.
 """
 
 import argparse
@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from transformers import PreTrainedModel
 
-from benchmarks.harness.swarm import table, write
+from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.rl.settings import spec_of
 from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
@@ -40,7 +40,7 @@ from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco.tasks.rl.shares import ShareResult, Shares
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "rl_learning"
+OUTPUT = RESULTS / "rl_learning"
 
 EVALUATE_EVERY = 20
 """Steps."""
@@ -141,15 +141,14 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--steps", type=int, default=160)
     parser.add_argument("--learners", type=int, default=3)
-    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--results", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     draft = spec_of(arguments.environment, arguments.checkpoint)
     spec = changed(draft, [f"seed={arguments.seed}", *arguments.set])
     run = learn(Swarm(spec, arguments.learners), arguments.steps)
     run["settings"] = [arguments.environment, *arguments.set]
-    kept = arguments.results.with_suffix(".json")
-    results: dict[str, JsonObject] = json.loads(kept.read_text()) if kept.exists() else {}
+    results: dict[str, JsonObject] = read_json(arguments.results)
     results[f"{arguments.name}, seed {arguments.seed}"] = run
     write(arguments.results, results, report(results))
 

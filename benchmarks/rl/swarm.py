@@ -12,10 +12,10 @@ the three and keeps the others' figures.
     calm     three nodes, left alone
     kills    one of the three is killed (kill -9) every minute, in turn, and started again 5 s later
     cheat    three honest nodes, and one that gives the best answer to every task and says that the
-             policy chose it (`rl_cheat`)
+             policy chose it (`cheat.py`)
 
-The environment is the guessing game unless another is named, with the settings of `rl_settings`;
-where a checkpoint is named (`rl_warm_start` makes one), it is what the run begins with.
+The environment is the guessing game unless another is named, with the settings of `settings.py`;
+where a checkpoint is named (`warm_start.py` makes one), it is what the run begins with.
 
 Reward over time is the mean of all shares of a step, as the learners' nodes tell it; forged
 episodes that nobody saw through count with their rewards. What was learnt is therefore measured
@@ -25,7 +25,6 @@ again at the end: tasks that no step had, played with the model that the nodes a
 import argparse
 import asyncio
 import contextlib
-import json
 import sys
 import time
 from collections import defaultdict
@@ -36,14 +35,15 @@ from statistics import fmean
 
 import aiohttp
 
-from benchmarks.harness.swarm import Swarm, machine, running_swarm, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.swarm import Swarm, running_swarm
 from benchmarks.rl.settings import spec_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.demo.evaluation import Findings, Request, evaluate
 from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "rl_swarm"
+OUTPUT = RESULTS / "rl_swarm"
 
 WHAT = (
     "Three nodes on one machine guess a number below ten, or do what the arm names"
@@ -256,14 +256,13 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=8.0)
     parser.add_argument("--environment", default="guess", help="as in the spec")
     parser.add_argument("--checkpoint", type=Path, help="what the run begins with")
-    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--results", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
     environment = arguments.environment
     if arguments.arm == "cheat" and environment != "guess":
         parser.error("the cheat knows the guessing game only")
     spec = spec_of(environment, arguments.checkpoint)
-    kept = arguments.results.with_suffix(".json")
-    results: dict[str, JsonObject] = json.loads(kept.read_text()) if kept.exists() else {}
+    results: dict[str, JsonObject] = read_json(arguments.results)
     name = arguments.arm if environment == "guess" else f"{arguments.arm}, {environment}"
     results[name] = asyncio.run(measure(arguments.arm, arguments.minutes, spec))
     write(arguments.results, results, report(results))

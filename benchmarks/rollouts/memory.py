@@ -18,12 +18,11 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import numpy as np
 import psutil
 
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.rollout.request import Token
@@ -32,8 +31,8 @@ from p2pdiloco.tasks.rl.checks import Rulebook
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco_daemon.rollouts.interface import RolloutsBusy, TurnRefused
 from p2pdiloco_daemon.rollouts.messages import Finished, Installed, Load, Progressed
-from p2pdiloco_daemon.rollouts.trajectories import RolloutsBusy, TurnRefused
 from p2pdiloco_daemon.rollouts.worker import (
     Policy,
     Question,
@@ -44,7 +43,7 @@ from p2pdiloco_daemon.rollouts.worker import (
 )
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "rollout_memory"
+OUTPUT = RESULTS / "rollout_memory"
 POLICY_S = 20.0
 SAMPLE_S = 6.0
 AT_ONCE = 12
@@ -233,7 +232,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     result = asyncio.run(run(parser.parse_args().minutes))
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

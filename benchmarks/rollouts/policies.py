@@ -1,4 +1,4 @@
-"""Who plays the dialogues of `rollout_workload`: a preset or a checkpoint that has practised them.
+"""Who plays the dialogues of `workload.py`: a preset or a checkpoint that has practised them.
 
     python -m benchmarks.rollouts.policies CHECKPOINT_DIR OUT_DIR     lets a pretrained one practise
 

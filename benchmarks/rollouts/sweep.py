@@ -2,7 +2,7 @@
 
     python -m benchmarks.rollouts.sweep [LOAD ...]
 
-The engine plays the dialogues of `rollout_workload` with the trained preset: without drafts, with
+The engine plays the dialogues of `workload.py` with the trained preset: without drafts, with
 every draft tried up to 4, 8 or 16 tokens, and with as much of each as its cost table says that it
 pays. All variants must produce the same tokens. Loads are added to those that earlier runs found,
 and the picture is drawn anew (matplotlib is the `benchmarks` extra).
@@ -11,7 +11,6 @@ Figures are generated tokens per second of process time on one thread, over all 
 turns.
 """
 
-import json
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -20,14 +19,14 @@ from statistics import harmonic_mean
 
 import torch
 
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.rollouts.policies import trained
 from benchmarks.rollouts.throughput import measured
 from benchmarks.rollouts.variants import Capped, Variant, with_engine
 from benchmarks.rollouts.workload import Policy
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "rollout_sweep"
+OUTPUT = RESULTS / "rollout_sweep"
 LOADS = (1, 2, 4, 8, 16, 32, 64)
 FIXED = (4, 8, 16)
 NONE, PAYING = "engine without drafts", "engine, drafts that pay"
@@ -51,15 +50,14 @@ def main(loads: Sequence[int]) -> None:
 
 def keep(policy: Policy, load: int) -> None:
     """Measures a load, and writes report and picture anew."""
-    kept = RESULTS.with_suffix(".json")
-    result = json.loads(kept.read_text()) if kept.exists() else {"loads": {}}
+    result = read_json(OUTPUT) or {"loads": {}}
     outcomes = measured(policy, load, variants())
     result["machine"] = machine()
     result["loads"][str(load)] = {
         name: [round(outcome.rate, 1) for outcome in runs] for name, runs in outcomes.items()
     }
-    write(RESULTS, result, report(result))
-    draw(result, RESULTS.with_suffix(".svg"))
+    write(OUTPUT, result, report(result))
+    draw(result, OUTPUT.with_suffix(".svg"))
 
 
 def report(result: JsonObject) -> str:

@@ -1,9 +1,11 @@
 """What a rollout engine on one core brings: against transformers, and with drafts against without.
 
-    python -m benchmarks.rollouts.throughput tiny 1 8             the 1.02M preset, 1 and 8 trajectories at once
-    python -m benchmarks.rollouts.throughput CHECKPOINT_DIR 1     a pretrained checkpoint in Hugging Face format
+    python -m benchmarks.rollouts.throughput ARGUMENTS
 
-The workload is `rollout_workload`'s; there are some epochs over the same tasks, as in RL, and from
+    tiny 1 8           the 1.02M preset, 1 and 8 trajectories at once
+    CHECKPOINT_DIR 1   a pretrained checkpoint in Hugging Face format
+
+The workload is `workload.py`'s; there are some epochs over the same tasks, as in RL, and from
 the second on the drafter knows earlier answers. Sampling is at temperature 1.
 
 All variants of a load run in turns, some rounds, each in an order of its own, since machines become
@@ -13,7 +15,6 @@ that is checked. What transformers has draws its own tokens. `generate` computes
 anew; "without reuse" is the engine with that handicap. Continuous batching keeps prefixes.
 """
 
-import json
 import random
 import sys
 from collections.abc import Sequence
@@ -24,7 +25,7 @@ from statistics import harmonic_mean
 
 import torch
 
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.rollouts.policies import pretrained, trained
 from benchmarks.rollouts.variants import (
     Outcome,
@@ -36,7 +37,7 @@ from benchmarks.rollouts.variants import (
 from benchmarks.rollouts.workload import Policy
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "rollout"
+OUTPUT = RESULTS / "rollout"
 BASE = "engine without drafts"
 COST = "cost of 4 drafts each"
 
@@ -78,8 +79,7 @@ def measured(policy: Policy, load: int, variants: dict[str, Variant]) -> dict[st
 
 def keep(policy: Policy, load: int, outcomes: dict[str, list[Outcome]]) -> None:
     """Adds the load to what earlier runs found, and writes the report anew."""
-    kept = RESULTS.with_suffix(".json")
-    result = json.loads(kept.read_text()) if kept.exists() else {}
+    result = read_json(OUTPUT)
     result.setdefault(policy.name, {})[str(load)] = {
         "machine": machine(),
         "workload": asdict(policy.workload),
@@ -88,7 +88,7 @@ def keep(policy: Policy, load: int, outcomes: dict[str, list[Outcome]]) -> None:
             for name, runs in outcomes.items()
         },
     }
-    write(RESULTS, result, report(result))
+    write(OUTPUT, result, report(result))
 
 
 def report(result: JsonObject) -> str:

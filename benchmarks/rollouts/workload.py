@@ -1,7 +1,7 @@
 """What the rollout benchmarks play: an agentic dialogue.
 
 A scripted tool user is asked to look words up, calls a tool in JSON, gets JSON back, answers.
-Trajectories come in groups with one task and differ in their noise. `rollout_policies` has those
+Trajectories come in groups with one task and differ in their noise. `policies.py` has those
 who play them.
 """
 
