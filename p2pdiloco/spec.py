@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, model_validator
 
+from p2pdiloco import registry
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX, HELD_MAX, PROTOCOL_VERSION
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
@@ -19,17 +20,21 @@ MANIFEST_PROTOCOL_VERSION = 2
 """A run with a manifest asks for it, so that older nodes tell their owners to update."""
 
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
-TaskName = Literal["text", "chat", "rl"]
 Share = Annotated[float, Field(ge=0, lt=1)]
 
 
 def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
-    """Numbers deep in a table are not those of fields, of which pydantic sees to it."""
+    """Checks the nested numbers, which pydantic's `allow_inf_nan` does not reach."""
     try:
         json.dumps(table, allow_nan=False)
     except ValueError:
         raise ValueError("numbers must be finite, got NaN or infinity") from None
     return table
+
+
+def _known_environment(text: str) -> str:
+    registry.environment_key(text)
+    return text
 
 
 _ModelConfig: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
@@ -113,14 +118,14 @@ class DataSpec(_Section):
     """With completion_column: the columns of question and answer, where they are not recognized."""
     completion_column: str | None = _added(None)
     encoding: str | None = _added(None)
-    """Of the files that are neither UTF-8 nor marked by a byte order mark, such as "cp1252"."""
+    """The encoding of files that are not UTF-8 and have no byte order mark, such as "cp1252"."""
     tokenizer: str = "bytes"
     """A Hugging Face tokenizer, as a directory or a hub name, or `bytes`: one token per byte. Left
     out, a checkpoint's own."""
     chat_template: str | None = _added(None)
     """A Jinja file, for a tokenizer that has no chat template or in place of its own."""
     sequence_length: int = Field(default=128, ge=8, le=1 << 20)
-    """Tokens per sequence of text; the most of a conversation, or of a trajectory in rl."""
+    """Tokens per sequence of text; the maximum length of a conversation or an rl trajectory."""
     long_rows: Literal["truncate", "skip"] = _added("truncate")
     """What becomes of a conversation that is longer."""
 
@@ -139,7 +144,7 @@ class InnerSpec(_Section):
     """The inner optimizer, AdamW, as every learner runs it between merges."""
 
     learning_rate: float = Field(default=3e-3, gt=0, le=1)
-    """The highest: reached after the warm-up."""
+    """The peak, reached after the warm-up."""
     betas: tuple[Share, Share] = (0.9, 0.95)
     """Decay of Adam's first and second moment."""
     weight_decay: float = Field(default=0.1, ge=0, le=1)
@@ -177,11 +182,10 @@ class SyncSpec(_Section):
     """When and how learners are merged (Decoupled DiLoCo; the symbols are the paper's)."""
 
     strategy: Literal["quorum", "gossip", "factored", "diloco"] = "quorum"
-    """`quorum`: a synchronizer, which rotates, merges what a quorum of learners offers; `gossip`:
-    there is none, every node mixes its parameters with partners (`mix`) and makes its own outer
-    step; `factored`: so, and the step is on the outer gradients of all who have theirs when the
-    quorum is met and the grace window over, for which learners wait; `diloco`: all merge at once
-    and wait for each other, to compare with."""
+    """`quorum`: a rotating synchronizer merges the contributions of a quorum of learners; `gossip`:
+    every node mixes its parameters with partners (`mix`) and takes its own outer step; `factored`:
+    gossip in which learners also wait for a quorum of outer gradients, plus the grace window;
+    `diloco`: the baseline, in which all learners block and merge at once."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""
     num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)
@@ -189,23 +193,23 @@ class SyncSpec(_Section):
     overlap_steps: int = Field(default=2, ge=1)
     """tau: inner steps behind which one merge may hide; also the most rounds in flight."""
     quorum: int = Field(default=1, ge=1)
-    """K: contributions without which a round does not close. For factored: outer gradients, one's
-    own among them, after which a learner waits for the grace window alone."""
+    """K: contributions needed to close a round. For factored: outer gradients, including the node's
+    own, after which a learner waits only for the grace window."""
     grace_factor: float = Field(default=0.8, gt=0, lt=1)
     """gamma: the part of the measured slack that a round may wait for more than the quorum."""
-    merge: Literal["rda", "mean"] = "rda"
+    merge: registry.MergeRuleName = "rda"
     """`rda`: average radius and direction apart; `mean`: plain average (embeddings always)."""
-    wire: Literal["float32", "bf16", "int8", "int4"] = "int8"
-    """What an outer gradient becomes on its way, before zstd."""
+    wire: registry.CodecName = "int8"
+    """The codec of outer gradients, applied before zstd."""
     term_merges: int = Field(default=4, ge=1, le=10_000)
     """Merges after which the synchronizers rotate."""
     mix: Literal["GlobalM1", "GlobalM1LocalM2", "pairwise", "hypercube", "exponential", "ring"] = (
         "hypercube"
     )
-    """For gossip and factored: with whom a node mixes its parameters while it trains. `GlobalM1`:
-    everybody (of more than 16, groups of so many); `GlobalM1LocalM2`: so, and learners then wait
-    for the outer gradients of a group; `pairwise`: one, drawn anew in each round; `hypercube`: one,
-    in turns; `exponential`: two, in turns; `ring`: the same two."""
+    """For gossip and factored: the partners with which a node mixes parameters while it trains.
+    `GlobalM1`: all, in groups of up to 16; `GlobalM1LocalM2`: the same, and learners then wait for
+    a group's outer gradients; `pairwise`: one, at random in each round; `hypercube`: one, in
+    rotation; `exponential`: two, in rotation; `ring`: always the same two."""
     gossip_below_quorum: bool = False
     """For quorum: whether nodes that are fewer than the quorum mix their learners' values by gossip
     until more are back. Nothing is merged meanwhile, and no token is lost."""
@@ -214,20 +218,24 @@ class SyncSpec(_Section):
     mix2_tensors: Literal["all", "ends"] = "all"
     """For GlobalM1LocalM2 and factored: of which tensors the outer gradients are waited for.
     `ends`: embedding, head and the two shallowest layers, which the paper found to suffice."""
-    mix_wire: Literal["float32", "bf16", "int8", "int4"] = "int8"
-    """For gossip and factored: what parameters become on their way; with partners that return,
-    their change."""
+    mix_wire: registry.CodecName = "int8"
+    """For gossip and factored: the codec of parameters, or of their change since the last mix."""
     pacing: Literal[
         "fixed", "tokens", "load", "pressure-gate", "workload-aware", "calibrated", "random"
     ] = "fixed"
-    """When, within the slack, a merge comes: `fixed` at once; `calibrated` when it disturbs what
-    else a machine serves least, as measured there; `tokens`, `load`, `pressure-gate` and
-    `workload-aware` as published; `random`, with which the others are compared."""
+    """When a merge starts within the slack: `fixed` at once; `calibrated` when it is measured to
+    disturb a machine's other work least; `tokens`, `load`, `pressure-gate` and `workload-aware` as
+    published; `random` as a baseline."""
     pacing_tokens: int = Field(default=1_000_000, ge=1)
-    """For pacing `tokens`: what a learner trains on before it asks for no more time."""
+    """For pacing `tokens`: tokens after which a learner stops asking to defer the merge."""
     slack_steps: int = Field(default=0, ge=0)
     """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
     between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average."""
+
+    @property
+    def gossips(self) -> bool:
+        """Whether each node holds a state of its own, and there is no synchronizer."""
+        return self.strategy in ("gossip", "factored")
 
     @model_validator(mode="after")
     def _strategy_fits(self) -> Self:
@@ -247,13 +255,8 @@ class SyncSpec(_Section):
             )
         return self
 
-    @property
-    def gossips(self) -> bool:
-        """Whether each node holds a state of its own, and there is no synchronizer."""
-        return self.strategy in ("gossip", "factored")
-
     @model_validator(mode="after")
-    def _slack_fits(self) -> Self:
+    def _periods_fit(self) -> Self:
         if self.slack_steps >= self.inner_steps:
             raise ValueError(
                 f"slack_steps must be smaller than inner_steps = {self.inner_steps}, "
@@ -264,10 +267,6 @@ class SyncSpec(_Section):
                 f"slack_steps must be {'0' if self.pacing == 'fixed' else 'above 0'} for pacing "
                 f"{self.pacing}, got {self.slack_steps}"
             )
-        return self
-
-    @model_validator(mode="after")
-    def _periods_fit(self) -> Self:
         if self.num_fragments > self.inner_steps:
             raise ValueError(
                 f"num_fragments must be at most inner_steps = {self.inner_steps} (one fragment is "
@@ -282,45 +281,39 @@ class SyncSpec(_Section):
 
 
 class RlSpec(_Section):
-    """Reinforcement learning in place of text: what is rolled out, and how it is learnt from.
+    """Reinforcement learning in place of text: the rollouts and the loss.
 
-    Step s is rolled out by the whole swarm with version s of the model; what comes of it is shared
-    out, each learner makes inner_steps steps of its share, and their merge is version s + 1.
+    The swarm rolls out step s with version s of the model and divides the episodes into shares.
+    Each learner takes inner_steps steps on its share, and their merge is version s + 1.
     """
 
-    environment: str = Field(
-        default="guess",
-        pattern=r"^(guess|(sums|calculator)(:[1-9][0-9]{0,7})?|reasoning-gym:[a-z0-9_]{1,64})$",
-    )
-    """`guess`: find a number below ten, told more or less; `sums`: add two numbers below a hundred;
-    `calculator`: add two numbers below ten thousand, with a tool that does (`rl/tools.py`);
-    `sums:9`, `calculator:99`: of up to that; `reasoning-gym:NAME`: questions of that generator of
-    the package."""
+    environment: Annotated[str, AfterValidator(_known_environment)] = "guess"
+    """`guess`: find a number below ten from hints; `sums`: add two numbers below a hundred;
+    `calculator`: add two below ten thousand with a tool; `sums:9`, `calculator:99`: the same with
+    that largest number; `reasoning-gym:NAME`: questions from that generator of the package."""
     num_groups: int = Field(default=8, ge=1, le=HELD_MAX)
-    """Tasks of a step."""
+    """Prompts per step."""
     group_size: int = Field(default=16, ge=2, le=HELD_MAX)
-    """Trajectories of each task: their rewards are compared with each other."""
+    """Trajectories per prompt, whose rewards are compared with each other."""
     turns_max: int = Field(default=4, ge=1, le=1024)
     """Answers that a trajectory may have."""
     answer_tokens_max: int = Field(default=1, ge=1, le=1 << 16)
-    """Of one answer, which a line break ends sooner. A number below ten is one token of bytes."""
+    """Tokens per answer, unless a line break ends it sooner. A digit is one byte token."""
     temperature: float = Field(default=1.0, ge=0.001, le=2)
-    """At which answers are drawn. Logits are divided by it, in float32 where they are learnt from:
-    far below, that overflows."""
+    """The sampling temperature. Far below the minimum, the scaled logits overflow float32."""
     variant: Literal["dapo", "grpo", "dr_grpo"] = "dapo"
     """How the loss is averaged, how far up it is clipped (0.28 in dapo, else 0.2), and whether
     advantages are divided by their deviation (not in dr_grpo)."""
     kl_weight: float = Field(default=0.0, ge=0, le=10)
-    """Of the KL term that holds the policy to an older one: 0.04 in GRPO's paper, none in those of
-    dapo and dr_grpo. Costs a forward pass and a copy of the model."""
+    """The weight of the KL penalty against a reference policy: 0.04 in GRPO's paper, 0 in those of
+    dapo and dr_grpo. It costs a forward pass and a copy of the model."""
     reference_steps: int = Field(default=16, ge=1)
-    """Merges after which that older one is replaced by the newest."""
+    """Merges after which the current policy becomes the reference."""
     lag_max: int = Field(default=1, ge=0, le=64)
     """Merges by which the model that learns may be ahead of the one that was rolled out. What is
     older is dropped; the importance ratio corrects the rest."""
     replayed_share: float = Field(default=0.05, ge=0, le=1)
-    """Of what peers rolled out, whose tokens are computed again by whoever takes it in. All of it
-    has its story checked."""
+    """The fraction of peers' episodes whose tokens are recomputed. Every transcript is checked."""
 
     @model_validator(mode="after")
     def _step_is_bounded(self) -> Self:
@@ -381,12 +374,12 @@ class Footprint(_Section):
 class Manifest(_Section):
     """All that a node needs beside the trained weights."""
 
-    task: TaskName
+    task: registry.TaskName
     files: tuple[RunFile, ...]
     footprint: Footprint
     hub: HubSource | None = None
     versions: dict[str, str]
-    """Of p2pdiloco and its libraries at the owner's, for messages about a mismatch."""
+    """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
 
 
 class GenesisSpec(_Section):
@@ -396,9 +389,9 @@ class GenesisSpec(_Section):
     tensors: tuple[TensorLayout, ...] = Field(min_length=1)
     """Their layout, so that a daemon needs no model code to follow the run."""
     config: _ModelConfig | None = None
-    """Of the checkpoint that the run started from: only the owner needs the checkpoint itself."""
+    """The config of the initial checkpoint, so that only the owner needs the checkpoint itself."""
     state_digests: tuple[Digest, ...]
-    """Of each fragment's version 0, in fragment order."""
+    """The digest of each fragment's version 0, in fragment order."""
     manifest: Manifest | None = _added(None)
     """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
 
@@ -416,9 +409,9 @@ class RunSpec(_Section):
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
-    """Of the first weights and of every node's order through the text."""
+    """Seeds the initial weights and every node's data order."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
-    task: Literal["text", "chat"] | None = _added(None)
+    task: registry.DataTaskName | None = _added(None)
     """`text`: predict every token of documents; `chat`: predict the answers of conversations. Left
     out, it follows from the data."""
     model: ModelSpec = ModelSpec(preset="tiny")
@@ -443,10 +436,6 @@ class RunSpec(_Section):
                 f"genesis.state_digests must name {self.sync.num_fragments} fragments, "
                 f"got {len(self.genesis.state_digests)}"
             )
-        return self
-
-    @model_validator(mode="after")
-    def _adapter_has_a_base(self) -> Self:
         if self.adapter and self.model.checkpoint is None:
             raise ValueError("an adapter needs model.checkpoint, the pretrained model to adapt")
         return self
@@ -497,11 +486,16 @@ class RunSpec(_Section):
         return bool(self.task or self.model.checkpoint) or dict(self.data) != dict(built_in)
 
     @property
-    def task_name(self) -> TaskName:
+    def task_name(self) -> registry.TaskName:
         """What the run learns."""
         if self.rl:
             return "rl"
         return self.manifest.task if self.manifest else self.task or "text"
+
+    @property
+    def data_format(self) -> registry.DataFormat | None:
+        """How the task's data is tokenized. None in rl, which reads no data."""
+        return registry.TASKS[self.task_name].data_format
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """The draft completed to a run."""

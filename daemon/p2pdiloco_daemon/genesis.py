@@ -4,14 +4,8 @@ The first weights are made once, by the owner: torch's random numbers differ bet
 sets, so they are data that everybody fetches, not a seed.
 """
 
-import signal
-import subprocess
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
-
-from pydantic import BaseModel
-from rich.console import Console
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.run_files import RunFiles, listed
@@ -19,32 +13,11 @@ from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import differences
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
-from p2pdiloco_daemon.children.bound import bound_command
-from p2pdiloco_daemon.preflight.report import Checked, Report
-from p2pdiloco_daemon.signals import interruptible
+from p2pdiloco_daemon.preflight.launch import Order, check_draft
+from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.storage.files import write_whole
 
 SIGNED_SPEC_FILE = "run.spec"
-
-REFUSED = 2
-"""The exit status of a trial that has found the draft at fault."""
-
-OUT_OF_MEMORY = (
-    "there is not enough memory for this model; describe a smaller one, close other programs, or "
-    "start the run on a larger machine"
-)
-
-
-class Order(BaseModel):
-    """What a trial is asked to do."""
-
-    draft: RunSpec
-    directory: Path
-    """Where the run is built; it must be ours."""
-    base: Path = Path()
-    """What the draft's paths are relative to."""
-    is_kept: bool = True
-    """Whether the run will be served from the directory, and not only checked."""
 
 
 def prepare_run(
@@ -65,29 +38,6 @@ def prepare_run(
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
     write_whole(directory / SIGNED_SPEC_FILE, signed.pack(), ())
     return signed
-
-
-def check_draft(order: Order) -> Checked:
-    """Builds and tries the run in a child process; UserError if it cannot be trained."""
-    try:
-        with interruptible():
-            child = subprocess.run(
-                bound_command("p2pdiloco_daemon.preflight.trial"),
-                input=order.model_dump_json(exclude_unset=True).encode(),
-                stdout=subprocess.PIPE,
-                check=False,
-                start_new_session=True,  # Ctrl-C reaches only this process, which kills the child
-            )
-    finally:
-        with suppress(OSError):  # the terminal is gone
-            Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden
-    if child.returncode == REFUSED and child.stdout:
-        raise UserError(child.stdout.decode(errors="replace"))
-    if child.returncode == -signal.SIGKILL:
-        raise UserError(f"the trial of the run was killed; probably {OUT_OF_MEMORY}")
-    if child.returncode != 0:
-        raise UserError(f"the trial of the run ended with status {child.returncode}; see above")
-    return Checked.model_validate_json(child.stdout)
 
 
 def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
@@ -116,7 +66,7 @@ def read_signed_spec(directory: Path) -> SignedSpec | None:
         ) from error
 
 
-def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, place: Path) -> None:
+def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
     names = ("the run", "the file")
     run = existing.spec
     completed = {"genesis": run.genesis, "protocol_version": run.protocol_version}
@@ -125,7 +75,7 @@ def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, pla
         problems.append(f"owner: the run {existing.owner}, the key file {owner.public_key}")
     if problems:
         raise UserError(
-            f"{place} holds the run {existing.run_id}, and a run that has started cannot be "
+            f"{path} holds the run {existing.run_id}, and a run that has started cannot be "
             "changed; undo the change, or start a new run with another --dir:\n  "
             + "\n  ".join(problems)
         )

@@ -11,27 +11,19 @@ an allocation. Decoding is the same to the last bit on every machine; encoding n
 import io
 import struct
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 import zstandard
 
-from p2pdiloco.compress.quantize import QUANTIZERS, Quantizer, WireFormat
+from p2pdiloco.compress.quantize import QUANTIZERS, Quantizer, Vector, WireFormat
 from p2pdiloco.errors import PayloadError
 
-Vector: TypeAlias = npt.NDArray[np.float32]
-"""A flat float32 vector."""
-
 PIECE_VALUES = 1 << 17
-"""Values in a piece, a multiple of every block: 512 KiB of float32 (measured:
-benchmarks/network/codec.py).
-"""
+"""A multiple of every block size: 512 KiB of float32, chosen by benchmarks/network/codec.py."""
 
 _MAGIC = b"PDG1"
 _HEADER = struct.Struct("<4sB3xQ")
 _LENGTH = struct.Struct("<I")
-_FORMAT_CODES: dict[WireFormat, int] = {"float32": 0, "bf16": 1, "int8": 2, "int4": 3}
 _ZSTD_LEVEL = 1
 """Higher levels find no more in quantized gradients."""
 
@@ -46,7 +38,7 @@ def encode_parts(parts: Iterable[Vector], num_values: int, wire: WireFormat) -> 
     quantizer = QUANTIZERS[wire]
     compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_content_size=True)
     payload = io.BytesIO()
-    payload.write(_HEADER.pack(_MAGIC, _FORMAT_CODES[wire], num_values))
+    payload.write(_HEADER.pack(_MAGIC, quantizer.code, num_values))
     for piece in _as_pieces(parts):
         frame = compressor.compress(quantizer.pack(piece).data)
         payload.writelines([_LENGTH.pack(len(frame)), frame])
@@ -78,7 +70,7 @@ class EncodedVector:
         self._quantizer = QUANTIZERS[wire]
         self._decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
         self._last: tuple[int, Vector] | None = None
-        """Many small tensors lie in one piece."""
+        """The last decoded piece is cached, since it may hold many small tensors."""
 
     def __getitem__(self, span: slice) -> Vector:
         start, stop, step = span.indices(self.shape[0])
@@ -103,7 +95,7 @@ class EncodedVector:
 
 
 def max_encoded_bytes(num_values: int, wire: WireFormat) -> int:
-    """No payload of that many values is longer."""
+    """Returns an upper bound on the size of a payload with that many values."""
     quantizer = QUANTIZERS[wire]
     whole, rest = divmod(num_values, PIECE_VALUES)
     pieces = whole * _max_piece_bytes(quantizer, PIECE_VALUES)
@@ -124,15 +116,15 @@ def _check_header(view: memoryview, num_values: int, wire: WireFormat) -> None:
             f"{_HEADER.size} to {max_encoded_bytes(num_values, wire)}"
         )
     magic, code, count = _HEADER.unpack_from(view)
-    if (magic, code, count) != (_MAGIC, _FORMAT_CODES[wire], num_values):
+    if (magic, code, count) != (_MAGIC, QUANTIZERS[wire].code, num_values):
         raise PayloadError(
             f"a payload with header {magic!r}, format {code}, {count} values; expected "
-            f"{_MAGIC!r}, format {_FORMAT_CODES[wire]} ({wire}), {num_values} values"
+            f"{_MAGIC!r}, format {QUANTIZERS[wire].code} ({wire}), {num_values} values"
         )
 
 
 def _as_pieces(parts: Iterable[Vector]) -> Iterator[Vector]:
-    """The same values, cut into pieces of `PIECE_VALUES` and a rest."""
+    """Regroups the values into pieces of `PIECE_VALUES` and a remainder."""
     waiting: list[Vector] = []
     room = PIECE_VALUES
     for part in parts:

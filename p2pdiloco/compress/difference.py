@@ -14,23 +14,13 @@ It costs one more vector per partner and direction on either side, so it suits p
 back. Others start from a vector that everybody has, such as the weights of the last merge.
 """
 
-from typing import TypeAlias
-
-import numpy as np
-import numpy.typing as npt
-
 from p2pdiloco.compress.codec import decode, encode
-from p2pdiloco.compress.quantize import WireFormat
+from p2pdiloco.compress.quantize import Vector, WireFormat
 from p2pdiloco.errors import PeerError
-
-Vector: TypeAlias = npt.NDArray[np.float32]
-"""A flat float32 vector."""
 
 
 class Sent:
-    """What one partner may hold of a vector of ours: what everybody has, what it has named, and
-    what we coded for it last.
-    """
+    """The copies of our vector that a partner may hold: common, last acknowledged and last sent."""
 
     def __init__(self, common: Vector) -> None:
         self._copies: dict[int | None, Vector] = {None: common}
@@ -42,10 +32,10 @@ class Sent:
     def encode(
         self, number: int, values: Vector, held: int | None, wire: WireFormat
     ) -> tuple[bytes, Vector]:
-        """The payload of round `number` for a partner that holds our vector of round `held` (None:
-        what everybody has), and what it holds once that has arrived.
+        """Returns the payload of round `number` and the vector that the partner will decode.
 
-        PeerError if we know nothing of that round: the partner should start from None.
+        The partner holds round `held`, or the common vector if that is None. PeerError if we have
+        no copy of that round; the partner should then start from None.
         """
         if held not in self._copies:
             raise PeerError(f"it names round {held} of our vector, which it was never sent")

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from operator import itemgetter
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -20,6 +20,7 @@ from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Progress, Record
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
 from p2pdiloco.errors import UserError
+from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 
 BATCH_CHARACTERS = 1 << 18
@@ -37,19 +38,18 @@ CONTEXT_CHARACTERS = 32
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
 _UNKNOWN = "some text becomes the tokenizer's unknown token"
 
-Task = Literal["text", "chat"]
 Tokens = npt.NDArray[np.int64]
 _Item = TypeVar("_Item")
 
 
 def read_examples(
     data: DataSpec,
-    task: Task | None,
+    task: DataFormat | None,
     tokenizer: PreTrainedTokenizerBase,
     base: Path,
     report: DataReport,
     progress: Progress | None = None,
-) -> tuple[Task, Iterator[Example]]:
+) -> tuple[DataFormat, Iterator[Example]]:
     """Returns the task and the examples of the data that the spec names."""
     return to_examples(read_records(data, base, report, progress), data, task, tokenizer, report)
 
@@ -57,10 +57,10 @@ def read_examples(
 def to_examples(
     records: Iterator[Record],
     data: DataSpec,
-    task: Task | None,
+    task: DataFormat | None,
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
-) -> tuple[Task, Iterator[Example]]:
+) -> tuple[DataFormat, Iterator[Example]]:
     """Without a task, the kind of record that makes up most of the first batch decides.
 
     The iterator raises UserError if nothing is usable.

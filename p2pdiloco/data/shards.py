@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
-from typing import TYPE_CHECKING, Literal, overload
+from typing import TYPE_CHECKING, overload
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from p2pdiloco.data.packing import pack
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.spool import Spool, row_offsets
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.registry import DataFormat
 from p2pdiloco.run_files import HELD_OUT_SHARD, shard_name
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ class Shard(Sequence[Example]):
 
 def write_shards(
     examples: Iterable[Example],
-    task: Literal["text", "chat"],
+    task: DataFormat,
     tokenizer: "PreTrainedTokenizerBase",
     sequence_length: int,
     folder: Path,

@@ -1,1 +1,1 @@
-"""The inner loop: models, data, steps."""
+"""The inner loop and the evaluation of a local model."""

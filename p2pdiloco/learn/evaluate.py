@@ -1,11 +1,8 @@
-"""What a model is worth: held-out loss, and text that it writes.
-
-Neither ever looks further than the trained sequence length: a model with rotary positions falls
-apart beyond it.
-"""
+"""Held-out loss and sampling, within the trained sequence length: RoPE fails beyond it."""
 
 import math
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -20,17 +17,23 @@ _BATCH_TOKENS = 8192
 """Tokens per evaluation batch: the logits of a 50,000-token vocabulary then take 1.6 GB."""
 
 
-@torch.no_grad()
+@contextmanager
+def evaluating(model: torch.nn.Module) -> Iterator[torch.device]:
+    """Turns dropout and gradients off for the block, and yields the model's device."""
+    was_training = model.training
+    try:
+        with torch.no_grad():
+            yield next(model.eval().parameters()).device
+    finally:
+        model.train(was_training)
+
+
 def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
     """Nats of all target tokens. One example at a time needs less memory than any step."""
-    was_training = model.training
-    model.eval()
-    total = sum(target_loss(model, [each]).item() * each.num_targets for each in examples)
-    model.train(was_training)
-    return total
+    with evaluating(model):
+        return sum(target_loss(model, [each]).item() * each.num_targets for each in examples)
 
 
-@torch.no_grad()
 def held_out_loss(
     model: torch.nn.Module, text: Text, sequence_length: int, windows_per_block: int = 4
 ) -> float:
@@ -38,19 +41,15 @@ def held_out_loss(
 
     Per byte, not per token, so that models with different tokenizers compare.
     """
-    device = next(model.parameters()).device
-    was_training = model.training
-    model.eval()
     total, count = 0.0, 0
-    for batch in _held_out_batches(text, sequence_length, windows_per_block):
-        loss = next_token_loss(model, torch.from_numpy(batch).to(device))
-        total += loss.item() * len(batch)
-        count += len(batch)
-    model.train(was_training)
+    with evaluating(model) as device:
+        for batch in _held_out_batches(text, sequence_length, windows_per_block):
+            loss = next_token_loss(model, torch.from_numpy(batch).to(device))
+            total += loss.item() * len(batch)
+            count += len(batch)
     return total / count / text.held_out_bytes_per_token
 
 
-@torch.no_grad()
 def sample_text(
     model: torch.nn.Module,
     tokenizer: Tokenizer,
@@ -65,27 +64,22 @@ def sample_text(
 
     Each token is drawn after a whole forward pass over the last `sequence_length` tokens: slow, but
     the same on every model, and always with all the context the model was trained for. UserError
-    where the model's predictions are no numbers, or the prompt has no tokens.
+    where the model's predictions are not finite, or the prompt has no tokens.
     """
-    device = next(model.parameters()).device
-    was_training = model.training
-    model.eval()
     generator = torch.Generator().manual_seed(seed)
     tokens = [int(token) for token in tokenizer.encode(prompt.encode() or b"\n")]
     num_prompt = len(tokens)
     if not tokens:
         raise UserError(f"the tokenizer makes nothing of the prompt {prompt!r:.80}; give another")
-    try:
+    with evaluating(model) as device:
         for _ in range(num_tokens):
             window = torch.tensor([tokens[-sequence_length:]], device=device)
             logits = model(input_ids=window, use_cache=False).logits[0, -1].float().cpu()
-            tokens.append(_drawn(logits, temperature, generator))
-    finally:
-        model.train(was_training)
+            tokens.append(_sample_token(logits, temperature, generator))
     return tokenizer.decode(tokens[num_prompt:])
 
 
-def _drawn(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:
+def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:
     """float32 [vocabulary] -> a token; UserError where the largest is no finite number."""
     if not math.isfinite(largest := float(logits.max())):
         raise UserError(
@@ -94,8 +88,8 @@ def _drawn(logits: torch.Tensor, temperature: float, generator: torch.Generator)
         )
     if temperature == 0:
         return int(logits.argmax())
-    odds = torch.softmax(logits / temperature, 0)
-    return int(torch.multinomial(odds, 1, generator=generator))
+    probabilities = torch.softmax(logits / temperature, 0)
+    return int(torch.multinomial(probabilities, 1, generator=generator))
 
 
 def _held_out_batches(

@@ -1,22 +1,16 @@
-"""A model in training, as every kind of learner has it: AdamW, and fragments that can be read and
-overwritten.
+"""The base of all inner loops: a model, AdamW, and access to its fragments as f32 [n].
 
-Counters say what each fragment has seen since it was last received; Adam's moments outlive an
-overwrite, and the learning rate follows the cumulative steps (Decoupled DiLoCo, arXiv 2604.21428,
-leaves both open). What a step learns from is the subclass's: text (`inner_loop.py`) or episodes
-(`p2pdiloco.tasks.rl.loop`).
-
-Shapes: n elements of a fragment.
+Adam's moments survive an overwrite, and the learning rate follows the cumulative steps. Decoupled
+DiLoCo (arXiv 2604.21428) leaves both open.
 """
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
@@ -25,20 +19,19 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import InnerSpec
 
 COSINE_FLOOR = 0.1
 """The share of the learning rate at which the cosine schedule stays."""
 
-
 _MOMENTS = ("exp_avg", "exp_avg_sq")
-"""Of AdamW, each of its parameter's shape."""
+"""AdamW's state tensors, which have their parameter's shape."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """loss: what the step minimizes, of text mean nats per token; tokens: predicted ones that the
-    step was made of, 0 if it was skipped"""
+    """The loss (nats per token for text) and the number of target tokens, 0 for a skipped step."""
 
     loss: float
     tokens: int
@@ -48,9 +41,9 @@ class LocalModel:
     """`steps[p]` and `tokens[p]` count since fragment p was last received."""
 
     cursor: int = 0
-    """Where a subclass that reads a stream is in it; saved with the rest."""
+    """The position in the subclass's data stream, which is saved in the checkpoint."""
     fit: Fit | None = None
-    """How a subclass that adapts to its machine computes now."""
+    """The current precision and micro-batch size, if the subclass adapts them."""
 
     def __init__(
         self,
@@ -76,15 +69,15 @@ class LocalModel:
         raise NotImplementedError
 
     def _begin_step(self) -> None:
-        """Before the gradient is made."""
+        """Sets the learning rate and clears the gradients."""
         for group in self._optimizer.param_groups:
             group["lr"] = learning_rate_at(self._spec, self.num_steps)
         self.num_steps += 1
         self._optimizer.zero_grad(set_to_none=True)
 
     def _end_step(self, num_tokens: int) -> int:
-        """Follows the gradient; returns the tokens that count. A step with a gradient that is not
-        finite is skipped, not counted."""
+        """Applies the gradient and returns `num_tokens`, or 0 if it is not finite and is
+        skipped."""
         norm = torch.nn.utils.clip_grad_norm_(self._parameters.values(), self._spec.clip_norm)
         if not math.isfinite(norm.item()):
             return 0
@@ -98,33 +91,36 @@ class LocalModel:
             self.steps[p] += 1
             self.tokens[p] += num_tokens
 
-    def read_fragment(self, p: int, out: npt.NDArray[np.float32]) -> None:
+    def read_fragment(self, p: int, out: Vector) -> None:
         """Copies fragment p into `out`, f32 [n]."""
-        target = torch.from_numpy(_checked(out, self.fragments[p]))
-        for slot in self.fragments[p].slots:
-            target[slot.span].copy_(self._parameters[slot.name].detach().flatten())
+        for parameter, view in self._views(p, out):
+            view.copy_(parameter)
 
-    def overwrite_fragment(self, p: int, values: npt.NDArray[np.float32]) -> None:
+    def overwrite_fragment(self, p: int, values: Vector) -> None:
         """Sets fragment p to `values`, f32 [n], and its counters to zero."""
-        source = torch.from_numpy(_checked(values, self.fragments[p]))
-        with torch.no_grad():
-            for slot in self.fragments[p].slots:
-                self._parameters[slot.name].copy_(source[slot.span].view(slot.shape))
+        for parameter, view in self._views(p, values):
+            parameter.copy_(view)
         self.steps[p] = self.tokens[p] = 0
 
-    def add_to_fragment(self, p: int, values: npt.NDArray[np.float32]) -> None:
+    def add_to_fragment(self, p: int, values: Vector) -> None:
         """Adds `values`, f32 [n], to fragment p; its counters go on."""
-        change = torch.from_numpy(_checked(values, self.fragments[p]))
-        with torch.no_grad():
-            for slot in self.fragments[p].slots:
-                parameter = self._parameters[slot.name]
-                parameter.add_(change[slot.span].view(slot.shape).to(parameter.device))
+        for parameter, view in self._views(p, values):
+            parameter.add_(view.to(parameter.device))
+
+    def _views(self, p: int, values: Vector) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Pairs each detached parameter of fragment p with its view of `values`."""
+        fragment = self.fragments[p]
+        if values.shape != (fragment.size,) or values.dtype != np.float32:
+            raise ValueError(
+                f"fragment {fragment.index} is float32 [{fragment.size}], got {values.dtype}"
+                f" {list(values.shape)}"
+            )
+        flat = torch.from_numpy(values)
+        for slot in fragment.slots:
+            yield self._parameters[slot.name].detach(), flat[slot.span].view(slot.shape)
 
     def save(self, path: Path) -> None:
-        """Writes Adam's moments, the step count and the cursor; not the weights.
-
-        The old file stays until the new one is complete.
-        """
+        """Atomically writes Adam's moments, the step count and the cursor, but not the weights."""
         state = self._optimizer.state
         tensors = {
             f"{key}/{name}": value.detach().cpu().contiguous()
@@ -177,7 +173,7 @@ class LocalModel:
 
 
 def learning_rate_at(spec: InnerSpec, step: int) -> float:
-    """Of the local step with this number, from 0: linear warm-up, then constant or cosine."""
+    """Returns the rate of a local step, counted from 0: linear warm-up, then constant or cosine."""
     warmup = min(1.0, (step + 1) / spec.warmup_steps) if spec.warmup_steps else 1.0
     if spec.schedule == "constant":
         return spec.learning_rate * warmup
@@ -215,12 +211,3 @@ def _check_plan(fragments: tuple[Fragment, ...], parameters: dict[str, torch.nn.
             f"the fragments were planned for another model: {len(names)} tensors differ, the first"
             f" is {names[0]} ({planned.get(names[0])} planned, {actual.get(names[0])} in the model)"
         )
-
-
-def _checked(values: npt.NDArray[np.float32], fragment: Fragment) -> npt.NDArray[np.float32]:
-    if values.shape != (fragment.size,) or values.dtype != np.float32:
-        raise ValueError(
-            f"fragment {fragment.index} is float32 [{fragment.size}], got {values.dtype}"
-            f" {list(values.shape)}"
-        )
-    return values

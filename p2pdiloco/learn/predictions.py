@@ -1,4 +1,4 @@
-"""What learners predict on a fixed probe: how far two are apart, and small enough to be sent.
+"""Packs a learner's predictions on a fixed probe batch, and compares those of two learners.
 
 For two workers with next-token distributions p, q at each of N positions the distance is
 
@@ -6,13 +6,10 @@ For two workers with next-token distributions p, q at each of N positions the di
 
 with logarithms to base 2: 0 if they always say the same, 1 if they never do.
 
-No node holds another's whole model at one moment, so each publishes what its own says at
-`POSITIONS` places of the same held-out text, with the vocabulary folded into `BUCKETS` classes:
-token t counts to class t mod BUCKETS. For bytes that changes nothing; for larger vocabularies what
-is compared is at most as far apart as the whole distributions are. What is published is of the
-learner in the middle of its round: the drift since its start is in it.
-
-numpy alone, since the daemon compares.
+No node holds another's whole model, so each publishes its predictions at `POSITIONS` positions of
+the same held-out text, with token t folded into class t mod `BUCKETS`. This is exact for bytes and
+a lower bound for larger vocabularies. Predictions are taken mid-round, so they include local drift.
+The daemon compares them, so this module does not use torch.
 """
 
 from math import sqrt
@@ -29,7 +26,7 @@ PREDICTIONS_BYTES = POSITIONS * BUCKETS * 2
 
 
 def pack_predictions(distributions: npt.NDArray[np.float32]) -> bytes:
-    """Of f32 [N, V], N >= POSITIONS, at evenly spread positions."""
+    """Packs evenly spaced positions of f32 [N, V], where N >= POSITIONS."""
     num, vocabulary = distributions.shape
     probabilities = distributions[np.linspace(0, num - 1, POSITIONS).astype(int)]
     folded = np.zeros((POSITIONS, BUCKETS), np.float32)
@@ -43,23 +40,23 @@ def unpack_predictions(data: bytes | bytearray) -> npt.NDArray[np.float32]:
     """f32 [POSITIONS, BUCKETS] whose rows sum to 1. PeerError for anything else."""
     if len(data) != PREDICTIONS_BYTES:
         raise PeerError(f"expected predictions of {PREDICTIONS_BYTES} bytes, got {len(data)}")
-    told = np.frombuffer(data, "<f2").reshape(POSITIONS, BUCKETS).astype(np.float32)
-    sums = told.sum(axis=1, keepdims=True)
-    if not (np.isfinite(told).all() and (told >= 0).all() and (sums > 0.5).all()):
+    received = np.frombuffer(data, "<f2").reshape(POSITIONS, BUCKETS).astype(np.float32)
+    sums = received.sum(axis=1, keepdims=True)
+    if not (np.isfinite(received).all() and (received >= 0).all() and (sums > 0.5).all()):
         raise PeerError("expected probabilities of each position, got other numbers")
-    normalized: npt.NDArray[np.float32] = told / sums
+    normalized: npt.NDArray[np.float32] = received / sums
     return normalized
 
 
 def prediction_distance(p: npt.NDArray[np.float32], q: npt.NDArray[np.float32]) -> float:
     """Jensen-Shannon distance of f32 [N, V] each, 0 to 1."""
     middle = (p + q) * np.float32(0.5)
-    bits = (_information(p, middle) + _information(q, middle)) / 2
+    bits = (_kl_bits(p, middle) + _kl_bits(q, middle)) / 2
     return sqrt(min(1.0, max(0.0, bits)))
 
 
-def _information(p: npt.NDArray[np.float32], middle: npt.NDArray[np.float32]) -> float:
-    """KL(p | middle) in bits, mean over positions; an impossible token adds nothing, nor does
-    one of whose chance the half is 0 in float32."""
+def _kl_bits(p: npt.NDArray[np.float32], middle: npt.NDArray[np.float32]) -> float:
+    """Returns the mean KL divergence in bits. Tokens with a float32 probability of 0 add
+    nothing."""
     ratio = np.divide(p, middle, out=np.ones_like(p), where=(p > 0) & (middle > 0))
     return float((p * np.log2(ratio)).sum(axis=1, dtype=np.float64).mean())

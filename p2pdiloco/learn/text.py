@@ -41,8 +41,7 @@ class Tokenizer(Protocol):
 
 
 class ByteTokenizer:
-    """One token per byte. Decoding shows bytes that are not UTF-8 as replacement characters, and so
-    tokens that are no byte: a model may have more than there are bytes."""
+    """One token per byte. Invalid UTF-8 and tokens above 255 decode to replacement characters."""
 
     vocabulary_size = 256
 
@@ -277,13 +276,13 @@ def _shuffled(index: int, size: int, key: int) -> int:
     while True:
         left, right = index >> half_bits, index & mask
         for turn in range(4):
-            left, right = right, left ^ (_mixed(right + key + turn) & mask)
+            left, right = right, left ^ (_splitmix64(right + key + turn) & mask)
         index = left << half_bits | right
         if index < size:
             return index
 
 
-def _mixed(value: int) -> int:
+def _splitmix64(value: int) -> int:
     """Avalanche of the low 64 bits (the finalizer of splitmix64, Steele et al. 2014)."""
     value = value * 0x9E3779B97F4A7C15 & 0xFFFFFFFFFFFFFFFF
     value = (value ^ value >> 30) * 0xBF58476D1CE4E5B9 & 0xFFFFFFFFFFFFFFFF

@@ -20,7 +20,7 @@ from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.presets import build_model, parameter_shapes
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.optim.outer import Vector
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import RunSpec
 

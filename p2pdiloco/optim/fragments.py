@@ -4,7 +4,7 @@ Decoupled DiLoCo (arXiv 2604.21428), section "balanced tensor fragmentation": th
 tensor; tensors are sorted by size, descending, and each goes into the currently smallest bin, which
 keeps the largest bin within 4/3 of the optimum (the classic bound of
 longest-processing-time-first). Ours differs in one point: the embedding tensors form fragment 0,
-because the paper merges the embedding component by plain mean and the rest by RDA (see merge.py).
+because the paper merges the embedding component by plain mean and the rest by RDA (see rda.py).
 
 Every node computes the plan itself from names and shapes, so it depends on nothing else: ties go by
 name, and inside a fragment tensors stand in order of their names. A fragment's value is one flat
@@ -14,7 +14,7 @@ float32 vector of its tensors in that order.
 import heapq
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
@@ -27,9 +27,9 @@ class TensorSlot:
     name: str
     shape: tuple[int, ...]
     offset: int
-    """Of its first element, in elements from the start of the fragment vector."""
+    """The index of its first element in the fragment vector."""
     is_embedding: bool
-    """Merged by plain mean under every rule."""
+    """Whether it has a row per token or position."""
 
     @property
     def size(self) -> int:
@@ -68,9 +68,18 @@ def plan_fragments(
     rest = [name for name in shapes if name not in embeddings]
     own_fragment = [sorted(embeddings)] if embeddings and num_fragments > 1 else []
     shared = rest if own_fragment else list(shapes)
-    _check_count(num_fragments, len(own_fragment) + len(shared))
+    largest = len(own_fragment) + len(shared)
+    if not 1 <= num_fragments <= largest:
+        raise UserError(
+            f"This model cannot be cut into {num_fragments} fragments: "
+            "a fragment holds at least one whole tensor. "
+            f"Set sync.num_fragments to a number from 1 to {largest}."
+        )
     bins = own_fragment + _balance(shapes, shared, num_fragments - len(own_fragment))
-    return tuple(_lay_out(i, names, shapes, embeddings) for i, names in enumerate(bins))
+    slots = {name: TensorSlot(name, tuple(shapes[name]), 0, name in embeddings) for name in shapes}
+    return tuple(
+        lay_out(i, [slots[name] for name in sorted(names)]) for i, names in enumerate(bins)
+    )
 
 
 def fragments_of(spec: RunSpec) -> tuple[Fragment, ...]:
@@ -82,13 +91,12 @@ def fragments_of(spec: RunSpec) -> tuple[Fragment, ...]:
     return plan_fragments(shapes, spec.sync.num_fragments, embeddings)
 
 
-def _check_count(num_fragments: int, largest: int) -> None:
-    if not 1 <= num_fragments <= largest:
-        raise UserError(
-            f"This model cannot be cut into {num_fragments} fragments: "
-            "a fragment holds at least one whole tensor. "
-            f"Set sync.num_fragments to a number from 1 to {largest}."
-        )
+def lay_out(index: int, slots: Iterable[TensorSlot]) -> Fragment:
+    """Returns a fragment that holds these tensors back to back."""
+    placed: list[TensorSlot] = []
+    for slot in slots:
+        placed.append(replace(slot, offset=placed[-1].span.stop if placed else 0))
+    return Fragment(index, tuple(placed))
 
 
 def _balance(
@@ -102,17 +110,3 @@ def _balance(
         bins[number].append(name)
         heapq.heappush(loads, (load + math.prod(shapes[name]), number))
     return bins
-
-
-def _lay_out(
-    index: int,
-    names: Iterable[str],
-    shapes: Mapping[str, tuple[int, ...]],
-    embeddings: Collection[str],
-) -> Fragment:
-    slots: list[TensorSlot] = []
-    offset = 0
-    for name in sorted(names):
-        slots.append(TensorSlot(name, tuple(shapes[name]), offset, name in embeddings))
-        offset += slots[-1].size
-    return Fragment(index, tuple(slots))

@@ -13,37 +13,30 @@ it is added to is an average of starts. Either mix may be absent (the identity) 
 partners. Momentum is never averaged: the paper saw periodic loss spikes from that. If Mix2 is the
 exact average of all, every theta_i is the same, Mix1 has nothing to do, and the round is DiLoCo.
 
-The paper's listing (its appendix A) was not at hand; this form follows from its text and its bound
+The paper's listing (its appendix A) was unavailable; this form follows from its text and its bound
 on disagreement (`disagreement_limit`). How a failed partner counts is our choice: as the identity,
-see `protocol/topology.py`.
+see `strategies/gossip/topology.py`.
 
 Unlike replicas under a synchronizer, workers that gossip differ by design, so sums here need not be
 the same to the last bit everywhere; those of one group of Mix2 are, since they add in one order.
 """
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
-import numpy.typing as npt
 
-from p2pdiloco.optim.fragments import Fragment, TensorSlot
-from p2pdiloco.optim.merge import MergeRule, merge
+from p2pdiloco.optim.fragments import Fragment, TensorSlot, lay_out
+from p2pdiloco.optim.merge import MergeRule, Vector, merge
 from p2pdiloco.optim.outer import nesterov_step
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import Row, Topology
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody
 
-Vector: TypeAlias = npt.NDArray[np.float32]
-"""A flat float32 vector, in the order of a fragment's slots."""
-
 SHALLOW_LAYERS = 2
-"""Beside embedding and head, what the paper found Mix2 to need: 43 % of its model's parameters."""
-
-
-# ---------------------------------------------------------------- which mixes
+"""The layers that Mix2 needs besides embedding and head: 43 % of the paper's model in all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +80,9 @@ def disagreement_limit(
     return 1 + (entering - 2 * lr * mu**2 * rho1 * crossed) / (1 - rho1)
 
 
-# ---------------------------------------------------------------- the round
-
-
 @dataclass(frozen=True, slots=True)
 class WorkerState:
-    """What a worker holds of a fragment between two rounds."""
+    """A worker's state of one fragment between two rounds."""
 
     start: Vector
     momentum: Vector
@@ -100,15 +90,14 @@ class WorkerState:
 
 @dataclass(frozen=True, slots=True)
 class Exchanged:
-    """What a partner and we know of each other's vector, after the codec of both ways."""
+    """The two vectors of an exchange, as their receivers decoded them."""
 
     theirs: Vector
     mine: Vector
-    """Ours as the partner decoded it; without loss on the wire it is ours."""
 
 
 def mix_parameters(own: Vector, row: Row, exchanged: Mapping[PeerId, Exchanged]) -> Vector:
-    """Mix1: own + sum_j w_j (theirs_j - mine_j) over the partners whose exchange came about.
+    """Mix1: own + sum_j w_j (theirs_j - mine_j) over the partners whose exchange succeeded.
 
     Being a sum of differences it leaves parameters that agree as they are, to the last bit, turns a
     missing partner into the identity, and keeps the workers' sum under any codec, since what one
@@ -125,10 +114,10 @@ def mix_parameters(own: Vector, row: Row, exchanged: Mapping[PeerId, Exchanged])
 def mix_gradients(
     me: PeerId, gradients: Mapping[PeerId, Vector], row: Row, fragment: Fragment, rule: MergeRule
 ) -> Vector:
-    """Mix2: the merge of the outer gradients that are there, mine among them, by the row's weights.
+    """Mix2: the merge of the outer gradients that arrived and our own, by the row's weights.
 
     `mean` is the doubly stochastic mix of the paper. `rda` keeps the length of one worker's outer
-    gradient instead (merge.py), so that it no longer keeps the workers' mean. Vectors add in the
+    gradient instead (rda.py), so that it no longer keeps the workers' mean. Vectors add in the
     order of names: a group whose members all hold the same vectors gets the same bits.
     """
     row = row.without([peer for peer in row.partners if peer not in gradients])
@@ -153,9 +142,6 @@ def finish_round(
     return WorkerState(start, momentum)
 
 
-# ---------------------------------------------------------------- the same, without a wait
-
-
 @dataclass(frozen=True, slots=True)
 class Continuation:
     """What `finish_round` makes of a worker's local values, known before they are: without a Mix2
@@ -166,7 +152,7 @@ class Continuation:
                =  base                                +  share       local
 
     So a learner that holds `base` goes on from theta' at the boundary where its round ends: it
-    stands still for one multiplication, and no step is taken from a value that is then overwritten.
+    pauses for one multiplication, and no step is taken from a value that is then overwritten.
     """
 
     base: Vector
@@ -193,9 +179,6 @@ class Continuation:
         return WorkerState(self.start(local), momentum)
 
 
-# ---------------------------------------------------------------- part of the tensors
-
-
 def end_tensors(slots: Iterable[TensorSlot]) -> frozenset[str]:
     """Names of the tensors that Mix2 needs: embedding, untied head, the shallowest layers.
 
@@ -215,7 +198,7 @@ def _layer(slot: TensorSlot) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Some tensors of a fragment as a vector of their own, which is what travels."""
+    """A subset of a fragment's tensors, which is sent as one vector."""
 
     layout: Fragment
     spans: tuple[slice, ...]
@@ -226,7 +209,7 @@ class Part:
         return np.concatenate([whole[span] for span in self.spans] or [whole[:0]])
 
     def put(self, whole: Vector, part: Vector) -> Vector:
-        """`whole` with the part replaced; the arguments are left alone."""
+        """`whole` with the part replaced; the arguments are not modified."""
         result = whole.copy()
         for slot, span in zip(self.layout.slots, self.spans, strict=True):
             result[span] = part[slot.span]
@@ -236,13 +219,4 @@ class Part:
 def part_of(fragment: Fragment, names: Collection[str]) -> Part:
     """The tensors of `fragment` that are among `names`; there may be none."""
     chosen = [slot for slot in fragment.slots if slot.name in names]
-    return Part(Fragment(fragment.index, _laid_out(chosen)), tuple(slot.span for slot in chosen))
-
-
-def _laid_out(slots: Sequence[TensorSlot]) -> tuple[TensorSlot, ...]:
-    placed: list[TensorSlot] = []
-    offset = 0
-    for slot in slots:
-        placed.append(TensorSlot(slot.name, slot.shape, offset, slot.is_embedding))
-        offset += slot.size
-    return tuple(placed)
+    return Part(lay_out(fragment.index, chosen), tuple(slot.span for slot in chosen))

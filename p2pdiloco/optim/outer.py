@@ -12,32 +12,27 @@ to the last bit on all machines. Therefore: float32 only, and one numpy ufunc pe
 IEEE operation on single elements. No sums over elements, and no expression that a compiler could
 contract to a fused multiply-add.
 
-Where the periods of a run vary, learning rate and momentum follow the short ones
-(`OuterStep.after`).
+Where a run's periods vary, `OuterStep.after` rescales the step for the short ones.
 """
 
 from dataclasses import dataclass
 from math import sqrt
-from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
-Vector: TypeAlias = npt.NDArray[np.float32]
-"""A flat float32 vector."""
+from p2pdiloco.optim.merge import Vector
 
 PARTS = 8
-"""Periods are told apart by eighths of H: roots of that order are three square roots, which IEEE
-defines to the last bit, as it does not powers."""
+"""Periods are rounded to eighths of H, because an eighth root is three square roots. IEEE defines
+those to the last bit, unlike powers."""
 
 
 @dataclass(frozen=True, slots=True)
 class OuterStep:
-    """The factors of an outer step; the defaults of `lookahead` and `weight` are those of the usual
-    one.
+    """The factors of an outer step. Plain Nesterov has lookahead = mu and weight = 1.
 
-        momentum <- mu * momentum + weight * delta
-        anchor   <- anchor - lr * (delta + lookahead * momentum)
+    momentum <- mu * momentum + weight * delta
+    anchor   <- anchor - lr * (delta + lookahead * momentum)
     """
 
     learning_rate: float
@@ -47,19 +42,18 @@ class OuterStep:
 
     @classmethod
     def usual(cls, learning_rate: float, momentum: float) -> "OuterStep":
-        """Of a period of H inner steps."""
+        """Returns the step after a full period of H inner steps."""
         return cls(learning_rate, momentum, lookahead=momentum)
 
     @classmethod
     def after(
         cls, learning_rate: float, momentum: float, period_steps: int, inner_steps: int
     ) -> "OuterStep":
-        """Of a period of h = `period_steps`, where learning rate and momentum are meant for periods
-        of H = `inner_steps`. Periods longer than H make the usual step.
+        """Returns the step after h = `period_steps` inner steps, given settings that are tuned for
+        H = `inner_steps`. Periods longer than H make the usual step.
 
         An outer gradient of h steps moves the anchor by lr / (1 - mu) times itself in the long run,
-        and of what is still to come a merge leaves the part mu. Both should be so by inner steps,
-        whatever the periods:
+        and its remaining effect decays by mu every H inner steps. To keep both for any period:
 
             mu_h = mu^(h/H)
             lr_h = lr * (1 - mu_h) / (1 - mu)
@@ -77,13 +71,13 @@ class OuterStep:
         parts = max(1, (2 * PARTS * period_steps + inner_steps) // (2 * inner_steps))
         if parts >= PARTS or momentum == 0.0:
             return cls.usual(learning_rate, momentum)
-        root, forgotten = sqrt(sqrt(sqrt(momentum))), 1.0
+        root, decay = sqrt(sqrt(sqrt(momentum))), 1.0
         for _ in range(parts):
-            forgotten *= root
-        ratio = forgotten / momentum
+            decay *= root
+        ratio = decay / momentum
         return cls(
-            learning_rate * (1.0 - forgotten) / (1.0 - momentum),
-            forgotten,
+            learning_rate * (1.0 - decay) / (1.0 - momentum),
+            decay,
             lookahead=momentum / ratio,
             weight=ratio * ratio,
         )
@@ -99,7 +93,7 @@ def nesterov_step(
 def outer_step(
     anchor: Vector, momentum: Vector, delta: Vector, step: OuterStep
 ) -> tuple[Vector, Vector]:
-    """The new (anchor, momentum), float32[n] each; the arguments are left alone.
+    """The new (anchor, momentum), float32[n] each; the arguments are not modified.
 
     `delta` is the outer gradient, old anchor minus new value, so a positive learning rate moves
     towards the learners.

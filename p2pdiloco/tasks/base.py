@@ -16,10 +16,9 @@ from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.run_model import rebuild_model, set_weights
-from p2pdiloco.optim.outer import Vector
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.tasks.rl.shares import Shares
 
 SENTENCEPIECE_FILE = "tokenizer.model"
 """transformers does not save it again, but llama.cpp's converter needs it."""
@@ -38,9 +37,6 @@ class Score:
 class Task(ABC):
     """One run's task on one peer. The defaults are those of a causal language model."""
 
-    shares: Shares | None = None
-    """Where the swarm supplies the batches: the queue that the trainer takes them from."""
-
     def __init__(self, spec: RunSpec, files: RunFiles) -> None:
         self.spec = files.localized(spec)
         self.files = files
@@ -51,14 +47,14 @@ class Task(ABC):
 
     @abstractmethod
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> LocalModel:
-        """What makes this node's inner steps."""
+        """Returns the loop that takes this node's inner steps."""
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
-        """Of a fixed sample of the held-out data, or of all; None if nothing is held out."""
+        """Scores a fixed sample of the held-out data, or all of it; None if there is none."""
         return None
 
     def predictions(self, model: PreTrainedModel) -> bytes:
-        """On a probe that all nodes share, for gossip partners; empty if there is none."""
+        """Returns predictions on a shared probe batch for gossip partners; empty without one."""
         return b""
 
     @property

@@ -12,7 +12,8 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
-from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE, Order, prepare_run
+from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE, prepare_run
+from p2pdiloco_daemon.preflight.launch import Order
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.replica import unpack_state

@@ -116,10 +116,6 @@ def test_lists_become_tuples() -> None:
             "run.toml: outer.xyzzy: unknown key; known here: learning_rate, momentum",
         ),
         (
-            'name = "a"\n[sync]\nwire = "int2"',
-            "run.toml: sync.wire: expected 'float32', 'bf16', 'int8' or 'int4', got \"int2\"",
-        ),
-        (
             'name = "a"\n[sync]\ngrace_factor = 1.0',
             "run.toml: sync.grace_factor: expected less than 1, got 1.0",
         ),
@@ -190,14 +186,6 @@ def test_lists_become_tuples() -> None:
         (
             'name = "a"\n[rl]\ntemperature = 1e-44',
             "run.toml: rl.temperature: expected greater than or equal to 0.001, got 1e-44",
-        ),
-        (
-            'name = "a"\n[rl]\nenvironment = "chess"',
-            (
-                "run.toml: rl.environment: expected match pattern "
-                "'^(guess|(sums|calculator)(:[1-9][0-9]{0,7})?|reasoning-gym:[a-z0-9_]{1,64})$', "
-                'got "chess"'
-            ),
         ),
         (
             'name = "a"\n[model]\npreset = "tiny"\ncheckpoint = "x"',

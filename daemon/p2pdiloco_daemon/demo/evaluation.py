@@ -1,8 +1,4 @@
-"""What the nodes left on disk: their states' digests, how good the model was before and is now, a
-sample.
-
-A child process, because it loads torch and the model, and the supervisor only watches.
-"""
+"""Evaluates the nodes' directories after a demo, in a child process because it loads torch."""
 
 import asyncio
 import os
@@ -15,7 +11,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, TypedDict
 
 import numpy as np
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel
 
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm
@@ -42,10 +38,8 @@ _SAMPLE_TOKENS = 300
 _ANSWER_TOKENS = 100
 
 
-class Request(BaseModel):
-    """What the child is asked."""
-
-    model_config = ConfigDict(frozen=True)
+class Request(BaseModel, frozen=True):
+    """The input of the child process."""
 
     bootstrap: Path
     nodes: dict[str, Path]
@@ -54,28 +48,26 @@ class Request(BaseModel):
     """Where to export to; what is there is replaced."""
 
 
-class Findings(BaseModel):
-    """What it answers."""
-
-    model_config = ConfigDict(frozen=True)
+class Findings(BaseModel, frozen=True):
+    """The output of the child process."""
 
     loss_before: float | None = None
     """Nats per byte of the whole held-out text, with the genesis weights; None in an rl run."""
     loss_after: float | None = None
     """The same, with the exported checkpoint."""
     reward_before: float | None = None
-    """Mean of tasks that no step had, with the genesis weights; None if the run reads text."""
+    """The mean reward on unseen prompts, with the genesis weights; None unless the task is rl."""
     reward_after: float | None = None
     """The same, with the exported checkpoint."""
     sample: str
-    """What the model writes; of an rl run a whole trajectory."""
+    """Generated text, or a whole trajectory in an rl run."""
     checkpoint: str
     state_digests: dict[str, list[str]]
-    """Per node, of anchor and momentum of each fragment, computed anew from their values."""
+    """Each node's fragment digests, recomputed from anchor and momentum."""
     disagreement: float
-    """Of the nodes' anchors: mean distance of two, as a share of their length; 0 for replicas."""
+    """The mean pairwise distance of the nodes' anchors, relative to their norm; 0 for replicas."""
     tokens_in_records: int
-    """Merged, by the first node's records: what all contributors' ledgers must sum to."""
+    """The merged tokens in the first node's records, to which all ledgers must add up."""
 
 
 async def evaluate(request: Request) -> Findings:
@@ -88,18 +80,18 @@ async def evaluate(request: Request) -> Findings:
         env={**os.environ, "OMP_NUM_THREADS": "1"},  # more threads are slower on a busy machine
     )
     try:
-        output, complaint = await child.communicate(request.model_dump_json().encode())
+        output, errors = await child.communicate(request.model_dump_json().encode())
     finally:
         if child.returncode is None:
             child.kill()
             await child.wait()
     if child.returncode != 0:
-        raise RuntimeError(f"the evaluation failed:\n{complaint.decode(errors='replace')}")
+        raise RuntimeError(f"the evaluation failed:\n{errors.decode(errors='replace')}")
     return Findings.model_validate_json(output)
 
 
 def examine(request: Request) -> Findings:
-    """What the child does. Imports torch."""
+    """Runs in the child process, and imports torch."""
     from p2pdiloco.tasks import open_task
     from p2pdiloco_daemon.export import newest_states
 
@@ -166,28 +158,24 @@ def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scor
 
     before, after = (task.score(model, thorough=True) for model in models)
     assert before and after, "text and chats have held-out data"
-    if task.spec.task_name == "chat":
+    if task.spec.data_format == "chat":
         sampler = Sampler(checkpoint, _ANSWER_TOKENS, task.spec.seed, temperature=0)
         prompt = SAMPLE_QUESTION
         sample = f"{prompt}\n{sampler.answer([{'role': 'user', 'content': prompt}])}"
     else:
         prompt = _PROMPT
         sample = prompt + Sampler(checkpoint, _SAMPLE_TOKENS, task.spec.seed).continue_text(prompt)
-    return {
-        "loss_before": before.nats_per_byte,
-        "loss_after": after.nats_per_byte,
-        "sample": sample,
-    }
+    return _Scores(loss_before=before.nats_per_byte, loss_after=after.nats_per_byte, sample=sample)
 
 
 def _rewards(spec: RunSpec, models: "Iterable[Module]") -> _Scores:
-    """Mean of as many tasks as a step has trajectories, with each of the models."""
+    """Scores each model on as many prompts as a step has trajectories."""
     from p2pdiloco.tasks.rl.rules import rulebook_of
 
     rules = rulebook_of(spec, "evaluation", 0)
     tasks = replace(rules.tasks, num_groups=rules.tasks.num_trajectories, group_size=1)
     rules = replace(rules, tasks=tasks)
-    before, after = (_played(model, rules) for model in models)
+    before, after = (_roll_out(model, rules) for model in models)
     return {
         "reward_before": fmean(episode.reward for episode in before),
         "reward_after": fmean(episode.reward for episode in after),
@@ -195,7 +183,7 @@ def _rewards(spec: RunSpec, models: "Iterable[Module]") -> _Scores:
     }
 
 
-def _played(model: "Module", rules: "Rulebook") -> "list[Episode]":
+def _roll_out(model: "Module", rules: "Rulebook") -> "list[Episode]":
     from p2pdiloco.rollout.engine import Engine, Limits
     from p2pdiloco.tasks.rl.local_rollout import play_step
 
@@ -203,11 +191,6 @@ def _played(model: "Module", rules: "Rulebook") -> "list[Episode]":
     return play_step(Engine(model.eval(), limits, time.monotonic), rules)
 
 
-def _main() -> int:
-    request = Request.model_validate_json(sys.stdin.buffer.read())
-    sys.stdout.write(examine(request).model_dump_json())
-    return 0
-
-
 if __name__ == "__main__":
-    sys.exit(_main())
+    findings = examine(Request.model_validate_json(sys.stdin.buffer.read()))
+    sys.stdout.write(findings.model_dump_json())

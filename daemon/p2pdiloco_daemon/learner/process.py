@@ -1,12 +1,8 @@
-"""The learner process: inner steps for ever, and the swarm's business at the boundaries between.
+"""The learner process: it takes inner steps, and handles the daemon's commands between them.
 
-At a boundary it first installs the fragments that have arrived, then hands out the snapshots that
-were asked for. It blocks on nothing but its own steps, except while it is paused, has not yet
-received every fragment, or, in an rl run, has no episodes to learn from: then it waits for the next
-command. It leaves when told to, or when the control socket closes because the daemon is gone.
-
-Started by `learner` as `p2pdiloco_daemon.learner.process CONTROL_FD MEMORY_FD`, bound to it (see
-`bound`); the first message on the control socket is `Start`.
+Between steps it installs received fragments, then takes requested snapshots. It waits only while it
+is paused, lacks a fragment, or has no episodes in an rl run. It exits on `Stop` or when the control
+socket closes. Its arguments are CONTROL_FD MEMORY_FD, and its first message is `Start`.
 """
 
 import os
@@ -16,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol, assert_never
 
@@ -33,40 +29,15 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco.tasks.rl.episodes import unpack
+from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.fitting import choose_fit
-from p2pdiloco_daemon.learner.messages import (
-    Blend,
-    Blended,
-    CheckpointFailed,
-    Command,
-    EndRound,
-    Evaluate,
-    Evaluated,
-    Fitted,
-    Idle,
-    Install,
-    Installed,
-    Learn,
-    Ready,
-    ReleaseSnapshot,
-    RoundEnded,
-    Saving,
-    SetPaused,
-    ShardOpened,
-    ShareProcessed,
-    SnapshotRefused,
-    SnapshotTaken,
-    Start,
-    StepsDone,
-    Stop,
-    TakeSnapshot,
-    episodes_in,
-)
+from p2pdiloco_daemon.learner.messages import Start, TakeSnapshot
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch, queued_clock
 from p2pdiloco_daemon.libraries import quiet_libraries
 
@@ -74,16 +45,16 @@ CHECKPOINT_NAME = "inner.safetensors"
 """In the node's directory: Adam's moments, cursor and step count, not the weights."""
 
 CHECKPOINT_PERIOD_S = 60.0
-"""What a crash may cost of Adam's moments; a write is tens of milliseconds for a model of 10 M."""
+"""A crash loses this much of Adam's history. A write takes tens of ms for 10 M parameters."""
 
 CHECKPOINT_SHARE_MAX = 0.02
-"""Part of the time that writing them may take; a large model's are written less often."""
+"""The fraction of time that checkpoints may take, so a large model is saved less often."""
 
 EVALUATION_AGE_S = 120.0
 """Where steps are slow, an evaluation is due after this long, however few there were."""
 
 EVALUATION_SHARE_MAX = 0.05
-"""Part of the time that scheduled evaluations may take, however often they are asked for."""
+"""The fraction of time that scheduled evaluations may take, whatever their interval."""
 
 
 class Trainer(Protocol):
@@ -109,8 +80,8 @@ class Trainer(Protocol):
     def save(self, path: Path) -> None: ...
 
 
-class Judge(Protocol):
-    """Looks at the model between steps."""
+class Evaluator(Protocol):
+    """Evaluates the model between steps."""
 
     def score(self) -> Score | None:
         """None if nothing is held out."""
@@ -126,7 +97,7 @@ class LearnerProcess:
         control: Control,
         memory: SharedTensors,
         trainer: Trainer,
-        judge: Judge,
+        evaluator: Evaluator,
         checkpoint: Path,
         eval_every_steps: int,
         clock: Clock = time.perf_counter,
@@ -138,7 +109,7 @@ class LearnerProcess:
         self._control = control
         self._memory = memory
         self._trainer = trainer
-        self._judge = judge
+        self._evaluator = evaluator
         self._checkpoint = checkpoint
         self._eval_every_steps = eval_every_steps
         self._paused = False
@@ -150,11 +121,11 @@ class LearnerProcess:
         num_fragments = len(memory.incoming)
         self._versions: list[int | None] = [None] * num_fragments
         self._serials = [0] * num_fragments
-        self._arrivals: dict[int, Install] = {}
-        self._endings: dict[int, EndRound] = {}
+        self._arrivals: dict[int, messages.Install] = {}
+        self._endings: dict[int, messages.EndRound] = {}
         self._held: set[int] = set()
-        """Fragments whose snapshot it stands still for."""
-        self._wanted: dict[int, TakeSnapshot] = {}
+        """Fragments for which training blocks between the snapshot and the next install."""
+        self._requests: dict[int, TakeSnapshot] = {}
         self._unreleased: set[int] = set()
         self._after_step = after_step
         self._evaluation_wanted = evaluates_first
@@ -167,73 +138,73 @@ class LearnerProcess:
         self._stopping = False
 
     def run(self) -> None:
-        """Until `Stop` or until the daemon is gone; the inner checkpoint is then on disk."""
+        """Runs until `Stop` or until the daemon is gone, then saves the inner checkpoint."""
         try:
             stepped = False
             while not self._stopping:
                 if not stepped:
-                    self._tell_idle()
+                    self._report_idle()
                     self._control.wait()
                 with self._stalls.running():
-                    self._pass_boundary()
-                self._look_at_the_model()
+                    self._between_steps()
+                self._evaluate_if_due()
                 if stepped := self._may_step():
                     self._step()
         except EOFError:
             pass
         with suppress(EOFError):
-            if self._complete():
+            if self._has_model():
                 self._save()
             self._control.drain()
 
-    def _complete(self) -> bool:
+    def _has_model(self) -> bool:
         return None not in self._versions
 
     def _may_step(self) -> bool:
         return self._is_free() and (self._shares is None or self._shares.has_part)
 
     def _is_free(self) -> bool:
-        return self._complete() and not (self._paused or self._held or self._stopping)
+        return self._has_model() and not (self._paused or self._held or self._stopping)
 
-    def _tell_idle(self) -> None:
+    def _report_idle(self) -> None:
         if not self._is_idle and self._is_free() and not self._may_step():
             self._is_idle = True
-            self._control.post(Idle())
+            self._control.post(messages.Idle())
 
-    def _pass_boundary(self) -> None:
+    def _between_steps(self) -> None:
         for command in self._control.commands():
-            self._take(command)
+            self._handle(command)
         self._install_arrivals()
-        self._tell_lessons()
+        self._report_shares()
         self._end_rounds()
         self._answer_snapshots()
         if self._may_step() and self._clock() >= self._next_checkpoint:
-            self._control.post(Saving(True))
+            self._control.post(messages.Saving(True))
             self._save()
-            self._control.post(Saving(False))
+            self._control.post(messages.Saving(False))
 
-    def _take(self, command: Command) -> None:  # noqa: C901 (one case for each command)
+    def _handle(self, command: messages.Command) -> None:  # noqa: C901 (one case for each command)
         match command:
-            case Install():
+            case messages.Install():
                 self._arrivals[command.fragment] = command
                 self._endings.pop(command.fragment, None)
-            case EndRound():
+            case messages.EndRound():
                 self._endings[command.fragment] = command
-            case Blend():
+            case messages.Blend():
                 self._blend(command)
             case TakeSnapshot():
-                if superseded := self._wanted.get(command.fragment):
+                if superseded := self._requests.get(command.fragment):
                     self._refuse(superseded, "a newer request for the same fragment came")
-                self._wanted[command.fragment] = command
-            case ReleaseSnapshot():
+                self._requests[command.fragment] = command
+            case messages.ReleaseSnapshot():
                 self._unreleased.discard(command.fragment)
-            case SetPaused():
+            case messages.SetPaused():
                 self._paused = command.paused
-            case Evaluate():
+            case messages.Evaluate():
                 self._evaluation_wanted = True
-            case Learn():
-                self._take_share(command)
-            case Stop():
+            case messages.Learn():
+                self._receive_share(command)
+            case messages.Stop():
                 self._stopping = True
             case Start():
                 raise ChannelError("a learner is started once, got Start again")
@@ -246,31 +217,31 @@ class LearnerProcess:
             self._trainer.overwrite_fragment(p, self._memory.incoming[p])
             self._versions[p], self._serials[p] = arrival.version, arrival.serial
             self._held.discard(p)
-            self._control.post(Installed(p, arrival.version, steps, tokens))
+            self._control.post(messages.Installed(p, arrival.version, steps, tokens))
             if self._shares:
                 self._shares.stand_on(arrival.version)
         self._arrivals.clear()
 
-    def _take_share(self, command: Learn) -> None:
+    def _receive_share(self, command: messages.Learn) -> None:
         if self._shares is None:
             raise ChannelError("a share of a step, in a run that learns from text")
         self._share_pieces += command.piece
         if command.is_last:
-            episodes = map(unpack, episodes_in(bytes(self._share_pieces)))
+            episodes = map(unpack, messages.episodes_in(bytes(self._share_pieces)))
             self._share_pieces.clear()
             self._shares.add(command.step, episodes)
             self._is_idle = False
 
-    def _tell_lessons(self) -> None:
-        for lesson in self._shares.take_ended() if self._shares else ():
-            self._control.post(ShareProcessed(**asdict(lesson)))
+    def _report_shares(self) -> None:
+        for result in self._shares.take_ended() if self._shares else ():
+            self._control.post(messages.ShareProcessed(**asdict(result)))
 
-    def _blend(self, wanted: Blend) -> None:
-        p = wanted.fragment
-        done = self._versions[p] == wanted.version and p not in self._arrivals
+    def _blend(self, request: messages.Blend) -> None:
+        p = request.fragment
+        done = self._versions[p] == request.version and p not in self._arrivals
         if done:
             self._trainer.add_to_fragment(p, self._memory.incoming[p])
-        self._control.post(Blended(p, done))
+        self._control.post(messages.Blended(p, done))
 
     def _end_rounds(self) -> None:
         for p, ending in sorted(self._endings.items()):
@@ -284,57 +255,61 @@ class LearnerProcess:
             self._trainer.overwrite_fragment(p, start)
             self._unreleased.add(p)
             self._versions[p], self._serials[p] = ending.version, ending.serial
-            self._control.post(RoundEnded(p, ending.version, steps, tokens))
+            self._control.post(messages.RoundEnded(p, ending.version, steps, tokens))
 
     def _answer_snapshots(self) -> None:
-        for p, wanted in sorted(self._wanted.items()):
+        for p, request in sorted(self._requests.items()):
             version = self._versions[p]
-            if version is None or self._serials[p] < wanted.serial or version < wanted.base_version:
+            if (
+                version is None
+                or self._serials[p] < request.serial
+                or version < request.base_version
+            ):
                 continue
-            if version > wanted.base_version:
-                del self._wanted[p]
+            if version > request.base_version:
+                del self._requests[p]
                 self._refuse(
-                    wanted, f"the learner has version {version}, not {wanted.base_version}"
+                    request, f"the learner has version {version}, not {request.base_version}"
                 )
             elif self._trainer.steps[p] and p not in self._unreleased:
-                del self._wanted[p]
+                del self._requests[p]
                 if self._trainer.tokens[p]:
-                    self._hand_out(wanted)
+                    self._send_snapshot(request)
                 else:
-                    self._refuse(wanted, "the learner had nothing to learn from")
+                    self._refuse(request, "the learner had nothing to learn from")
 
-    def _hand_out(self, wanted: TakeSnapshot) -> None:
-        p = wanted.fragment
+    def _send_snapshot(self, request: TakeSnapshot) -> None:
+        p = request.fragment
         self._trainer.read_fragment(p, self._memory.outgoing[p])
         self._unreleased.add(p)
-        if wanted.hold:
+        if request.hold:
             self._held.add(p)
         self._control.post(
-            SnapshotTaken(
-                request_id=wanted.request_id,
+            messages.SnapshotTaken(
+                request_id=request.request_id,
                 fragment=p,
-                base_version=wanted.base_version,
+                base_version=request.base_version,
                 serial=self._serials[p],
                 steps=self._trainer.steps[p],
                 tokens=self._trainer.tokens[p],
             )
         )
 
-    def _refuse(self, wanted: TakeSnapshot, reason: str) -> None:
-        self._control.post(SnapshotRefused(wanted.request_id, wanted.fragment, reason))
+    def _refuse(self, request: TakeSnapshot, reason: str) -> None:
+        self._control.post(messages.SnapshotRefused(request.request_id, request.fragment, reason))
 
     def _save(self) -> None:
         started = self._clock()
         try:
             self._trainer.save(self._checkpoint)
         except StoreError as error:
-            self._control.post(CheckpointFailed(str(error)))
+            self._control.post(messages.CheckpointFailed(str(error)))
         period_s = max(CHECKPOINT_PERIOD_S, (self._clock() - started) / CHECKPOINT_SHARE_MAX)
         self._next_checkpoint = started + period_s
 
-    def _look_at_the_model(self) -> None:
+    def _evaluate_if_due(self) -> None:
         """Evaluates where asked or due; not counted as stall."""
-        is_ready = self._complete() and not self._stopping
+        is_ready = self._has_model() and not self._stopping
         if is_ready and (self._evaluation_wanted or self._evaluation_due()):
             self._evaluate()
 
@@ -345,7 +320,7 @@ class LearnerProcess:
 
     def _evaluate(self) -> None:
         started = self._clock()
-        score, predictions = self._judge.score(), self._judge.predictions()
+        score, predictions = self._evaluator.score(), self._evaluator.predictions()
         ended = self._clock()
         if not self._evaluation_wanted:  # the one at the start does not put off the next
             self._next_evaluation = ended + (ended - started) * (1 / EVALUATION_SHARE_MAX - 1)
@@ -354,7 +329,9 @@ class LearnerProcess:
         if score is not None:
             step, seconds = self._trainer.num_steps, ended - started
             self._control.post(
-                Evaluated(score.nats_per_byte, step, seconds, predictions, score.nats_per_token)
+                messages.Evaluated(
+                    score.nats_per_byte, step, seconds, predictions, score.nats_per_token
+                )
             )
 
     def _step(self) -> None:
@@ -364,7 +341,7 @@ class LearnerProcess:
         step_s, step_queued_s = self._steps.take()
         stall_s, stall_queued_s = self._stalls.take()
         self._control.post(
-            StepsDone(
+            messages.StepsDone(
                 step=self._trainer.num_steps,
                 steps=1,
                 tokens=result.tokens,
@@ -378,12 +355,12 @@ class LearnerProcess:
         self._after_step()
 
 
-class _TaskJudge:
-    """Looks at the local model as the run's task does."""
+@dataclass
+class _TaskEvaluator:
+    """Evaluates the local model with the run's task."""
 
-    def __init__(self, task: Task, model: torch.nn.Module) -> None:
-        self._task = task
-        self._model = model
+    _task: Task
+    _model: torch.nn.Module
 
     def score(self) -> Score | None:
         return self._task.score(self._model)
@@ -392,24 +369,24 @@ class _TaskJudge:
         return self._task.predictions(self._model) if self._task.spec.sync.gossips else b""
 
 
-class _Changes:
+@dataclass
+class _ChangeReporter:
     """Tells the daemon how the trainer fits the machine and which shard it reads."""
 
-    def __init__(self, control: Control, task: Task, trainer: LocalModel, why_fit: str) -> None:
-        self._control = control
-        self._task = task
-        self._trainer = trainer
-        self._why_fit = why_fit
-        self._fit: Fit | None = None
-        self._shard: int | None = None
+    _control: Control
+    _task: Task
+    _trainer: LocalModel
+    _why_fit: str
+    _fit: Fit | None = None
+    _shard: int | None = None
 
-    def tell(self) -> None:
+    def report(self) -> None:
         fit, shard = self._trainer.fit, self._task.shard
         if fit and fit != self._fit:
             reason = "a step ran out of memory" if self._fit else self._why_fit
-            self._control.post(Fitted(**asdict(fit), reason=reason))
+            self._control.post(messages.Fitted(**asdict(fit), reason=reason))
         if shard is not None and shard != self._shard:
-            self._control.post(ShardOpened(shard))
+            self._control.post(messages.ShardOpened(shard))
         self._fit, self._shard = fit, shard
 
 
@@ -454,20 +431,20 @@ def _build(start: Start, control: Control, memory_fd: int) -> LearnerProcess:
         try:
             trainer.load(checkpoint)
         except StoreError as error:
-            control.post(CheckpointFailed(str(error)))
-    control.post(Ready(num_parameters(model), start.device, trainer.num_steps))
-    changes = _Changes(control, task, trainer, why_fit)
-    changes.tell()
+            control.post(messages.CheckpointFailed(str(error)))
+    control.post(messages.Ready(num_parameters(model), start.device, trainer.num_steps))
+    changes = _ChangeReporter(control, task, trainer, why_fit)
+    changes.report()
     return LearnerProcess(
         control,
         memory,
         trainer,
-        _TaskJudge(task, model),
+        _TaskEvaluator(task, model),
         checkpoint,
         start.eval_every_steps,
         queued=queued_clock(),
-        shares=task.shares,
-        after_step=changes.tell,
+        shares=trainer.shares if isinstance(trainer, RlLoop) else None,
+        after_step=changes.report,
         evaluates_first=True,
     )
 

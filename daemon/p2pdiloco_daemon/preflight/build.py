@@ -1,5 +1,4 @@
-"""Writes all that a run starts from into the first peer's directory: the genesis states, and the
-files of its manifest."""
+"""Writes a run's genesis states and the files of its manifest to the first peer's directory."""
 
 import os
 import shutil
@@ -30,16 +29,9 @@ from p2pdiloco.models.checkpoint import (
 from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.registry import TASKS, TaskName
 from p2pdiloco.run_files import RunFiles, sha256_of
-from p2pdiloco.spec import (
-    GenesisSpec,
-    HubSource,
-    Manifest,
-    RunFile,
-    RunSpec,
-    TaskName,
-    TensorLayout,
-)
+from p2pdiloco.spec import GenesisSpec, HubSource, Manifest, RunFile, RunSpec, TensorLayout
 from p2pdiloco.tasks.base import SENTENCEPIECE_FILE
 from p2pdiloco_daemon.memory import free_memory_bytes
 from p2pdiloco_daemon.preflight.inputs import Inputs
@@ -71,7 +63,7 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
     if not draft.needs_manifest:
         return Built(draft.with_genesis(genesis), logits, precision, None)
     task, data, example_tokens_max = _write_data(inputs, files, model)
-    if task == "chat" and draft.adapter:
+    if TASKS[task].data_format == "chat" and draft.adapter:
         _warn_of_untrained_ends(inputs, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
@@ -88,7 +80,7 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
 
 
 def _precision_that_fits(inputs: Inputs) -> Precision:
-    """From the configuration alone, before any weights are downloaded."""
+    """Decides from the configuration alone, before any weights are downloaded."""
     config = presets.build_config(inputs.model, inputs.draft.data.sequence_length)
     with torch.device("meta"):
         size = AutoModelForCausalLM.from_config(config, **BUILT_IN_CODE).num_parameters()
@@ -172,11 +164,11 @@ def _write_data(
         return _task_without_data(inputs), None, length
     files.data.mkdir(parents=True, exist_ok=True)
     with progress_bar("tokenizing") as progress:
-        task, examples = inputs.examples(progress)
+        kind, examples = inputs.examples(progress)
         if len(tokenizer) > (num_rows := model.get_input_embeddings().num_embeddings):
             examples = (_embeddable(example, inputs, num_rows) for example in examples)
         first = next(examples)
-        written = write_shards(chain([first], examples), task, tokenizer, length, files.data)
+        written = write_shards(chain([first], examples), kind, tokenizer, length, files.data)
     facts = DataFacts(
         files=inputs.report,
         num_examples=written.num_examples,
@@ -187,12 +179,12 @@ def _write_data(
         sample=tokenizer.decode(first.tokens),
         sample_targets=tokenizer.decode(first.tokens[first.is_target]),
     )
-    return task, facts, length if is_own else written.example_tokens_max
+    return draft.task or kind, facts, length if is_own else written.example_tokens_max
 
 
 def _task_without_data(inputs: Inputs) -> TaskName:
     has_template = bool(inputs.tokenizer.chat_template)
-    if inputs.draft.task == "chat" and not has_template:
+    if inputs.draft.data_format == "chat" and not has_template:
         raise UserError("the tokenizer has no chat template; name one in data.chat_template")
     task = inputs.draft.task or ("chat" if has_template else "text")
     if inputs.draft.task is None:

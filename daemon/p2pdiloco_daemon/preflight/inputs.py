@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import Literal
 
 from transformers import PreTrainedTokenizerBase
 
@@ -13,6 +12,7 @@ from p2pdiloco.data.records import DataReport, Example, Progress
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.checkpoint import load_config
+from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import ModelSpec, RunSpec
 
 
@@ -27,7 +27,7 @@ class Inputs:
 
     @cached_property
     def model(self) -> ModelSpec:
-        """The draft's, with a checkpoint's folder as an absolute path."""
+        """The draft's model, with a checkpoint's folder as an absolute path."""
         checkpoint = self.draft.model.checkpoint
         if checkpoint is None:
             return self.draft.model
@@ -35,7 +35,7 @@ class Inputs:
 
     @cached_property
     def tokenizer(self) -> PreTrainedTokenizerBase:
-        """The one that the spec names, else a checkpoint's own, else bytes."""
+        """The tokenizer that the spec names, else the checkpoint's own, else bytes."""
         named, checkpoint = self.draft.data.tokenizer, self.model.checkpoint
         template = self._template()
         if named != "bytes":
@@ -47,18 +47,15 @@ class Inputs:
             return self._tokenizer_of(checkpoint, template)
         return load_tokenizer("bytes", template)
 
-    def examples(
-        self, progress: Progress | None = None
-    ) -> tuple[Literal["text", "chat"], Iterator[Example]]:
-        """The task, and its examples in file order."""
+    def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
+        """Returns the data format, detected if no task is set, and the examples in file order."""
         draft = self.draft
         if draft.rl:
             raise UserError("an rl run has no examples: it learns from its own rollouts")
         if draft.data.source == "own" and not draft.data.paths:
             raise UserError("members bring their own data; name a sample of it in data.paths")
-        return read_examples(
-            draft.data, draft.task, self.tokenizer, self.base, self.report, progress
-        )
+        wanted = draft.data_format if draft.task else None
+        return read_examples(draft.data, wanted, self.tokenizer, self.base, self.report, progress)
 
     def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
         """`p2pdiloco new` of 0.1.0 wrote tokenizer = "bytes" into every spec, so that line counts

@@ -7,12 +7,12 @@ from pydantic import BaseModel
 from rich.filesize import decimal
 
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.spec import GenesisSpec, RunSpec, TaskName
+from p2pdiloco.spec import GenesisSpec, RunSpec
 
 UPLINKS_MBIT = (5, 20, 100)
 
 MEMBERS = 4
-"""Merge times are stated for so many: one upload to the synchronizer, and three from it."""
+"""Merge times assume this many members: one upload to the synchronizer, and three from it."""
 
 
 class ModelFacts(BaseModel):
@@ -22,7 +22,7 @@ class ModelFacts(BaseModel):
     num_frozen_parameters: int
     vocabulary_size: int
     logit_difference: float
-    """Between the original and the model as a node rebuilds it."""
+    """The difference between the original model and a node's rebuilt copy."""
 
 
 class DataFacts(BaseModel):
@@ -38,7 +38,7 @@ class DataFacts(BaseModel):
 
 
 class StepFacts(BaseModel):
-    """Of a real step on one example, on one CPU thread."""
+    """Measurements of a real step on one example, on one CPU thread."""
 
     loss: float
     step_s: float
@@ -50,11 +50,11 @@ class NodeNeeds(BaseModel):
     memory_bytes_min: int
     disk_bytes: int
     download_bytes: int
-    """Before the first step."""
+    """The download that precedes the first step."""
 
 
 class MergeCost(BaseModel):
-    """Of merging every fragment once."""
+    """The cost of merging every fragment once."""
 
     uplink_mbit: int
     payload_bytes: int
@@ -67,7 +67,7 @@ class Report(BaseModel):
     """What `check --json` prints."""
 
     name: str
-    task: TaskName
+    task: str
     sharing: str
     model: ModelFacts
     data: DataFacts | None

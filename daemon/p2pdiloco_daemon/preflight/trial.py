@@ -1,7 +1,4 @@
-"""Tries a draft as a node would run it: rebuilds the model, compares logits, and takes a step.
-
-`genesis.check_draft` runs this module as a process, which gives its memory back when it ends.
-"""
+"""Tries a draft as a node would run it: rebuilds the model, compares logits, and takes a step."""
 
 import gc
 import shutil
@@ -31,12 +28,12 @@ from p2pdiloco.signed_spec import canonical_bytes, spec_from_bytes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
-from p2pdiloco_daemon.genesis import OUT_OF_MEMORY, REFUSED, Order
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes
 from p2pdiloco_daemon.preflight import report
 from p2pdiloco_daemon.preflight.build import Built, build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, REFUSED, Order
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import packed_state_bytes
 
@@ -44,16 +41,16 @@ from p2pdiloco_daemon.storage.replica import packed_state_bytes
 def try_draft(order: Order) -> report.Checked:
     """Builds the run in the order's directory and tries it; UserError if it cannot be trained."""
     inputs, files = Inputs(order.draft, order.base), RunFiles.in_directory(order.directory)
-    shutil.rmtree(files.root, ignore_errors=True)  # of an attempt that was never signed
-    with _refusing(order.directory):
+    shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
+    with _as_user_errors(order.directory):
         built = build_run(inputs, order.directory, is_kept=order.is_kept)
-        gc.collect()  # the original model goes before its copy comes
+        gc.collect()  # frees the original model before the copy is built
         spec = spec_from_bytes(canonical_bytes(built.spec))
         model = open_task(spec, files).model(built.precision)
         set_weights(model, spec, genesis_anchors(order.directory, spec))
         difference = require_same_logits(model, built.logits)
         if spec.rl:
-            _require_playable(files.localized(spec))
+            _require_room_for_answers(files.localized(spec))
         step = _take_step(built, files, model)
     if spec.data.source == "own":
         shutil.rmtree(files.data, ignore_errors=True)
@@ -75,8 +72,8 @@ def try_draft(order: Order) -> report.Checked:
 
 
 @contextmanager
-def _refusing(directory: Path) -> Iterator[None]:
-    """A model's code says in many ways that its configuration does not compute."""
+def _as_user_errors(directory: Path) -> Iterator[None]:
+    """Model code reports an invalid configuration with many different exception types."""
     try:
         yield
     except (OSError, SafetensorError) as error:
@@ -133,7 +130,7 @@ def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.
     return report.StepFacts(loss=result.loss, step_s=step_s)
 
 
-def _require_playable(spec: RunSpec) -> None:
+def _require_room_for_answers(spec: RunSpec) -> None:
     if min(step_of(rulebook_of(spec, "genesis", 0)).prompt_tokens) >= spec.data.sequence_length:
         raise UserError(
             f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "

@@ -1,15 +1,9 @@
-"""The node's host copy of the swarm's parameters: anchor and outer momentum of every fragment.
+"""The node's copy of the swarm's parameters: anchor and outer momentum of every fragment.
 
-Not the learner's weights (those live in its process) and not the disk (store.py). All functions
-here are arithmetic that may take seconds on a large model; the shell calls them in one worker
-thread. A `FragmentState` never changes after it was made, so any thread may read one without a
-lock.
-
-Every replica applies the same payloads in the same order and gets the same bits, momentum included:
-`state_digest` is how nodes notice when that fails.
-
-A state has 8 bytes per parameter. Large ones lie in scratch files, and the arithmetic of a merge
-goes through them piece by piece, so that none is in memory as a whole.
+Every replica applies the same payloads in the same order and gets the same bits; `state_digest`
+detects a divergence. The arithmetic may take seconds, so it runs in one worker thread. States are
+immutable, so any thread may read them. They take 8 bytes per parameter: large ones live in scratch
+files and are processed piece by piece.
 """
 
 import hashlib
@@ -21,36 +15,29 @@ from itertools import chain
 from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pdiloco.compress.codec import EncodedVector, encode_parts, max_encoded_bytes
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import P2PDilocoError, PayloadError
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, norm, norm_of_parts
+from p2pdiloco.optim.merge import Vector as Vector
 from p2pdiloco.optim.outer import OuterStep, outer_step
 from p2pdiloco_daemon.storage.scratch import Scratch, pieces
-
-Vector: TypeAlias = npt.NDArray[np.float32]
-"""A flat float32 vector, a fragment's tensors in plan order."""
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 NORM_RATIO_MAX = 20.0
-"""An outer gradient longer than this many times its anchor is refused. Those of usual rounds stay
-far below: the worst seen is an embedding drawn with deviation 0.02 that AdamW moves by a few times
-its own length in its first round. Garbage that passes as float32 is usually many powers of ten
-above.
-"""
+"""The largest accepted ratio of an outer gradient's norm to its anchor's. The worst honest case
+seen is a few, for a new embedding in its first round. Garbage is usually orders of magnitude
+above."""
 
 OFFERED_SHARE_MAX = 0.5
-"""Of that length, a learner offers at most so much: who trained for hours before the first quorum
-has come further than others take. Its outer gradient is clipped, as gradients are, and the rest of
-the way is left to later rounds. The margin is for what quantizing adds.
-"""
+"""A learner clips its own outer gradient to this fraction of the limit, which hours without a merge
+can exceed. The margin covers the quantization error."""
 
 ANCHOR_RMS_MIN = 0.01
-"""For that bound an anchor counts as at least this long per sqrt(element): biases start at zero."""
+"""For that limit an anchor counts as having at least this RMS, since biases start at zero."""
 
 _MAGIC = b"PDS1"
 _HEADER = struct.Struct("<4sIQQ")
@@ -58,7 +45,7 @@ _HEADER = struct.Struct("<4sIQQ")
 
 
 class StateDamagedError(P2PDilocoError):
-    """Memory has changed under a state that nobody wrote to: its bytes are not its digest's."""
+    """A state was corrupted in memory: its bytes no longer match its digest."""
 
     def __init__(self, state: "FragmentState") -> None:
         super().__init__(
@@ -100,12 +87,10 @@ class Replica:
         paced_inner_steps: int | None = None,
         may_stand_still: bool = False,
     ) -> None:
-        """`paced_inner_steps`: H, in a run whose periods vary around it. `may_stand_still`: steps
-        may teach nothing, as those of rollouts that are rewarded alike; elsewhere an outer gradient
-        that is zero is a fault."""
+        """`paced_inner_steps` is H in a run whose periods vary. `may_stand_still` accepts a zero
+        outer gradient, which is normal for rollouts with equal rewards and a fault elsewhere."""
         self.fragments = tuple(fragments)
         self.scratch = Scratch()
-        """Where new states are made."""
         self._outer_learning_rate = outer_learning_rate
         self._outer_momentum = outer_momentum
         self._wire = wire
@@ -130,15 +115,13 @@ class Replica:
         self._states[state.fragment] = state
 
     def payload_bytes_max(self, fragment: int) -> int:
-        """No contribution or merge of the fragment is longer; what a download may take at most."""
+        """Returns the size limit for downloading a contribution or merge of the fragment."""
         return max_encoded_bytes(self.fragments[fragment].size, self._wire)
 
     def encode_outer_gradient(self, fragment: int, base_version: int, local: Vector) -> bytes:
-        """The learner's contribution: anchor - local, clipped to what others take, encoded.
+        """Returns anchor - local, clipped and encoded; `local` started from `base_version`.
 
-        `local` float32[size] started from `base_version`. StaleBaseError if another version is
-        held, StateDamagedError if it is not what it was; PayloadError if the learner's values are
-        not finite, or all the anchor's where others would refuse that.
+        Raises like `_base`, and PayloadError if the result is not finite or is a disallowed zero.
         """
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
@@ -150,52 +133,40 @@ class Replica:
         return encode_parts(clipped, local.size, self._wire)
 
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
-        """A peer's outer gradient, not longer than plausible, and not zero unless steps may teach
-        nothing. PayloadError otherwise.
-        """
+        """Opens a peer's outer gradient; PayloadError if it is too large or a disallowed zero."""
         delta = EncodedVector(payload, self.fragments[fragment].size, self._wire)
-        self._check_contributed_length(fragment, norm_of_parts(delta.pieces()))
+        self._check_contributed_norm(fragment, norm_of_parts(delta.pieces()))
         return delta
 
     def decode_contribution(self, fragment: int, payload: Buffer) -> Vector:
-        """The same, as float32[size]."""
+        """Checks a contribution and returns it as float32[size]."""
         return self.check_contribution(fragment, payload)[:]
 
     def check_outer_gradient(self, fragment: int, delta: Vector) -> None:
-        """PayloadError if it, or this part of it, is longer than plausible, or zero."""
-        self._check_contributed_length(fragment, norm(delta))
+        """Applies the same checks to a decoded outer gradient or a part of one."""
+        self._check_contributed_norm(fragment, norm(delta))
 
-    def _check_contributed_length(self, fragment: int, length: float) -> None:
+    def _check_contributed_norm(self, fragment: int, length: float) -> None:
         if length == 0 and not self._may_stand_still:
             raise PayloadError(f"an outer gradient of fragment {fragment} that is zero")
-        self._check_length(length, self._newest(fragment))
+        self._check_norm(length, self._newest(fragment))
 
     def merge(self, fragment: int, parts: Sequence[tuple[Sliceable, float]]) -> bytes:
-        """The merged outer gradient of (outer gradient, weight) parts, encoded once for
-        everybody.
-        """
-        merged = merged_parts(
-            [delta for delta, _ in parts],
-            [weight for _, weight in parts],
-            self.fragments[fragment],
-            self._merge_rule,
-        )
+        """Merges (outer gradient, weight) pairs and encodes the result once for all replicas."""
+        deltas, weights = [delta for delta, _ in parts], [weight for _, weight in parts]
+        merged = merged_parts(deltas, weights, self.fragments[fragment], self._merge_rule)
         return encode_parts(merged, self.fragments[fragment].size, self._wire)
 
     def apply(
         self, fragment: int, version: int, payload: Buffer, period_steps: int | None = None
     ) -> FragmentState:
-        """The state that the merge payload makes of the held one; the caller decides to `put` it.
-        `period_steps` are those of the merge's record; only a paced run needs them.
-
-        StaleBaseError unless version - 1 is held, StateDamagedError if it is not what it was.
-        PayloadError if the payload does not decode, is longer than any merge of admitted
-        contributions, or leads to values that are not finite.
-        """
+        """Returns the state after a merge, for the caller to `put`. A paced run needs the record's
+        `period_steps`. Raises like `_base` for version - 1, and PayloadError if the payload is
+        malformed, exceeds the norm limit, or leads to values that are not finite."""
         base = self._base(fragment, version - 1)
         delta = EncodedVector(payload, base.anchor.size, self._wire)
         length = norm_of_parts(delta.pieces())
-        self._check_length(length / 2, base)  # quantizing twice may lengthen it
+        self._check_norm(length / 2, base)  # quantizing twice may lengthen it
         step = self._outer_step(period_steps)
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
@@ -215,21 +186,17 @@ class Replica:
         return OuterStep.after(rate, momentum, period_steps, self._paced_inner_steps)
 
     def near_anchor(self, fragment: int, values: Vector) -> Vector:
-        """A learner's values as partners take them: no further from the anchor than an outer
-        gradient is offered.
-        """
+        """Clips a learner's values to the distance from the anchor that partners accept."""
         base = self._newest(fragment)
         delta = base.anchor - values
         delta *= self._clip_factor(norm(delta), base)
         return base.anchor - delta
 
     def check_partner(self, fragment: int, vector: Vector) -> None:
-        """PayloadError unless another node's parameters are as near to ours as an outer gradient
-        may be long.
-        """
+        """Raises PayloadError if a partner's distance from our anchor exceeds the norm limit."""
         state = self._newest(fragment)
         with np.errstate(over="ignore"):
-            self._check_length(norm(vector - state.anchor), state)
+            self._check_norm(norm(vector - state.anchor), state)
 
     def _newest(self, fragment: int) -> FragmentState:
         state = self._states[fragment]
@@ -238,7 +205,8 @@ class Replica:
         return state
 
     def _base(self, fragment: int, version: int) -> FragmentState:
-        """The held state, hashed anew: on what was damaged since, everybody would build."""
+        """Returns the held state, hashed again so that corruption cannot spread to other nodes.
+        Raises StaleBaseError for another version, and StateDamagedError for a wrong digest."""
         state = self._newest(fragment)
         if state.version != version:
             raise StaleBaseError(
@@ -248,21 +216,20 @@ class Replica:
         return state
 
     def _clip_factor(self, length: float, base: FragmentState) -> np.float32:
-        most = OFFERED_SHARE_MAX * self._longest(base)
-        return np.float32(most / length if most < length < np.inf else 1)
+        limit = OFFERED_SHARE_MAX * self._norm_limit(base)
+        return np.float32(limit / length if limit < length < np.inf else 1)
 
-    def _longest(self, base: FragmentState) -> float:
-        """That an outer gradient may be."""
+    def _norm_limit(self, base: FragmentState) -> float:
         floor = ANCHOR_RMS_MIN * math.sqrt(base.anchor.size)
         return self._norm_ratio_max * max(norm_of_parts(pieces(base.anchor)), floor)
 
-    def _check_length(self, length: float, state: FragmentState) -> None:
-        longest = self._longest(state)
-        if not length <= longest:
-            require_sound(state)  # else the fault is ours
+    def _check_norm(self, length: float, state: FragmentState) -> None:
+        limit = self._norm_limit(state)
+        if not length <= limit:
+            require_sound(state)  # a corrupt local state must not be blamed on the peer
             raise PayloadError(
                 f"an outer gradient of fragment {state.fragment} with norm {length:.3g}; "
-                f"at most {longest:.3g} is plausible"
+                f"at most {limit:.3g} is plausible"
             )
 
 
@@ -272,7 +239,7 @@ def genesis(fragment: int, anchor: Vector) -> FragmentState:
 
 
 def make_state(fragment: int, version: int, anchor: Vector, momentum: Vector) -> FragmentState:
-    """Seal the arrays, which the caller gives away, and digest them."""
+    """Takes ownership of the arrays, makes them read-only and digests them."""
     anchor.setflags(write=False)
     momentum.setflags(write=False)
     digest = state_digest(fragment, version, anchor, momentum)
@@ -282,7 +249,7 @@ def make_state(fragment: int, version: int, anchor: Vector, momentum: Vector) ->
 def make_finite_state(
     fragment: int, version: int, anchor: Vector, momentum: Vector
 ) -> FragmentState:
-    """The same; PayloadError for values that are not finite."""
+    """Like `make_state`, but raises PayloadError for values that are not finite."""
     _check_finite(anchor, momentum)
     return make_state(fragment, version, anchor, momentum)
 
@@ -318,7 +285,7 @@ def state_parts(state: FragmentState) -> tuple[Buffer, ...]:
 
 
 def pack_state(state: FragmentState) -> bytes:
-    """The bytes that donors serve and the store keeps."""
+    """Returns the bytes that peers serve and the store keeps."""
     return b"".join(state_parts(state))
 
 

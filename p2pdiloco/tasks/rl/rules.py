@@ -1,37 +1,31 @@
-"""What the spec of an rl run says, as the parts of this room take it.
+"""Derives the rules of an rl step from the spec. All nodes get the same, so none are sent."""
 
-All nodes derive the same from it, so nobody has to send rules to anybody.
-"""
-
+from collections.abc import Callable
 from functools import cache
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.text import Tokenizer, open_tokenizer
-from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
+from p2pdiloco.registry import ENVIRONMENTS, environment_key
+from p2pdiloco.spec import RlSpec, RunSpec
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
 from p2pdiloco.tasks.rl.checks import Rulebook
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.turns import Step
-from p2pdiloco.tasks.rl.environments import Guess, Sums, Task
+from p2pdiloco.tasks.rl.environments import Task
 from p2pdiloco.tasks.rl.losses import LossRules
-from p2pdiloco.tasks.rl.reasoning import ReasoningGym
-from p2pdiloco.tasks.rl.tools import sums_with_calculator
 
 
 def rl_of(spec: RunSpec) -> RlSpec:
-    """The table that makes the run an rl run."""
     assert spec.rl is not None, "the run learns from text"
     return spec.rl
 
 
 def task_of(spec: RunSpec) -> Task:
-    """UserError if it needs a package that is missing or does not make it."""
-    rl = rl_of(spec)
-    return _task(rl.environment, rl.turns_max)
+    """Returns the run's environments; UserError if the package or generator is unavailable."""
+    return _task(rl_of(spec))
 
 
 def limits_of(spec: RunSpec) -> Limits:
-    """Of each trajectory."""
     rl = rl_of(spec)
     return Limits(
         turns_max=rl.turns_max,
@@ -46,7 +40,7 @@ def loss_rules_of(spec: RunSpec) -> LossRules:
 
 
 def rulebook_of(spec: RunSpec, run_id: str, step: int) -> Rulebook:
-    """Of one step, all of whose tokens are chosen by the policy of the same version."""
+    """Returns the rules of a step, whose tokens are all sampled from model version `step`."""
     rl = rl_of(spec)
     tokenizer = _tokenizer(spec.data)
     return Rulebook(
@@ -60,13 +54,13 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int) -> Rulebook:
 
 
 def step_of(rules: Rulebook) -> Step:
-    """What a dispatcher places of it. A prompt that leaves no room for an answer counts as many
-    tokens as a trajectory may have: it is given up (`placement`)."""
+    """Describes the step for placement. A prompt without room for an answer counts as the maximum
+    length, so that placement drops it."""
     tasks = rules.tasks
-    first_ones = range(0, tasks.num_trajectories, tasks.group_size)
+    group_starts = range(0, tasks.num_trajectories, tasks.group_size)
     return Step(
         number=tasks.step,
-        prompt_tokens=tuple(_prompt_tokens(rules, first) for first in first_ones),
+        prompt_tokens=tuple(_prompt_tokens(rules, first) for first in group_starts),
         group_size=tasks.group_size,
     )
 
@@ -79,20 +73,12 @@ def _prompt_tokens(rules: Rulebook, trajectory: int) -> int:
 
 
 @cache
-def _task(environment: str, turns_max: int) -> Task:
-    name, _, setting = environment.partition(":")
-    if name == "guess":
-        return Guess(turns_max=turns_max)
-    if name == "sums":
-        return Sums(int(setting)) if setting else Sums()
-    if name == "calculator":
-        return sums_with_calculator(int(setting)) if setting else sums_with_calculator()
-    return ReasoningGym(setting)
+def _task(rl: RlSpec) -> Task:
+    create: Callable[[str, RlSpec], Task] = ENVIRONMENTS[environment_key(rl.environment)]
+    return create(rl.environment.partition(":")[2], rl)
 
 
-@cache
-def _tokenizer(data: DataSpec) -> Tokenizer:
-    return open_tokenizer(data)
+_tokenizer = cache(open_tokenizer)
 
 
 def _line_break(tokenizer: Tokenizer) -> int:

@@ -1,11 +1,8 @@
-"""What a learner still has to learn from: shares of steps, each cut into the H parts of H inner
-steps.
+"""A learner's queue of shares. A share is its portion of a step's episodes, split into H parts.
 
-A share of step s is rolled out with version s of the model and learnt from by a learner that stands
-on version s, or up to `lag_max` versions later; it waits for a learner that is not there yet, and
-what is left of an older one is dropped. Whatever a share is worth, it makes H steps: a part whose
-rewards are all alike, which teaches nothing, is one too, and so are those of a share without
-episodes; else a swarm that has nothing to learn from would wait for ever for its next merge.
+A share of step s waits for model version s, and is dropped after version s + `lag_max`. Every share
+yields H inner steps, even if it is empty or all its rewards are equal. Otherwise a swarm without a
+learning signal would never reach its next merge.
 """
 
 from collections import deque
@@ -20,38 +17,38 @@ from p2pdiloco.tasks.rl.packing import Weighted, select
 from p2pdiloco.tasks.rl.step import Gradient
 
 SHARES_MAX = 8
-"""That wait; the oldest gives way. More come only if a dispatcher repeats itself."""
+"""The queue drops its oldest share beyond this length, which only repeated dispatches reach."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShareResult:
-    """What became of a share."""
+    """The statistics of a finished or dropped share."""
 
     step: int
     num_episodes: int
     num_learnt_from: int
-    """Those that a gradient was made of."""
+    """Episodes that contributed to a gradient."""
     num_dropped: int
-    """Those that were too old when their turn came."""
+    """Episodes that were too stale to train on."""
     reward: float
-    """Mean of all its episodes."""
+    """The mean over all episodes."""
     drift: float
-    """How far the policy was from the one that generated what it learnt from (losses.py)."""
+    """The distance between the trained policy and the sampling policy (losses.py)."""
     loss: float
-    """Mean of its gradients'."""
+    """The mean over the steps that had a gradient."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What one inner step is made of."""
+    """The batch of one inner step."""
 
     chosen: Sequence[Weighted]
     alike: Sequence[Episode]
-    """Of groups without differences: nothing is learnt from them."""
+    """Episodes of groups with equal rewards, which yield no gradient."""
 
     @property
     def num_tokens(self) -> int:
-        """Generated ones."""
+        """The number of generated tokens."""
         episodes = [*(weighted.episode for weighted in self.chosen), *self.alike]
         return sum(episode.num_generated for episode in episodes)
 
@@ -65,9 +62,9 @@ class _Share:
     gradients: list[Gradient] = field(default_factory=list)
     num_learnt_from: int = 0
     num_stepped: int = 0
-    """Episodes whose parts were a step."""
+    """Episodes in the parts that have been processed."""
 
-    def lesson(self) -> ShareResult:
+    def result(self) -> ShareResult:
         num_tokens = sum(gradient.num_tokens for gradient in self.gradients)
         drifts = sum(gradient.drift * gradient.num_tokens for gradient in self.gradients)
         losses = [gradient.loss for gradient in self.gradients]
@@ -83,7 +80,7 @@ class _Share:
 
 
 class Shares:
-    """In the order in which they came. `inner_steps` are H."""
+    """A first-in, first-out queue. `inner_steps` is H."""
 
     def __init__(self, inner_steps: int, group_size: int, lag_max: int, variant: Variant) -> None:
         self._inner_steps = inner_steps
@@ -92,15 +89,15 @@ class Shares:
         self._variant: Variant = variant
         self._version: int | None = None
         self._shares: deque[_Share] = deque()
-        self._taken: dict[int, set[int]] = {}
-        """Trajectories of each step that came before: who repeats itself teaches nothing twice."""
+        self._seen: dict[int, set[int]] = {}
+        """The trajectories received for each step, so that none is trained on twice."""
         self._ended: list[_Share] = []
 
     def add(self, step: int, episodes: Iterable[Episode]) -> None:
-        """A share, or another one of the same step. What came before is left out."""
-        share, taken = list(episodes), self._taken.setdefault(step, set())
-        new = [episode for episode in share if episode.trajectory not in taken]
-        taken.update(episode.trajectory for episode in new)
+        """Queues a share without the episodes seen before. A step may have several shares."""
+        share, seen = list(episodes), self._seen.setdefault(step, set())
+        new = [episode for episode in share if episode.trajectory not in seen]
+        seen.update(episode.trajectory for episode in new)
         if share and not new:
             return
         self._shares.append(_Share(step, new))
@@ -115,7 +112,7 @@ class Shares:
 
     @property
     def version(self) -> int | None:
-        """Of the model, that the learner received last."""
+        """The model version that the learner received last."""
         return self._version
 
     @property
@@ -123,15 +120,15 @@ class Shares:
         return self._next() is not None
 
     def take(self) -> Part:
-        """The next part; `learnt` follows."""
+        """Returns the next part. The caller then calls `record_step`."""
         share = self._next()
         assert share and self._version is not None, "there is no part"
         if share.parts is None:
-            share.parts = deque(self._cut(share, self._version))
+            share.parts = deque(self._split(share, self._version))
         return share.parts.popleft()
 
-    def learnt(self, part: Part, gradient: Gradient | None) -> None:
-        """What became of the part that was taken; None if nothing was learnt."""
+    def record_step(self, part: Part, gradient: Gradient | None) -> None:
+        """Records the step on the part that was taken last; `gradient` is None if it had none."""
         share = self._next()
         assert share and share.parts is not None, "no part was taken"
         share.num_stepped += len(part.chosen) + len(part.alike)
@@ -143,9 +140,9 @@ class Shares:
             self._ended.append(share)
 
     def take_ended(self) -> list[ShareResult]:
-        """Of the shares with episodes that ended since this was asked last."""
+        """Returns the results of the non-empty shares that ended since the last call."""
         ended, self._ended = self._ended, []
-        return [share.lesson() for share in ended if share.episodes]
+        return [share.result() for share in ended if share.episodes]
 
     def _next(self) -> _Share | None:
         version = self._version
@@ -159,14 +156,14 @@ class Shares:
         oldest = self._version - self._lag_max
         self._ended += [share for share in self._shares if share.step < oldest]
         self._shares = deque(share for share in self._shares if share.step >= oldest)
-        self._taken = {step: taken for step, taken in self._taken.items() if step >= oldest}
+        self._seen = {step: seen for step, seen in self._seen.items() if step >= oldest}
 
-    def _cut(self, share: _Share, version: int) -> Iterator[Part]:
+    def _split(self, share: _Share, version: int) -> Iterator[Part]:
         """H parts, each with some of every group that has H episodes."""
         selection = select(self._groups(share), version, self._lag_max, self._variant)
         for first in range(self._inner_steps):
-            dealt = slice(first, None, self._inner_steps)
-            yield Part(selection.chosen[dealt], selection.alike[dealt])
+            stride = slice(first, None, self._inner_steps)
+            yield Part(selection.chosen[stride], selection.alike[stride])
 
     def _groups(self, share: _Share) -> Iterator[list[Episode]]:
         ordered = sorted(share.episodes, key=lambda episode: episode.trajectory)

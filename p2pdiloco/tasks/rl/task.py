@@ -1,4 +1,4 @@
-"""The task `rl`: GRPO on the episodes that the swarm rolls out (`p2pdiloco.rl`)."""
+"""The task `rl`: GRPO on the episodes that the swarm rolls out."""
 
 from transformers import PreTrainedModel
 
@@ -13,5 +13,4 @@ class RlTask(Task):
 
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> RlLoop:
         """It computes in float32 whatever `fit` says, as the rollouts did."""
-        self.shares = shares_of(self.spec)
-        return RlLoop(model, self.shares, self.spec, fragments_of(self.spec), device)
+        return RlLoop(model, shares_of(self.spec), self.spec, fragments_of(self.spec), device)

@@ -75,7 +75,7 @@ class FakeTrainer:
         tokens = STEP_TOKENS
         if self.shares:
             part = self.shares.take()
-            self.shares.learnt(part, None)
+            self.shares.record_step(part, None)
             tokens = part.num_tokens
         for p in range(len(SIZES)):
             self.steps[p] += 1

@@ -10,9 +10,10 @@ from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl import rules
 from p2pdiloco.tasks.rl.assignment import SHARED
 from p2pdiloco.tasks.rl.checks import check_transcript
-from p2pdiloco.tasks.rl.environments import Guess, Sums
+from p2pdiloco.tasks.rl.environments.calculator import sums_with_calculator
+from p2pdiloco.tasks.rl.environments.guess import Guess
+from p2pdiloco.tasks.rl.environments.sums import Sums
 from p2pdiloco.tasks.rl.rules import limits_of, rulebook_of, step_of, task_of
-from p2pdiloco.tasks.rl.tools import sums_with_calculator
 
 
 def spec_of(**rl: object) -> RunSpec:

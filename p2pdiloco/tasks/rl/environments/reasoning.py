@@ -1,11 +1,7 @@
-"""Single-turn tasks of `reasoning-gym`: an optional package, no network.
+"""The environment `reasoning-gym:NAME`: single-turn questions from that optional package.
 
-Of one version of the package: with another, the same seed may ask something else, and an honest
-peer that has it would seem to play tasks that nobody gave it.
-
-Only generators that compare an answer with the right one, as the package does unless it is told
-otherwise, or in a way that was read: some evaluate it as Python, and answers of peers are scored
-here.
+Its version is pinned, because all nodes must derive the same question from a seed. Some of its
+scorers evaluate the answer as Python, so only the default scorer and `SCORERS_READ` are allowed.
 """
 
 import importlib.metadata
@@ -15,16 +11,16 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RlSpec
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Outcome
 
 VERSION = "0.1.25"
 
 UNREPEATABLE = frozenset({"isomorphic_strings", "list_functions", "ransom_note"})
-"""They go through sets of strings, whose order is another in each process: the questions of a seed
-differ, and every node would find that the others play tasks of their own."""
+"""These generators iterate over sets of strings, so their questions differ between processes."""
 
 SCORERS_READ = frozenset({"chain_sum", "products"})
-"""They compare numbers, by `decimal`."""
+"""Generators whose own scorer is known to be safe: it compares numbers with `decimal`."""
 
 Entry: TypeAlias = Mapping[str, object]
 
@@ -42,13 +38,13 @@ class _Scored:
     entry: Entry
 
     def act(self, answer: str) -> Outcome:
-        """What is not a share of one counts as none."""
+        """Clamps the score to [0, 1]. One that is not finite counts as 0."""
         score = float(self.dataset.score_answer(answer.strip(), self.entry))
         return Ended(min(1.0, max(0.0, score)) if math.isfinite(score) else 0.0)
 
 
 class ReasoningGym:
-    """One generator of the package; the question of a seed is the one that it makes from it."""
+    """Wraps one generator of the package."""
 
     def __init__(self, name: str, settings: Mapping[str, object] | None = None) -> None:
         try:
@@ -90,3 +86,7 @@ class ReasoningGym:
 
     def _dataset(self, seed: int) -> _Dataset:
         return self._create(self._name, size=1, seed=seed, **self._settings)
+
+
+def create(setting: str, rl: RlSpec) -> ReasoningGym:
+    return ReasoningGym(setting)

@@ -4,15 +4,14 @@ A call is a whole answer of the form `NAME: ARGUMENT`, on one line. Everything e
 environment. Tools are pure functions of untrusted text, with bounds of their own.
 """
 
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from p2pdiloco.tasks.rl.environments import Ended, Environment, Observed, Outcome, Sums, Task
+from p2pdiloco.tasks.rl.environments import Ended, Environment, Observed, Outcome, Task
 
 Tool: TypeAlias = Callable[[str], str]
-"""What it says to an argument. Never raises; an argument that makes no sense gets a sentence."""
+"""Maps an argument to a result. It never raises: an invalid argument yields an error message."""
 
 RESULT_CHARS_MAX = 2000
 """A longer result is cut: it would fill the context."""
@@ -48,26 +47,9 @@ class WithTools:
 
     task: Task
     manual: str
-    """What the policy reads before the task: how it calls the tools."""
+    """Instructions for calling the tools, which precede the prompt."""
     tools: Mapping[str, Tool]
     calls_max: int = 4
 
     def begin(self, seed: int) -> Environment:
         return _WithTools(self.task.begin(seed), self.manual, self.tools, self.calls_max)
-
-
-_SUM = re.compile(r" *(-?\d{1,9}) *([-+*]) *(-?\d{1,9}) *", re.ASCII)
-
-
-def calculator(argument: str) -> str:
-    """One operation on two whole numbers of up to nine digits."""
-    parts = _SUM.fullmatch(argument)
-    if parts is None:
-        return "not a sum"
-    a, b = int(parts[1]), int(parts[3])
-    return str({"+": a + b, "-": a - b, "*": a * b}[parts[2]])
-
-
-def sums_with_calculator(largest: int = 9999) -> WithTools:
-    """Sums that one call works out and another turn answers."""
-    return WithTools(Sums(largest), "calc: 1+2 works out a sum.\n", {"calc": calculator})

@@ -1,0 +1,58 @@
+"""Runs `trial.py` in a child process, which releases the model's memory when it exits."""
+
+import signal
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import BaseModel
+from rich.console import Console
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.children.bound import bound_command
+from p2pdiloco_daemon.preflight.report import Checked
+from p2pdiloco_daemon.signals import interruptible
+
+REFUSED = 2
+"""The exit status of a trial that has found the draft at fault."""
+
+OUT_OF_MEMORY = (
+    "there is not enough memory for this model; describe a smaller one, close other programs, or "
+    "start the run on a larger machine"
+)
+
+
+class Order(BaseModel):
+    """The input of a trial."""
+
+    draft: RunSpec
+    directory: Path
+    """Where the run is built; it must be ours."""
+    base: Path = Path()
+    """What the draft's paths are relative to."""
+    is_kept: bool = True
+    """Whether the run will be served from the directory, and not only checked."""
+
+
+def check_draft(order: Order) -> Checked:
+    """Builds and tries the run in a child process; UserError if it cannot be trained."""
+    try:
+        with interruptible():
+            child = subprocess.run(
+                bound_command("p2pdiloco_daemon.preflight.trial"),
+                input=order.model_dump_json(exclude_unset=True).encode(),
+                stdout=subprocess.PIPE,
+                check=False,
+                start_new_session=True,  # Ctrl-C reaches only this process, which kills the child
+            )
+    finally:
+        with suppress(OSError):  # the terminal is gone
+            Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden
+    if child.returncode == REFUSED and child.stdout:
+        raise UserError(child.stdout.decode(errors="replace"))
+    if child.returncode == -signal.SIGKILL:
+        raise UserError(f"the trial of the run was killed; probably {OUT_OF_MEMORY}")
+    if child.returncode != 0:
+        raise UserError(f"the trial of the run ended with status {child.returncode}; see above")
+    return Checked.model_validate_json(child.stdout)

@@ -1,0 +1,96 @@
+"""The codecs `int8` and `int4`: q * scale per block, in 8 1/16 and 4 1/4 bits per value.
+
+A scale is max|x| of its block over 127 or 7, stored as bf16 rounded up: the range of float32
+(float16 would underflow on outer gradients of 1e-5) at half the bytes. Quantizing against the
+stored scale leaves no error from its rounding.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pdiloco.compress.bf16 import widen
+from p2pdiloco.compress.quantize import Bytes, Vector, check_finite
+from p2pdiloco.errors import PayloadError
+
+_SMALLEST_SCALE = 0x0080
+"""The bits of 2**-126, the smallest normal bf16. A smaller scale becomes zero, so that no product
+is subnormal and machines that flush those to zero agree."""
+
+_SCALE_LIMIT = 0x7B80
+"""The bits of 2**120, below which no product overflows. Negative scales and NaN lie above it."""
+
+
+_NIBBLES = np.array([((byte & 15) - 8, (byte >> 4) - 8) for byte in range(256)], np.float32)
+_NIBBLE_PAIRS = _NIBBLES.reshape(-1).view(np.uint64)
+"""Maps a byte to its two integers, as two float32 in one 64-bit element."""
+
+
+@dataclass(frozen=True, slots=True)
+class BlockInt:
+    """Symmetric integers with one scale per block; the last block is padded with zeros."""
+
+    block: int
+    largest: int
+    """127 takes a byte per value; 7 takes a nibble that holds q + 8, the low nibble first."""
+    code: int = 255
+    is_coarse: bool = False
+
+    def packed_bytes(self, num_values: int) -> int:
+        num_blocks = -(-num_values // self.block)
+        return 2 * num_blocks + num_blocks * self.block // (1 if self.largest == 127 else 2)
+
+    def pack(self, values: Vector) -> Bytes:
+        blocks = _pad(values, self.block).reshape(-1, self.block)
+        halves = _scales(blocks, self.largest)
+        scales = widen(halves)
+        factors = np.divide(1, scales, out=np.zeros_like(scales), where=scales > 0)
+        scaled = blocks * factors[:, None]
+        integers = np.rint(scaled, out=scaled).astype(np.int8).reshape(-1)
+        packed = _join_nibbles(integers) if self.largest == 7 else integers.view(np.uint8)
+        return np.concatenate([halves.view(np.uint8), packed])
+
+    def unpack(self, packed: Bytes, num_values: int) -> Vector:
+        num_blocks = -(-num_values // self.block)
+        halves = packed[: 2 * num_blocks].view(np.uint16)
+        _check_scales(halves)
+        integers = packed[2 * num_blocks :]
+        if self.largest == 7:
+            values = _NIBBLE_PAIRS[integers].view(np.float32)
+        else:
+            values = integers.view(np.int8).astype(np.float32)
+        blocks = values.reshape(num_blocks, self.block)
+        np.multiply(blocks, widen(halves)[:, None], out=blocks)
+        return blocks.reshape(-1)[:num_values]
+
+
+INT8 = BlockInt(block=256, largest=127, code=2)
+INT4 = BlockInt(block=64, largest=7, code=3, is_coarse=True)
+
+
+def _join_nibbles(integers: npt.NDArray[np.int8]) -> Bytes:
+    pairs = (integers + np.int8(8)).view(np.uint16)  # 0x0b0a for the values a, b
+    return (pairs | pairs >> np.uint16(4)).astype(np.uint8)
+
+
+def _scales(blocks: Vector, largest: int) -> npt.NDArray[np.uint16]:
+    """max|x| / largest per block, as bf16 rounded up."""
+    extremes = np.maximum(blocks.max(axis=1), -blocks.min(axis=1))
+    check_finite(extremes)
+    scales = np.abs(extremes) / np.float32(largest)  # abs turns -0 into 0
+    bits = scales.view(np.uint32) + np.uint32(0xFFFF)
+    halves: npt.NDArray[np.uint16] = (bits >> np.uint32(16)).astype(np.uint16)
+    halves[halves < _SMALLEST_SCALE] = 0
+    _check_scales(halves)
+    return halves
+
+
+def _pad(values: Vector, block: int) -> Vector:
+    missing = -values.size % block
+    return np.pad(values, (0, missing)) if missing else values
+
+
+def _check_scales(halves: npt.NDArray[np.uint16]) -> None:
+    if ((halves >= _SCALE_LIMIT) | ((halves < _SMALLEST_SCALE) & (halves > 0))).any():
+        raise PayloadError("block scales that are negative, out of range or not finite")

@@ -1,0 +1,41 @@
+"""The environment `sums`: add two numbers in a single turn."""
+
+import random
+from dataclasses import dataclass
+
+from p2pdiloco.spec import RlSpec
+from p2pdiloco.tasks.rl.environments import Ended, Environment, Outcome, number_in
+
+_MALFORMED_REWARD = 0.02
+"""The reward for a malformed number that starts with a digit. Leading zeros count as malformed, or
+the policy gets stuck on four zeros, which need no line break."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Question:
+    prompt: str
+    solution: int
+
+    def act(self, answer: str) -> Outcome:
+        number = number_in(answer)
+        if number is None or str(number) != answer.strip():
+            return Ended(_MALFORMED_REWARD if number_in(answer[:1]) is not None else 0.0)
+        if number == self.solution:
+            return Ended(1.0)
+        return Ended(0.1 if len(str(number)) == len(str(self.solution)) else 0.05)
+
+
+@dataclass(frozen=True, slots=True)
+class Sums:
+    """Wrong answers earn a little, so that there is a signal before the first correct one."""
+
+    largest: int = 99
+
+    def begin(self, seed: int) -> Environment:
+        rng = random.Random(f"sums {seed}")
+        a, b = rng.randint(0, self.largest), rng.randint(0, self.largest)
+        return _Question(f"{a}+{b}=", a + b)
+
+
+def create(setting: str, rl: RlSpec) -> Sums:
+    return Sums(int(setting)) if setting else Sums()
