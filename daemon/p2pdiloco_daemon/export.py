@@ -1,7 +1,4 @@
-"""From a node's directory to the run's model as an ordinary Hugging Face checkpoint.
-
-Imports torch and takes seconds: for a process of its own, not for the daemon's loop.
-"""
+"""Exports a node's model as a Hugging Face checkpoint. Too slow for the daemon's event loop."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -17,6 +14,7 @@ from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.run_files import RunFiles, listed, sha256_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.restore import replica_of
 from p2pdiloco_daemon.storage.files import require_free_directory
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica
@@ -45,7 +43,7 @@ def export_checkpoint(
     _require_model_files(spec, files)
     states = newest_states(spec, fragments_of(spec), node_directory)
     anchors = [state.anchor for state in states]
-    with _appearing_whole(directory) as folder:
+    with _atomic_directory(directory) as folder:
         open_task(spec, files).export(anchors, folder, precision, adapter_only=adapter_only)
     return sum(state.version for state in states)
 
@@ -53,14 +51,8 @@ def export_checkpoint(
 def newest_states(
     spec: RunSpec, fragments: Sequence[Fragment], node_directory: Path
 ) -> list[FragmentState]:
-    """What a node's directory holds of each fragment, merges after its snapshots applied."""
-    replica = Replica(
-        fragments,
-        outer_learning_rate=spec.outer.learning_rate,
-        outer_momentum=spec.outer.momentum,
-        wire=spec.sync.wire,
-        merge_rule=spec.sync.merge,
-    )
+    """Returns each fragment's stored snapshot with the later merges applied."""
+    replica = replica_of(spec, tuple(fragments))
     with Store(node_directory, len(fragments), read_only=True) as store:
         return [_newest_state(replica, store, fragment.index) for fragment in fragments]
 
@@ -77,7 +69,7 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
 
 
 @contextmanager
-def _appearing_whole(directory: Path) -> Iterator[Path]:
+def _atomic_directory(directory: Path) -> Iterator[Path]:
     """An empty folder that becomes `directory` if the block succeeds. One that exists is filled
     and not replaced, since it may be a mount point."""
     parent = directory if directory.exists() else directory.parent

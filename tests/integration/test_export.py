@@ -21,23 +21,25 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import make_invite
 from p2pdiloco_daemon.export import (
     export_checkpoint,
     newest_states,
 )
-from p2pdiloco_daemon.genesis import Order
+from p2pdiloco_daemon.preflight.launch import Order
 from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.restore import replica_of
 from p2pdiloco_daemon.sampling import Sampler
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
-from p2pdiloco_daemon.storage.replica import FragmentState, Replica, payload_digest, unpack_state
+from p2pdiloco_daemon.storage.replica import FragmentState, payload_digest, unpack_state
 from p2pdiloco_daemon.storage.store import Store
 
 PROMPT = "In the beginning; Grüße, 日本\n"
 MERGED = 2
+SHORT_PERIOD = 8
 
 
 @dataclass(frozen=True)
@@ -86,17 +88,11 @@ def genesis_states(spec: RunSpec, directory: Path) -> list[FragmentState]:
 
 
 def merge_once(spec: RunSpec, state: FragmentState) -> tuple[bytes, FragmentState]:
-    replica = Replica(
-        fragments_of(spec),
-        outer_learning_rate=spec.outer.learning_rate,
-        outer_momentum=spec.outer.momentum,
-        wire=spec.sync.wire,
-        merge_rule=spec.sync.merge,
-    )
+    replica = replica_of(spec, fragments_of(spec))
     replica.put(state)
     noise = np.random.default_rng(0).normal(0, 0.01, state.anchor.size).astype(np.float32)
     payload = replica.encode_outer_gradient(state.fragment, 0, state.anchor + noise)
-    return payload, replica.apply(state.fragment, 1, payload)
+    return payload, replica.apply(state.fragment, 1, payload, SHORT_PERIOD)
 
 
 def record_of(run_id: str, payload: bytes, after: FragmentState, before: FragmentState) -> Record:
@@ -109,7 +105,7 @@ def record_of(run_id: str, payload: bytes, after: FragmentState, before: Fragmen
         payload_digest=payload_digest(payload),
         payload_bytes=len(payload),
         state_digest=after.digest,
-        contributors=(Contributor(peer, 100, 1),),
+        contributors=(Contributor(peer, 100, SHORT_PERIOD),),
         refused=(),
         term=0,
         attempt=0,
@@ -126,6 +122,18 @@ def exported(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Path:
     with Store(node.directory, len(node.states)):
         export_checkpoint(node.directory, directory)
     return directory
+
+
+def test_a_short_period_of_a_paced_run_is_replayed_as_the_node_applied_it(
+    node: Node, tmp_path: Path
+) -> None:
+    spec = node.spec.model_copy(update={"sync": SyncSpec(pacing="random", slack_steps=4)})
+    payload, merged = merge_once(spec, node.states[0])
+    record = record_of(node.record.run_id, payload, merged, node.states[0])
+    with Store(tmp_path, 1) as store:
+        store.save_snapshot(node.states[0], None)
+        store.save_merge(0, 1, payload, record.pack())
+    assert newest_states(spec, fragments_of(spec)[:1], tmp_path)[0].digest == merged.digest
 
 
 def test_who_may_read_the_config_may_read_the_weights(exported: Path) -> None:
