@@ -1,3 +1,53 @@
-"""Trains one model together over ordinary links: the part that decides and computes."""
+"""Trains one model together over ordinary links: the part that decides and computes.
+
+The names exported here are the public API (docs/api.md). Each is imported on first use.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from p2pdiloco import _compat  # noqa: F401
+
+if TYPE_CHECKING:
+    from p2pdiloco.compress.codec import decode as decode
+    from p2pdiloco.compress.codec import encode as encode
+    from p2pdiloco.errors import P2PDilocoError as P2PDilocoError
+    from p2pdiloco.errors import PayloadError as PayloadError
+    from p2pdiloco.errors import UserError as UserError
+    from p2pdiloco.learn.inner_loop import InnerLoop as InnerLoop
+    from p2pdiloco.learn.text import TextStream as TextStream
+    from p2pdiloco.learn.text import open_text as open_text
+    from p2pdiloco.models.presets import build_model as build_model
+    from p2pdiloco.models.presets import embedding_names as embedding_names
+    from p2pdiloco.models.presets import parameter_shapes as parameter_shapes
+    from p2pdiloco.optim.fragments import Fragment as Fragment
+    from p2pdiloco.optim.fragments import plan_fragments as plan_fragments
+    from p2pdiloco.optim.merge import merge as merge
+    from p2pdiloco.optim.merge import token_weight as token_weight
+    from p2pdiloco.optim.outer import nesterov_step as nesterov_step
+    from p2pdiloco.spec import RunSpec as RunSpec
+    from p2pdiloco.spec_file import parse_spec as parse_spec
+    from p2pdiloco.spec_file import read_spec_file as read_spec_file
+else:
+    _EXPORTS = {
+        "compress.codec": ["decode", "encode"],
+        "errors": ["P2PDilocoError", "PayloadError", "UserError"],
+        "learn.inner_loop": ["InnerLoop"],
+        "learn.text": ["TextStream", "open_text"],
+        "models.presets": ["build_model", "embedding_names", "parameter_shapes"],
+        "optim.fragments": ["Fragment", "plan_fragments"],
+        "optim.merge": ["merge", "token_weight"],
+        "optim.outer": ["nesterov_step"],
+        "spec": ["RunSpec"],
+        "spec_file": ["parse_spec", "read_spec_file"],
+    }
+    __all__ = [name for names in _EXPORTS.values() for name in names]
+
+    def __getattr__(name):
+        for module, names in _EXPORTS.items():
+            if name in names:
+                return getattr(import_module(f"{__name__}.{module}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__():
+        return [*globals(), *__all__]
