@@ -106,7 +106,7 @@ class Node:
 
     @property
     def is_settled(self) -> bool:
-        """Whether a settling node and its learner hold the newest versions, so the ledger is final."""
+        """Whether a settling node and its learner are up to date, so that the ledger is final."""
         state = self.state
         return (
             state.settling

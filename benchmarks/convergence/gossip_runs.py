@@ -26,12 +26,7 @@ from p2pdiloco.learn.text import Text, TextStream, open_text
 from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.mixing import (
-    DILOCO,
-    GLOBAL_M1,
-    GLOBAL_M1_LOCAL_M2,
-    PAIRWISE,
     Exchanged,
-    Factors,
     WorkerState,
     disagreement_limit,
     finish_round,
@@ -41,6 +36,13 @@ from p2pdiloco.optim.mixing import (
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import Row, Topology
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
+from p2pdiloco.strategies.gossip.factors import (
+    DILOCO,
+    GLOBAL_M1,
+    GLOBAL_M1_LOCAL_M2,
+    PAIRWISE,
+    Factors,
+)
 from p2pdiloco.strategies.gossip.topology import Groups, everybody, exponential, hypercube, ring
 
 WORKERS = 8

@@ -18,7 +18,8 @@ from tempfile import TemporaryDirectory
 import aiohttp
 from transformers import TrainerCallback
 
-from benchmarks.harness.swarm import Node, free_port, machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.swarm import Node, free_port
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
@@ -28,7 +29,7 @@ from p2pdiloco_daemon.demo.processes import bootstrap_peer, end, start_node
 from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "finetune_cost"
+OUTPUT = RESULTS / "finetune_cost"
 STEPS = 9
 FITS = {
     "micro-batch 1 (the node's own choice)": Fit("float32", 1),
@@ -116,7 +117,7 @@ def main() -> None:
         found = asyncio.run(measure(Path(work)))
     rows = [[name, *_row(**costs)] for name, costs in found.items()]
     columns = ["setting", "answer tokens/s, node / SFTTrainer", "peak MB, learner / SFTTrainer"]
-    write(RESULTS, found | {"machine": machine()}, table(columns, rows))
+    write(OUTPUT, found | {"machine": machine()}, table(columns, rows))
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ import torch
 from transformers import AutoModelForCausalLM, TrainerCallback, TrainerState
 
 from benchmarks.finetuning.sft_baseline import held_out_loss, sft_trainer
-from benchmarks.harness.swarm import machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.lab import Host, Lab, Rate, open_lab
 from p2pdiloco.models.fit import Fit
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
@@ -31,7 +31,7 @@ from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, e
 from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
-RESULTS = Path(__file__).parents[1] / "results" / "finetune"
+OUTPUT = RESULTS / "finetune"
 MEMBERS = 3
 MEMBER_LINK = Rate(up=5, down=50)
 OWNER_LINK = Rate(up=100, down=100)
@@ -151,7 +151,7 @@ def main() -> None:
         work = (arguments.keep or Path(scratch) / "run").absolute()
         work.mkdir()
         found = measure(work, arguments.model, arguments.data, arguments.steps)
-    write(RESULTS, found, report(found))
+    write(OUTPUT, found, report(found))
 
 
 if __name__ == "__main__":

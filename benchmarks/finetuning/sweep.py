@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import torch
 
-from benchmarks.harness.swarm import table, write
+from benchmarks.harness.reporting import RESULTS, table, write
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.run_model import set_weights
@@ -32,7 +32,7 @@ from p2pdiloco_daemon.restore import replica_of
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import Replica, genesis
 
-RESULTS = Path(__file__).parents[1] / "results" / "finetune_sweep"
+OUTPUT = RESULTS / "finetune_sweep"
 ADAPTERS = {"LoRA": AdapterSpec(), "LoRA, A frozen": AdapterSpec(freeze_a=True), "all": None}
 
 
@@ -118,13 +118,13 @@ def main() -> None:
     arguments = parser.parse_args()
     quiet_libraries()
     torch.set_num_threads(1)
-    kept = RESULTS.with_suffix(".json")
+    kept = OUTPUT.with_suffix(".json")
     losses = json.loads(kept.read_text()) if kept.exists() else {}
     for cell in CELLS:
         if repr(cell) not in losses:
             with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
                 losses[repr(cell)] = measure(cell, arguments.model, arguments.data, Path(scratch))
-        write(RESULTS, losses, report(losses))
+        write(OUTPUT, losses, report(losses))
 
 
 if __name__ == "__main__":

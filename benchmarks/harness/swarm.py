@@ -15,9 +15,6 @@ from pathlib import Path
 import aiohttp
 import psutil
 
-from benchmarks.harness.reporting import machine as machine
-from benchmarks.harness.reporting import table as table
-from benchmarks.harness.reporting import write as write
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import (

@@ -40,7 +40,7 @@ from p2pdiloco_bootstrap.serving import Body, Traffic, serving_on_tcp
 from p2pdiloco_daemon.exchange import Chunk, Exchange
 from p2pdiloco_daemon.fetch import CHUNK_BYTES, Gathering
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.replica import make_state, require_sound
+from p2pdiloco_daemon.storage.replica import make_state, verify_digest
 from p2pdiloco_daemon.storage.store import Store
 
 OUTPUT = RESULTS / "transfer"
@@ -235,7 +235,7 @@ def _guards() -> JsonObject:
             _ms(lambda version=version: store.save_merge(0, version, MERGE, bytes(1000)))  # type: ignore[misc]
             for version in range(1, WRITES + 1)
         ]
-    hashed = [_ms(lambda: require_sound(state)) for _ in range(WRITES)]
+    hashed = [_ms(lambda: verify_digest(state)) for _ in range(WRITES)]
     return {
         "merge_bytes": MERGE_BYTES,
         "write_ms_median": statistics.median(written),

@@ -107,7 +107,7 @@ class Swarm:
 
     def _learn(self, learner: Learner, share: Sequence[Episode]) -> list[ShareResult]:
         learner.loop.overwrite_fragment(0, self.anchor)
-        learner.shares.stand_on(self.version)
+        learner.shares.set_version(self.version)
         learner.shares.add(self.version, share)
         while learner.shares.has_part:
             learner.loop.step()

@@ -13,7 +13,7 @@ from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import differences
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
-from p2pdiloco_daemon.preflight.launch import Order, check_draft
+from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
 from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.storage.files import write_whole
 
@@ -32,7 +32,7 @@ def prepare_run(
     if existing is not None:
         _require_same_run(existing, draft, owner, directory)
         return existing
-    checked = check_draft(Order(draft=draft, directory=directory, base=base))
+    checked = check_draft(TrialRequest(draft=draft, directory=directory, base=base))
     on_checked(checked.report)
     spec_bytes = canonical_bytes(draft.with_genesis(checked.genesis))
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))

@@ -24,7 +24,6 @@ the same to the last bit everywhere; those of one group of Mix2 are, since they 
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Literal
 
 import numpy as np
 
@@ -32,31 +31,10 @@ from p2pdiloco.optim.fragments import Fragment, TensorSlot, lay_out
 from p2pdiloco.optim.merge import MergeRule, Vector, merge
 from p2pdiloco.optim.outer import nesterov_step
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.mixing_plan import Row, Topology
-from p2pdiloco.strategies.gossip.topology import PAIRS, everybody
+from p2pdiloco.protocol.mixing_plan import Row
 
 SHALLOW_LAYERS = 2
 """The layers that Mix2 needs besides embedding and head: 43 % of the paper's model in all."""
-
-
-@dataclass(frozen=True, slots=True)
-class Factors:
-    """The two mixes of a strategy; None is the identity."""
-
-    mix1: Topology | None
-    mix2: Topology | None
-    mix2_tensors: Literal["all", "ends"] = "all"
-    """`ends`: embedding, head and the shallowest layers (`end_tensors`)."""
-
-
-DILOCO = Factors(None, everybody)
-"""The limit: everything blocks, all workers agree."""
-GLOBAL_M1 = Factors(everybody, None)
-"""Nothing blocks."""
-GLOBAL_M1_LOCAL_M2 = Factors(everybody, PAIRS)
-"""Only a small group blocks; the size of the paper's groups is not known to us."""
-PAIRWISE = Factors(PAIRS, None)
-"""Nothing blocks, and each round costs one partner's parameters, whatever the swarm's size."""
 
 
 def disagreement_limit(

@@ -103,7 +103,7 @@ class Membership:
     # ---------------------------------------------------------------- news
 
     def meet(self, peer: PeerId, now: float) -> Member | None:
-        """Finds or adds a member. Returns None for this node, or if live members fill the view."""
+        """Finds or adds a member; None for this node, or if live members fill the view."""
         member = self.members.get(peer)
         if member or peer == self.me:
             return member
@@ -231,7 +231,7 @@ class Membership:
         return member.uplink_mb_s if member and member.ready and not member.left else None
 
     def audience(self, now: float, rng: random.Random) -> list[PeerId]:
-        """Picks the next recipients: all or a few live members, and one or two suspects to probe."""
+        """Picks recipients: all or a few live members, and one or two suspects to probe."""
         members = self._some(LOOK_MAX, rng)
         alive = [m.peer for m in members if m.alive(now)]
         silent = [

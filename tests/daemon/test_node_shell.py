@@ -25,7 +25,7 @@ from p2pdiloco_daemon import fetch
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.node import INBOX_MAX, SENDS_PER_PEER_MAX
 from p2pdiloco_daemon.storage import disk_queue
-from p2pdiloco_daemon.storage.replica import make_state, pack_state, require_sound
+from p2pdiloco_daemon.storage.replica import make_state, pack_state, verify_digest
 
 E = TypeVar("E", bound=events.Event)
 
@@ -636,7 +636,7 @@ def test_our_own_disk_answers_and_heals(tmp_path: Path) -> None:
         assert held_digest(bench) == history.states[6].digest
         healed = bench.storage.replica.state(P)
         assert healed is not held and healed
-        require_sound(healed)
+        verify_digest(healed)
 
     play(tmp_path, scenario)
 

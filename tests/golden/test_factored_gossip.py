@@ -13,15 +13,14 @@ import torch
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
 from p2pdiloco.optim.merge import MergeRule
 from p2pdiloco.optim.mixing import (
-    DILOCO,
     Exchanged,
-    Factors,
     WorkerState,
     finish_round,
     mix_gradients,
     mix_parameters,
 )
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.strategies.gossip.factors import DILOCO, Factors
 from p2pdiloco.strategies.gossip.topology import everybody
 from tests.golden.test_synchronous_diloco import (
     EMBEDDING,

@@ -27,7 +27,7 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight.launch import Order
+from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.report import Checked
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
@@ -48,7 +48,7 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def check(draft: RunSpec) -> Checked:
-    return try_draft(Order(draft=draft, directory=FIRST))
+    return try_draft(TrialRequest(draft=draft, directory=FIRST))
 
 
 def start(draft: RunSpec) -> Task:

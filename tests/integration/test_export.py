@@ -28,7 +28,7 @@ from p2pdiloco_daemon.export import (
     export_checkpoint,
     newest_states,
 )
-from p2pdiloco_daemon.preflight.launch import Order
+from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.restore import replica_of
 from p2pdiloco_daemon.sampling import Sampler
@@ -62,7 +62,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Node:
     draft, directory = RunSpec(name="test", seed=7), tmp_path_factory.mktemp("node")
     owner = Identity.generate()
     spec = draft.with_genesis(
-        try_draft(Order(draft=draft, directory=tmp_path_factory.getbasetemp())).genesis
+        try_draft(TrialRequest(draft=draft, directory=tmp_path_factory.getbasetemp())).genesis
     )
     spec_bytes = canonical_bytes(spec)
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))

@@ -13,7 +13,7 @@ from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
 from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE, prepare_run
-from p2pdiloco_daemon.preflight.launch import Order
+from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.replica import unpack_state
@@ -48,7 +48,9 @@ def test_only_the_owner_needs_the_checkpoint_that_a_run_starts_from(tmp_path: Pa
     checkpoint = tmp_path / "checkpoint"
     build_model(ModelSpec(preset="tiny"), 3, 128).save_pretrained(checkpoint)  # type: ignore[operator]
     draft = RunSpec(name="a", model=ModelSpec(checkpoint=str(checkpoint)))
-    spec = draft.with_genesis(try_draft(Order(draft=draft, directory=tmp_path / "run")).genesis)
+    spec = draft.with_genesis(
+        try_draft(TrialRequest(draft=draft, directory=tmp_path / "run")).genesis
+    )
     shutil.rmtree(checkpoint)
     built = build_model(spec.architecture, spec.seed, spec.data.sequence_length)
     layout = {tensor.name: tensor.shape for tensor in spec.genesis.tensors} if spec.genesis else {}
@@ -66,7 +68,7 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
         prepare_run(draft, Identity.generate(), tmp_path)
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
     roomier = draft.model_copy(update={"data": DataSpec(sequence_length=15)})
-    assert try_draft(Order(draft=roomier, directory=tmp_path)).report.task == "rl"
+    assert try_draft(TrialRequest(draft=roomier, directory=tmp_path)).report.task == "rl"
 
 
 def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
@@ -84,7 +86,7 @@ def test_a_model_beyond_the_memory_is_told(tmp_path: Path) -> None:
     }
     draft = RunSpec(name="a", model=ModelSpec(config=config))
     with pytest.raises(UserError, match="not enough memory"):
-        try_draft(Order(draft=draft, directory=tmp_path))
+        try_draft(TrialRequest(draft=draft, directory=tmp_path))
     assert not list(tmp_path.iterdir())
 
 
@@ -101,7 +103,7 @@ def test_a_tokenizer_with_more_tokens_than_the_model_is_told(tmp_path: Path) -> 
     with pytest.raises(
         UserError, match=r"'bytes' has 256 tokens, .* for 100; .* vocab_size of 256"
     ):
-        try_draft(Order(draft=draft, directory=tmp_path))
+        try_draft(TrialRequest(draft=draft, directory=tmp_path))
     assert not list(tmp_path.iterdir())
 
 

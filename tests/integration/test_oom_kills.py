@@ -32,6 +32,6 @@ def test_only_a_sigkill_that_the_kernel_counted_is_out_of_memory(
                 died = await events.get()
                 assert isinstance(died, Died)
                 assert ("ended: out of memory" in died.reason) == bool(num_kills)
-                assert learner._greeting().num_oom_kills == num_kills
+                assert learner._start_command().num_oom_kills == num_kills
 
     asyncio.run(scenario())

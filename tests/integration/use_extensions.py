@@ -11,7 +11,7 @@ from p2pdiloco.data.tokenizer import byte_tokenizer, save_tokenizer
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.preflight.launch import Order
+from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.restore import replica_of
 from p2pdiloco_daemon.storage.replica import genesis
@@ -61,7 +61,7 @@ def use_task() -> None:
     Path("chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
     draft = read_spec_file(Path("noisy_chat.toml"))
     noisy, plain = (
-        try_draft(Order(draft=each, directory=Path(each.task))).report
+        try_draft(TrialRequest(draft=each, directory=Path(each.task))).report
         for each in (draft, draft.model_copy(update={"task": "chat"}))
     )
     assert noisy.task == "noisy-chat" and noisy.data == plain.data

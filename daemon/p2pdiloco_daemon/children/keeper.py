@@ -73,7 +73,7 @@ class ChildKeeper(ABC, Generic[C, M]):
                 delay_s = min(1.0 if deaths == 1 else 2 * delay_s, RESTART_DELAY_MAX_S)
                 if deaths >= CRASH_LOOP_DEATHS:
                     reason = f"crash loop, {deaths} deaths in a row: {reason}"
-                self._tell_death(reason, delay_s)
+                self._report_crash(reason, delay_s)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._stopping.wait(), delay_s)
         finally:
@@ -97,7 +97,7 @@ class ChildKeeper(ABC, Generic[C, M]):
         child.kill()
 
     @abstractmethod
-    def _greeting(self) -> C:
+    def _start_command(self) -> C:
         """The first command to a new process."""
 
     @abstractmethod
@@ -105,15 +105,15 @@ class ChildKeeper(ABC, Generic[C, M]):
         """Handles a message from the process."""
 
     @abstractmethod
-    async def _accompany(self, child: Child[C]) -> None:
+    async def _run_alongside(self, child: Child[C]) -> None:
         """Runs beside the process; cancelled when it ends."""
 
     @abstractmethod
-    def _tell_death(self, reason: str, restart_in_s: float) -> None:
+    def _report_crash(self, reason: str, restart_in_s: float) -> None:
         """Reports an exit that `stop` did not cause."""
 
     @abstractmethod
-    def _life_over(self, reason: str) -> None:
+    def _on_exit(self, reason: str) -> None:
         """Cleans up after any exit of the process."""
 
     async def _live(self) -> str:
@@ -129,8 +129,8 @@ class ChildKeeper(ABC, Generic[C, M]):
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(child.keep_last_words(), name=f"{self.name}: stderr")
-                beside = tasks.create_task(self._accompany(child), name=f"{self.name}: beside")
-                child.send(self._greeting())
+                beside = tasks.create_task(self._run_alongside(child), name=f"{self.name}: beside")
+                child.send(self._start_command())
                 if self._stopping.is_set():
                     child.kill()
                 problem = await self._receive(child)
@@ -144,7 +144,7 @@ class ChildKeeper(ABC, Generic[C, M]):
             child.kill()
             self._child = None
             child.writer.close()
-            self._life_over(reason)
+            self._on_exit(reason)
         return reason
 
     async def _cause_of_death(self, child: Child[C]) -> str:

@@ -12,7 +12,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import read_spec_file
 from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.libraries import quiet_libraries
-from p2pdiloco_daemon.preflight.launch import Order, check_draft
+from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
 
 IGNORED_LABEL = -100
 """The label of a token without loss, as in transformers."""
@@ -44,8 +44,8 @@ def run(arguments: argparse.Namespace) -> int:
             _print_examples(draft, base, arguments.examples)
             return 0
         with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
-            order = Order(draft=draft, base=base, directory=Path(scratch), is_kept=False)
-            report = check_draft(order).report
+            request = TrialRequest(draft=draft, base=base, directory=Path(scratch), is_kept=False)
+            report = check_draft(request).report
     except UserError as error:
         print(f"p2pdiloco: {error}", file=sys.stderr)
         return 1

@@ -292,13 +292,13 @@ class Learner(ChildKeeper[Command, Message]):
             return f"{self.name} ended: out of memory, killed by the system with SIGKILL"
         return child.last_words()
 
-    def _tell_death(self, reason: str, restart_in_s: float) -> None:
+    def _report_crash(self, reason: str, restart_in_s: float) -> None:
         self._on_event(Died(reason, restart_in_s))
 
-    def _life_over(self, reason: str) -> None:
+    def _on_exit(self, reason: str) -> None:
         self._to_install.clear()
 
-    def _greeting(self) -> Start:
+    def _start_command(self) -> Start:
         options = self._options
         return Start(
             spec=options.spec.model_dump_json(),
@@ -354,7 +354,7 @@ class Learner(ChildKeeper[Command, Message]):
         child.send(ReleaseSnapshot(fragment))
         return values
 
-    async def _accompany(self, child: Child[Command]) -> None:
+    async def _run_alongside(self, child: Child[Command]) -> None:
         """Moves what waits into shared memory, unless the process has yet to read what is there."""
         loop = asyncio.get_running_loop()
         while await self._installable.wait():

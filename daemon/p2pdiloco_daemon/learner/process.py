@@ -219,7 +219,7 @@ class LearnerProcess:
             self._held.discard(p)
             self._control.post(messages.Installed(p, arrival.version, steps, tokens))
             if self._shares:
-                self._shares.stand_on(arrival.version)
+                self._shares.set_version(arrival.version)
         self._arrivals.clear()
 
     def _receive_share(self, command: messages.Learn) -> None:

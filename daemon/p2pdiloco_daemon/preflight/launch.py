@@ -23,7 +23,7 @@ OUT_OF_MEMORY = (
 )
 
 
-class Order(BaseModel):
+class TrialRequest(BaseModel):
     """The input of a trial."""
 
     draft: RunSpec
@@ -35,13 +35,13 @@ class Order(BaseModel):
     """Whether the run will be served from the directory, and not only checked."""
 
 
-def check_draft(order: Order) -> Checked:
+def check_draft(request: TrialRequest) -> Checked:
     """Builds and tries the run in a child process; UserError if it cannot be trained."""
     try:
         with interruptible():
             child = subprocess.run(
                 bound_command("p2pdiloco_daemon.preflight.trial"),
-                input=order.model_dump_json(exclude_unset=True).encode(),
+                input=request.model_dump_json(exclude_unset=True).encode(),
                 stdout=subprocess.PIPE,
                 check=False,
                 start_new_session=True,  # Ctrl-C reaches only this process, which kills the child

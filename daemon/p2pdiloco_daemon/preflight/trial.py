@@ -33,21 +33,21 @@ from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes
 from p2pdiloco_daemon.preflight import report
 from p2pdiloco_daemon.preflight.build import Built, build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, REFUSED, Order
+from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, REFUSED, TrialRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import packed_state_bytes
 
 
-def try_draft(order: Order) -> report.Checked:
-    """Builds the run in the order's directory and tries it; UserError if it cannot be trained."""
-    inputs, files = Inputs(order.draft, order.base), RunFiles.in_directory(order.directory)
+def try_draft(request: TrialRequest) -> report.Checked:
+    """Builds the run in the request's directory and tries it; UserError if it cannot be trained."""
+    inputs, files = Inputs(request.draft, request.base), RunFiles.in_directory(request.directory)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
-    with _as_user_errors(order.directory):
-        built = build_run(inputs, order.directory, is_kept=order.is_kept)
+    with _as_user_errors(request.directory):
+        built = build_run(inputs, request.directory, is_kept=request.is_kept)
         gc.collect()  # frees the original model before the copy is built
         spec = spec_from_bytes(canonical_bytes(built.spec))
         model = open_task(spec, files).model(built.precision)
-        set_weights(model, spec, genesis_anchors(order.directory, spec))
+        set_weights(model, spec, genesis_anchors(request.directory, spec))
         difference = require_same_logits(model, built.logits)
         if spec.rl:
             _require_room_for_answers(files.localized(spec))
@@ -163,12 +163,12 @@ def _needs(spec: RunSpec) -> report.NodeNeeds:
 
 
 def _main() -> int:
-    """An `Order` on stdin; on stdout `Checked`, or the cause of a refusal."""
+    """A `TrialRequest` on stdin; on stdout `Checked`, or the cause of a refusal."""
     quiet_libraries()
     torch.set_num_threads(1)
     try:
         with redirect_stdout(sys.stderr):
-            checked = try_draft(Order.model_validate_json(sys.stdin.buffer.read()))
+            checked = try_draft(TrialRequest.model_validate_json(sys.stdin.buffer.read()))
     except P2PDilocoError as error:
         sys.stdout.buffer.write(str(error).encode(errors="backslashreplace"))
         return REFUSED

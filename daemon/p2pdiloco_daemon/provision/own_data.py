@@ -43,7 +43,7 @@ async def tokenize(
     job = Job(
         name="the tokenizer process",
         module="p2pdiloco_daemon.provision.tokenize_process",
-        arguments=json.dumps([data, spec.task_name, str(files.root), paths]),
+        arguments=json.dumps([data, spec.data_format, str(files.root), paths]),
         first_answer_s=SILENCE_S,
         silence_s=SILENCE_S,
         forkserver=forkserver,

@@ -5,13 +5,13 @@ import json
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
 
 from p2pdiloco.data.examples import read_examples
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.registry import DataFormat
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import DataSpec
 from p2pdiloco_daemon.children.background import work_in_background
@@ -23,7 +23,7 @@ RECEIPT_FILE = "own-shards.json"
 
 
 def update_shards(
-    data: DataSpec, task: Literal["text", "chat"], files: RunFiles, progress: Progress
+    data: DataSpec, kind: DataFormat, files: RunFiles, progress: Progress
 ) -> list[str]:
     """Returns the report for the member. `data.paths` are absolute."""
     receipt_path, inputs = files.root / RECEIPT_FILE, _fingerprint(data, files.root)
@@ -32,12 +32,12 @@ def update_shards(
         if receipt["inputs"] == inputs and receipt["shards"] == _digests(files.data):
             return [*receipt["lines"], "the files have not changed and were not tokenized again"]
     report, tokenizer = DataReport(), load_tokenizer(data.tokenizer)
-    _, examples = read_examples(data, task, tokenizer, files.root, report, progress)
+    _, examples = read_examples(data, kind, tokenizer, files.root, report, progress)
     with disk_access(files.data):
         with suppress(FileNotFoundError):
             shutil.rmtree(files.data)
         files.data.mkdir(parents=True)
-        made = write_shards(examples, task, tokenizer, data.sequence_length, files.data)
+        made = write_shards(examples, kind, tokenizer, data.sequence_length, files.data)
         counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
         lines = [*report.lines(), f"{counts}, {made.num_held_out:,} held out"]
         receipt = {"inputs": inputs, "shards": _digests(files.data), "lines": lines}
@@ -64,10 +64,10 @@ def _digests(folder: Path) -> dict[str, str]:
 
 
 def _work(arguments: str, progress: Progress, note: OnNote) -> None:
-    packed, task, root, paths = json.loads(arguments)
+    packed, kind, root, paths = json.loads(arguments)
     local = {"paths": tuple(paths), "chat_template": None}  # the spec's are the owner's paths
     data = DataSpec.model_validate_json(packed).model_copy(update=local)
-    for line in update_shards(data, task, RunFiles(Path(root)), progress):
+    for line in update_shards(data, kind, RunFiles(Path(root)), progress):
         note(line)
 
 

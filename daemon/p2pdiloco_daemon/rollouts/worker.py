@@ -171,11 +171,11 @@ class Rollouts(ChildKeeper[Command, Message], LocalWorker):
             raise RolloutsBusy("the rollout worker is starting; ask again in some seconds")
         return self._child
 
-    def _tell_death(self, reason: str, restart_in_s: float) -> None:
+    def _report_crash(self, reason: str, restart_in_s: float) -> None:
         logger.warning("%s; started again in %.0f s", reason, restart_in_s)
         self._on_event(Died(reason, restart_in_s))
 
-    def _greeting(self) -> Start:
+    def _start_command(self) -> Start:
         return Start(
             spec=self._options.spec.model_dump_json(),
             run_id=self._options.run_id,
@@ -188,7 +188,7 @@ class Rollouts(ChildKeeper[Command, Message], LocalWorker):
             directory=self._options.directory,
         )
 
-    def _life_over(self, reason: str) -> None:
+    def _on_exit(self, reason: str) -> None:
         self._fail_pending(reason)
         for answer in self._answers.values():
             answer.put_nowait(Died(reason, 0.0))
@@ -212,7 +212,7 @@ class Rollouts(ChildKeeper[Command, Message], LocalWorker):
         self._on_message(message)
         self._on_event(message)
 
-    async def _accompany(self, child: Child[Command]) -> None:
+    async def _run_alongside(self, child: Child[Command]) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._renew_policy(child), name=f"{self.name}: policies")
             tasks.create_task(self._watchdog(child), name=f"{self.name}: watchdog")

@@ -40,7 +40,7 @@ from p2pdiloco_daemon.storage.replica import (
     pack_state,
     packed_state_bytes,
     payload_digest,
-    require_sound,
+    verify_digest,
 )
 from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.store import Store
@@ -307,7 +307,7 @@ class NodeStorage:
         if held is None or (held.version, held.digest) != (version, digest):
             return None
         try:
-            await self.compute(require_sound, held)
+            await self.compute(verify_digest, held)
         except StateDamagedError as error:  # raised again by the next merge
             logger.warning("%s", error)
             return None

@@ -85,9 +85,9 @@ class Replica:
         merge_rule: MergeRule,
         norm_ratio_max: float = NORM_RATIO_MAX,
         paced_inner_steps: int | None = None,
-        may_stand_still: bool = False,
+        allows_zero: bool = False,
     ) -> None:
-        """`paced_inner_steps` is H in a run whose periods vary. `may_stand_still` accepts a zero
+        """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
         outer gradient, which is normal for rollouts with equal rewards and a fault elsewhere."""
         self.fragments = tuple(fragments)
         self.scratch = Scratch()
@@ -97,7 +97,7 @@ class Replica:
         self._merge_rule = merge_rule
         self._norm_ratio_max = norm_ratio_max
         self._paced_inner_steps = paced_inner_steps
-        self._may_stand_still = may_stand_still
+        self._allows_zero = allows_zero
         self._states: list[FragmentState | None] = [None] * len(self.fragments)
 
     def state(self, fragment: int) -> FragmentState | None:
@@ -126,7 +126,7 @@ class Replica:
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
         length = norm_of_parts(_differences(base.anchor, local))
-        if length == 0 and not self._may_stand_still:
+        if length == 0 and not self._allows_zero:
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         factor = self._clip_factor(length, base)
         clipped = (delta * factor for delta in _differences(base.anchor, local))
@@ -147,7 +147,7 @@ class Replica:
         self._check_contributed_norm(fragment, norm(delta))
 
     def _check_contributed_norm(self, fragment: int, length: float) -> None:
-        if length == 0 and not self._may_stand_still:
+        if length == 0 and not self._allows_zero:
             raise PayloadError(f"an outer gradient of fragment {fragment} that is zero")
         self._check_norm(length, self._newest(fragment))
 
@@ -212,7 +212,7 @@ class Replica:
             raise StaleBaseError(
                 f"fragment {fragment} is held at version {state.version}, not {version}"
             )
-        require_sound(state)
+        verify_digest(state)
         return state
 
     def _clip_factor(self, length: float, base: FragmentState) -> np.float32:
@@ -226,7 +226,7 @@ class Replica:
     def _check_norm(self, length: float, state: FragmentState) -> None:
         limit = self._norm_limit(state)
         if not length <= limit:
-            require_sound(state)  # a corrupt local state must not be blamed on the peer
+            verify_digest(state)  # a corrupt local state must not be blamed on the peer
             raise PayloadError(
                 f"an outer gradient of fragment {state.fragment} with norm {length:.3g}; "
                 f"at most {limit:.3g} is plausible"
@@ -262,7 +262,7 @@ def state_digest(fragment: int, version: int, anchor: Vector, momentum: Vector) 
     return hasher.hexdigest()
 
 
-def require_sound(state: FragmentState) -> None:
+def verify_digest(state: FragmentState) -> None:
     """StateDamagedError unless the arrays are those that were digested."""
     if state_digest(state.fragment, state.version, state.anchor, state.momentum) != state.digest:
         raise StateDamagedError(state)

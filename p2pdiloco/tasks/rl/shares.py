@@ -105,7 +105,7 @@ class Shares:
             self._ended.append(self._shares.popleft())
         self._drop_old()
 
-    def stand_on(self, version: int) -> None:
+    def set_version(self, version: int) -> None:
         """The learner has received this version of the model."""
         self._version = version
         self._drop_old()

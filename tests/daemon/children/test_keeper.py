@@ -26,19 +26,19 @@ class Mortal(ChildKeeper[Stop, Ready]):
         await asyncio.sleep(self.life_s)
         return "it died"
 
-    def _tell_death(self, reason: str, restart_in_s: float) -> None:
+    def _report_crash(self, reason: str, restart_in_s: float) -> None:
         self.told.put_nowait((reason, restart_in_s))
 
-    def _greeting(self) -> Stop:
+    def _start_command(self) -> Stop:
         raise NotImplementedError
 
     async def _deliver(self, child: Child[Stop], message: Ready) -> None:
         raise NotImplementedError
 
-    async def _accompany(self, child: Child[Stop]) -> None:
+    async def _run_alongside(self, child: Child[Stop]) -> None:
         raise NotImplementedError
 
-    def _life_over(self, reason: str) -> None:
+    def _on_exit(self, reason: str) -> None:
         raise NotImplementedError
 
 

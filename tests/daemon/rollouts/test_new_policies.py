@@ -55,14 +55,14 @@ class Worker:
         self.rollouts._child = self._child
         ones = array("i", [1]).tobytes(), array("f", [1.0]).tobytes()
         await self.rollouts._deliver(self._child, Speeds(1, 64, 1.0, *ones))
-        life = asyncio.create_task(self.rollouts._accompany(self._child))
+        life = asyncio.create_task(self.rollouts._run_alongside(self._child))
         try:
             await self.installs()
             yield
         finally:
             life.cancel()
             await asyncio.wait((life,))
-            self.rollouts._life_over("it was left")
+            self.rollouts._on_exit("it was left")
 
     async def installs(self) -> None:
         """The next policy."""

@@ -34,7 +34,7 @@ def new_replica(
     wire: WireFormat = "int8",
     paced_inner_steps: int | None = None,
     *,
-    may_stand_still: bool = False,
+    allows_zero: bool = False,
 ) -> Replica:
     replica = Replica(
         FRAGMENTS,
@@ -43,7 +43,7 @@ def new_replica(
         wire=wire,
         merge_rule="rda",
         paced_inner_steps=paced_inner_steps,
-        may_stand_still=may_stand_still,
+        allows_zero=allows_zero,
     )
     replica.put(genesis(0, weights()))
     return replica
@@ -147,7 +147,7 @@ def test_a_zero_contribution_is_refused() -> None:
 
 
 def test_where_steps_may_teach_nothing_a_merge_of_nothing_makes_the_next_version() -> None:
-    replica = new_replica(may_stand_still=True)
+    replica = new_replica(allows_zero=True)
     before = replica.state(0)
     assert before
     payload = replica.encode_outer_gradient(0, 0, before.anchor)

@@ -25,8 +25,8 @@ from p2pdiloco_daemon.storage.replica import (
     make_state,
     pack_state,
     payload_digest,
-    require_sound,
     unpack_state,
+    verify_digest,
 )
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED, LARGE_BYTES, Scratch
 from p2pdiloco_daemon.storage.store import Store
@@ -139,7 +139,7 @@ def test_damage_to_a_scratch_file_is_noticed(replica: Replica) -> None:
     (file,) = replica.scratch._files
     os.pwrite(file.fd, b"damage", 1000)
     with pytest.raises(StateDamagedError):
-        require_sound(state)
+        verify_digest(state)
 
 
 def test_files_have_no_name_and_do_not_pile_up(tmp_path: Path) -> None:

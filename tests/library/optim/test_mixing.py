@@ -11,13 +11,8 @@ from hypothesis import strategies as st
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.optim.mixing import (
-    DILOCO,
-    GLOBAL_M1,
-    GLOBAL_M1_LOCAL_M2,
-    PAIRWISE,
     Continuation,
     Exchanged,
-    Factors,
     WorkerState,
     disagreement_limit,
     finish_round,
@@ -26,6 +21,13 @@ from p2pdiloco.optim.mixing import (
 )
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import Row
+from p2pdiloco.strategies.gossip.factors import (
+    DILOCO,
+    GLOBAL_M1,
+    GLOBAL_M1_LOCAL_M2,
+    PAIRWISE,
+    Factors,
+)
 from p2pdiloco.strategies.gossip.topology import PAIRS, ring
 
 Vector = npt.NDArray[np.float32]

@@ -1,4 +1,4 @@
-"""Carries out the rounds of gossip: vectors are exchanged, and the learner starts the next round."""
+"""Carries out the rounds of gossip: exchanges vectors, and moves the learner to the next round."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

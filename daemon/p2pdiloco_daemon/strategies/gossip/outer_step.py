@@ -20,7 +20,7 @@ from p2pdiloco_daemon.storage.replica import (
     StaleBaseError,
     Vector,
     make_finite_state,
-    require_sound,
+    verify_digest,
 )
 from p2pdiloco_daemon.strategies.gossip.vectors import MixSettings, Swap, Vectors
 
@@ -88,7 +88,7 @@ class GossipOuterStep:
     def _mixed_start(self, action: FinishRound) -> tuple[FragmentState, Vector]:
         state = self._base(action)
         exchanged = self._vectors.offered(MixId(action.fragment, action.round, "start")).exchanged()
-        require_sound(state)
+        verify_digest(state)
         counted = [exchanged[peer] for peer in action.starts.partners if peer in exchanged]
         if counted:
             apart = sum(norm(link.theirs - link.mine) ** 2 for link in counted) / len(counted)

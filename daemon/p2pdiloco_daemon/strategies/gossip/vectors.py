@@ -18,7 +18,7 @@ import numpy as np
 
 from p2pdiloco.compress.codec import decode, encode, max_encoded_bytes
 from p2pdiloco.compress.difference import Sent, decode_difference
-from p2pdiloco.compress.quantize import WireFormat
+from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
 from p2pdiloco.errors import PeerError
 from p2pdiloco.optim.merge import MergeRule
 from p2pdiloco.optim.mixing import (
@@ -206,7 +206,7 @@ class Vectors:
 
     def _wire(self, held: int | None) -> WireFormat:
         wire = self._settings.start_wire
-        return "int8" if held is None and wire == "int4" else wire
+        return "int8" if held is None and QUANTIZERS[wire].is_coarse else wire
 
 
 def _remember(kept: OrderedDict[PeerId, T], peer: PeerId, value: T) -> None:

@@ -37,10 +37,10 @@ class WorkerReputation:
 
     records: dict[PeerId, WorkerRecord] = field(default_factory=dict)
     _failed: Backoff = field(default_factory=lambda: Backoff(FAILED_S, FAILED_MAX_S))
-    _suspended: Backoff = field(default_factory=lambda: Backoff(LIED_S, LIED_MAX_S))
+    _left_alone: Backoff = field(default_factory=lambda: Backoff(LIED_S, LIED_MAX_S))
 
     def may_ask(self, worker: PeerId, now: float) -> bool:
-        return self._failed.over(worker, now) and self._suspended.over(worker, now)
+        return self._failed.over(worker, now) and self._left_alone.over(worker, now)
 
     def gave(self, worker: PeerId, new_tokens: int, prompt_tokens: int, reused: int) -> None:
         """Records a turn that passed its checks."""
@@ -63,14 +63,14 @@ class WorkerReputation:
         record = self._of(worker)
         record.failures += 1
         record.last_problem = sentence(reason)
-        return self._suspended.begin(worker, now)
+        return self._left_alone.begin(worker, now)
 
     def lied(self, worker: PeerId, reason: str, now: float) -> float:
         """Records an invalid turn, and returns the suspension in seconds."""
         record = self._of(worker)
         record.lies += 1
         record.last_problem = sentence(reason)
-        return self._suspended.begin(worker, now)
+        return self._left_alone.begin(worker, now)
 
     def _of(self, worker: PeerId) -> WorkerRecord:
         if worker not in self.records and len(self.records) >= WORKERS_MAX:

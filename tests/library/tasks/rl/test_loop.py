@@ -48,7 +48,7 @@ def make_loop(**rl: float) -> tuple[RlLoop, Shares]:
     fragments = plan_fragments(parameter_shapes(model), 1, embedding_names(model))
     spec = SPEC.model_copy(update={"rl": RL.model_copy(update=rl)})
     shares = shares_of(spec)
-    shares.stand_on(0)
+    shares.set_version(0)
     return RlLoop(model, shares, spec, fragments), shares
 
 
@@ -131,11 +131,11 @@ def test_what_it_is_held_to_is_replaced_after_so_many_merges(episodes: list[Epis
     losses = []
     for step in range(3):
         loop.overwrite_fragment(0, values_of(loop))
-        shares.stand_on(step)
+        shares.set_version(step)
         shares.add(step, [replace(e, step=step) for e in episodes])
         free, its_shares = make_loop()
         free.overwrite_fragment(0, values_of(loop))
-        its_shares.stand_on(step)
+        its_shares.set_version(step)
         its_shares.add(step, [replace(e, step=step) for e in episodes])
         losses.append(loop.step().loss - free.step().loss)
         loop.step()

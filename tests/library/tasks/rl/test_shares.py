@@ -14,7 +14,7 @@ H, GROUP = 2, 4
 def shares(version: int | None = 5, *, lag_max: int = 1) -> Shares:
     made = Shares(H, GROUP, lag_max, "dapo")
     if version is not None:
-        made.stand_on(version)
+        made.set_version(version)
     return made
 
 
@@ -85,9 +85,9 @@ def test_a_share_waits_for_its_version() -> None:
     some = shares(version=None)
     some.add(5, MIXED)
     assert not some.has_part
-    some.stand_on(4)
+    some.set_version(4)
     assert not some.has_part
-    some.stand_on(5)
+    some.set_version(5)
     assert some.has_part
 
 
@@ -96,7 +96,7 @@ def test_the_older_share_is_learnt_from_first() -> None:
     some.add(5, MIXED)
     some.add(6, group(0, (1.0, 0.0), step=6))
     make_step(some)
-    some.stand_on(6)
+    some.set_version(6)
     assert make_step(some).chosen[0].episode.step == 5
     assert make_step(some).chosen[0].episode.step == 6
 
@@ -105,7 +105,7 @@ def test_what_is_left_of_a_share_that_is_too_old_is_dropped_and_told() -> None:
     some = shares()
     some.add(5, MIXED)
     make_step(some)
-    some.stand_on(7)
+    some.set_version(7)
     assert not some.has_part
     [lesson] = some.take_ended()
     assert (lesson.num_learnt_from, lesson.num_dropped) == (2, 2)
