@@ -5,15 +5,17 @@ An old module is the same object as its successor, so `isinstance` and patching 
 
 import sys
 from collections.abc import Sequence
+from enum import EnumType
 from functools import partial, reduce
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import find_spec
 from pkgutil import resolve_name
 from types import ModuleType
 
 RENAMED = {
-    # Old module: new module. A package stands for its modules too.
+    # Old module: new module. Modules of a moved package are listed under its new name.
     "learn.models": "models.presets",
     "protocol.calibration": "pacing.calibration",
     "protocol.contributor": "strategies.quorum.contributor",
@@ -42,10 +44,10 @@ RENAMED = {
     "protocol.waiting": "tasks.rl.dispatch.timeout",
     "protocol.window": "tasks.rl.dispatch.concurrency",
     "rl": "tasks.rl",
-    "rl.alone": "tasks.rl.local_rollout",
-    "rl.harvest": "tasks.rl.episode_buffer",
-    "rl.reasoning": "tasks.rl.environments.reasoning",
-    "rl.tools": "tasks.rl.environments.tools",
+    "tasks.rl.alone": "tasks.rl.local_rollout",
+    "tasks.rl.harvest": "tasks.rl.episode_buffer",
+    "tasks.rl.reasoning": "tasks.rl.environments.reasoning",
+    "tasks.rl.tools": "tasks.rl.environments.tools",
     "simulation.errands": "simulation.handlers",
     "simulation.lies": "simulation.byzantine",
     # Current module and old name: new name, with its module if that is another one.
@@ -137,8 +139,10 @@ class OldNameFinder(MetaPathFinder):
             return None
         name = fullname.removeprefix(_ROOT)
         package, _, module = name.partition(".")
-        if name in RENAMED or (package in RENAMED and PathFinder.find_spec(fullname, path)):
-            successor = RENAMED.get(name) or f"{RENAMED[package]}.{module}"
+        successor = RENAMED.get(name)
+        if module and package in RENAMED and find_spec(f"{_ROOT}{RENAMED[package]}.{module}"):
+            successor = f"{RENAMED[package]}.{module}"
+        if successor:
             return ModuleSpec(fullname, _SuccessorLoader(), origin=_ROOT + successor)
         spec = PathFinder.find_spec(fullname, path) if _old_names(fullname) else None
         if spec and isinstance(spec.loader, SourceFileLoader):
@@ -162,6 +166,8 @@ class _AliasingLoader(SourceFileLoader):
                 vars(module)["__getattr__"] = partial(_moved_out, self.name)
             elif hasattr(owner, new):
                 setattr(owner, name, getattr(owner, new))
+                if isinstance(owner, EnumType):
+                    owner._member_map_[name] = getattr(owner, new)
             else:
                 setattr(owner, name, property(partial(_follow, new)))
 
@@ -172,6 +178,10 @@ def _old_names(module: str) -> dict[str, str]:
 
 
 def _moved_out(module: str, name: str) -> object:
+    """Serves as a module's `__getattr__`, which `import *` asks for `__all__`."""
+    if name == "__all__":
+        names = [*vars(sys.modules[module]), *_old_names(module)]
+        return [each for each in names if each.isidentifier() and not each.startswith("_")]
     if new := _old_names(module).get(name):
         return resolve_name(_ROOT + new)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -20,7 +20,8 @@ class Registry(UserDict[str, Any]):
     def __getitem__(self, name: str) -> Any:
         if name not in self:
             raise KeyError(f"expected one of {', '.join(self)}, got {name!r}")
-        return load(self.data[name])
+        entry = self.data[name]
+        return load(entry) if isinstance(entry, str) else entry
 
 
 class TaskEntry(NamedTuple):

@@ -125,7 +125,7 @@ class RealReplica:
         return self._clock if self.engine.has_work else math.inf
 
     def load(self) -> Load:
-        """See `RolloutProcess._tell_speeds`."""
+        """See `RolloutProcess._report_speeds`."""
         engine = self.engine
         return Load(
             num_rows=engine.num_rows_of(self._length_max),

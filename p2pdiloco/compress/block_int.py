@@ -5,7 +5,7 @@ A scale is max|x| of its block over 127 or 7, stored as bf16 rounded up: the ran
 stored scale leaves no error from its rounding.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
@@ -34,8 +34,8 @@ class BlockInt:
     block: int
     largest: int
     """127 takes a byte per value; 7 takes a nibble that holds q + 8, the low nibble first."""
-    code: int = 255
-    is_coarse: bool = False
+    code: int = field(default=255, compare=False)
+    is_coarse: bool = field(default=False, compare=False)
 
     def packed_bytes(self, num_values: int) -> int:
         num_blocks = -(-num_values // self.block)

@@ -10,6 +10,7 @@ import pytest
 from protocol_builders import A, make_node
 
 from p2pdiloco.tasks.rl import losses
+from p2pdiloco.tasks.rl.checks import Reason
 
 RELEASED = [
     line.split()
@@ -20,7 +21,9 @@ RELEASED = [
 
 @pytest.mark.parametrize("names", RELEASED, ids=lambda names: names[0])
 def test_a_released_module_has_all_its_names(names: list[str]) -> None:
-    module = import_module(names[0])
+    module, imported = import_module(names[0]), {}
+    exec(f"from {names[0]} import *", imported)
+    assert {name for name in names[1:] if "." not in name} <= imported.keys()
     for name in names[1:]:
         owner, _, member = name.rpartition(".")
         assert hasattr(attrgetter(owner)(module) if owner else module, member), name
@@ -43,6 +46,15 @@ def test_a_node_has_its_old_members() -> None:
     assert node.state.post == node.state.synchronizer_of
 
 
-def test_an_old_name_may_be_the_first_import_of_a_program() -> None:
-    program = "from p2pdiloco.protocol import pacing, links; print(links.Links.__name__)"
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "PairExchanges\n"
+def test_an_enum_member_is_found_by_its_old_name() -> None:
+    assert Reason["WRONG_STORY"] is Reason.WRONG_TRANSCRIPT
+
+
+def test_the_codecs_still_behave_as_a_dict() -> None:
+    quantize = import_module("p2pdiloco.compress.quantize")
+    assert quantize.QUANTIZERS.copy()["int8"] == quantize.BlockInt(256, 127)
+
+
+def test_a_new_interpreter_imports_each_module_from_its_package() -> None:
+    lines = ["from {} import {}".format(*names[0].rsplit(".", 1)) for names in RELEASED]
+    subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True)
