@@ -1,13 +1,17 @@
 """Settings that suit a pretrained model, as `p2pdiloco new --model` writes them.
 
 The defaults of the spec are for training a small model from scratch, and they never change, since
-signed runs rely on them. The learning rates here come from `benchmarks.finetuning.sweep`.
+signed runs rely on them. These come from `benchmarks.finetuning`: see docs/measurements.md.
 """
 
 from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, OuterSpec, RunSpec, SyncSpec
 
-LORA_LEARNING_RATE = 1e-3
+LORA_LEARNING_RATE = 2e-3
 FULL_LEARNING_RATE = 1e-4
+
+LORA_SYNC = SyncSpec(inner_steps=12, overlap_steps=6, merge="mean")
+"""The mean averages out the noise of small batches, where RDA would restore its length."""
+FULL_SYNC = SyncSpec(inner_steps=96, overlap_steps=16)
 
 SEQUENCE_LENGTH = 1024
 """Most chats fit, and even GPT-2 knows that many positions."""
@@ -28,7 +32,7 @@ def fine_tuning(
         data=data.model_copy(update={"sequence_length": sequence_length}),
         inner=InnerSpec(learning_rate=_learning_rate(adapter), weight_decay=0.0, warmup_steps=5),
         outer=OuterSpec(learning_rate=1.0, momentum=0.0),
-        sync=SyncSpec(inner_steps=12 if adapter else 96, overlap_steps=6 if adapter else 16),
+        sync=LORA_SYNC if adapter else FULL_SYNC,
     )
 
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.finetuning.sweep gsm8k-train.jsonl
 
-Real learners in one process, merged without delay. Each cell is kept as soon as it is done, so the
+Real learners in one process, merged by RDA without delay. Each finished cell is kept, so the
 command can be interrupted and goes on; remove the results to measure anew.
 """
 
@@ -83,7 +83,8 @@ def _draft(cell: Cell, model: str, data: Path) -> RunSpec:
     rate, momentum = cell.outer or (1.0, 0.0)
     inner = draft.inner.model_copy(update={"learning_rate": cell.learning_rate})
     outer = OuterSpec(learning_rate=rate, momentum=momentum)
-    return draft.model_copy(update={"inner": inner, "outer": outer})
+    sync = draft.sync.model_copy(update={"merge": "rda"})
+    return draft.model_copy(update={"inner": inner, "outer": outer, "sync": sync})
 
 
 def _merge(replica: Replica, learners: list[LocalModel], version: int) -> None:
