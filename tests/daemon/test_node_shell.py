@@ -774,7 +774,7 @@ def test_an_unexpected_exception_ends_the_node_with_its_traceback(
         play(tmp_path, scenario)
     bug = caught.value.exceptions[0]
     assert isinstance(bug, ZeroDivisionError)
-    assert "_fetch_records" in "".join(traceback.format_exception(bug))
+    assert "fetch_records" in "".join(traceback.format_exception(bug))
 
 
 def test_notes_are_kept_for_the_page(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 from swarm_processes import PATIENCE_S, wait_until
+from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -63,7 +64,9 @@ def says_that_node_2_merges(said: Path) -> bool:
     return bool(re.search(r"node-2 [^;]* merges [1-9]", said.read_text()))
 
 
-def outcome_with_a_kill(tmp_path: Path, *arguments: str, merges: int = 6) -> JsonObject:
+def outcome_with_a_kill(
+    tmp_path: Path, *arguments: str, merges: int = 6, gain: float = 1.0
+) -> JsonObject:
     """Of a demo in which the second of three nodes is killed after some merges, and which goes on
     for twice as many."""
     port = free_ports(3)
@@ -106,8 +109,7 @@ def outcome_with_a_kill(tmp_path: Path, *arguments: str, merges: int = 6) -> Jso
     assert tokens["processed"] == sum(
         tokens[fate] for fate in ("merged", "pending", "rejected", "lost")
     )
-    assert outcome["loss_before"] > 5
-    assert outcome["loss_after"] < outcome["loss_before"] - 1
+    assert outcome["loss_after"] < outcome["loss_before"] - gain
     assert (Path(outcome["checkpoint"]) / "model.safetensors").exists()
     return outcome
 
@@ -118,9 +120,18 @@ def test_a_node_is_killed_and_the_others_agree(tmp_path: Path) -> None:
     # the killed node's last status may be older than its last merge
     assert outcome["tokens"]["merged"] <= outcome["tokens_in_records"]
     assert outcome["merges"] >= 18
+    assert outcome["loss_before"] > 5
+
+
+@pytest.mark.exhaustive
+def test_the_chat_demo_fine_tunes_a_checkpoint(tmp_path: Path) -> None:
+    model = str(write_checkpoint(tmp_path / "model"))
+    outcome = outcome_with_a_kill(tmp_path, "--task", "chat", "--model", model, gain=0.05)
+    assert outcome["anchors_identical"] is True
 
 
 @pytest.mark.parametrize(("strategy", "merges"), [("gossip", 6), ("factored", 2)])
+@pytest.mark.exhaustive
 def test_nodes_that_gossip_go_on_without_one_and_stay_near_each_other(
     tmp_path: Path, strategy: str, merges: int
 ) -> None:

@@ -105,6 +105,7 @@ def _swapped(node: NodeProcess) -> int:
     return int(kinds["mix"]["received_bytes"]) if "mix" in kinds else 0
 
 
+@pytest.mark.exhaustive
 def test_nodes_that_wait_for_a_quorum_tell_how_far_their_predictions_are_apart(
     swarm: Swarm,
 ) -> None:

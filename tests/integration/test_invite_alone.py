@@ -88,6 +88,7 @@ def test_members_with_the_invite_alone_merge_and_export(swarm: Swarm) -> None:
     assert changed and all("_proj" in name for name in changed)
 
 
+@pytest.mark.exhaustive
 def test_own_data_is_remembered_and_tokenized_again_only_when_it_changes(swarm: Swarm) -> None:
     chats = write_chats(swarm.root / "private.jsonl")
     node = swarm.join("anna", swarm.begin("--own-data"), "--data", str(chats))

@@ -153,6 +153,7 @@ def damage(node: NodeProcess, fragment: int, which: str) -> JsonObject:
             return found
 
 
+@pytest.mark.exhaustive
 def test_a_synchronizer_whose_anchor_is_damaged_tells_and_is_healed(swarm: Swarm) -> None:
     victim = wait_until("a synchronizer", swarm.synchronizer)
     damage(victim, 0, "anchor")

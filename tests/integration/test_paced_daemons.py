@@ -69,6 +69,7 @@ def periods(directory: Path, fragment: int, after: int) -> list[int]:
     return [r.period_steps for r in map(unpack_record, packed) if r.version > after]
 
 
+@pytest.mark.exhaustive
 def test_daemons_pace_their_merges_and_stay_identical(swarm: list[NodeProcess]) -> None:
     anna, bert = swarm
     wait_until("a swarm of two", lambda: anna.sees(2) and bert.sees(2))

@@ -170,6 +170,7 @@ async def move_on(worker: Worker) -> None:
         await rollouts.play(TurnId(STEP + 2, 0, 0), b"")
 
 
+@pytest.mark.exhaustive
 def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
     async def run() -> None:
         async with working() as worker:

@@ -64,6 +64,7 @@ async def learn_from_one(stage: Stage, version: int) -> None:
     assert sum(done.steps for done in steps) == H
 
 
+@pytest.mark.exhaustive
 def test_it_learns_from_shares_and_starts_anew_when_one_is_lost_with_it(tmp_path: Path) -> None:
     async def scene(stage: Stage) -> None:
         await learn_from_one(stage, 0)

@@ -230,6 +230,7 @@ def test_the_first_peer_may_die(swarm: Swarm) -> None:
     swarm.wait_for_merges(1)
 
 
+@pytest.mark.exhaustive
 def test_the_synchronizer_is_killed_once_a_term(swarm: Swarm) -> None:
     watch, terms = Watch(), set[int]()
 

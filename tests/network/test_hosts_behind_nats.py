@@ -70,6 +70,7 @@ def test_a_relay_that_comes_back_serves_two_hosts_behind_nats_again(
     asyncio.run(main())
 
 
+@pytest.mark.exhaustive
 def test_a_member_that_can_be_dialed_relays_on_when_the_first_peer_dies(
     lab: Lab, tmp_path: Path
 ) -> None:
@@ -98,6 +99,7 @@ def test_a_member_that_can_be_dialed_relays_on_when_the_first_peer_dies(
     asyncio.run(main())
 
 
+@pytest.mark.exhaustive
 def test_two_hosts_behind_nats_become_connected_directly(
     lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +126,7 @@ def test_two_hosts_behind_nats_become_connected_directly(
 
 
 @pytest.mark.parametrize("kind", ["public", "behind_nat"])
+@pytest.mark.exhaustive
 def test_a_host_that_moves_is_found_again(lab: Lab, tmp_path: Path, kind: str) -> None:
     town, still = lab.public("town"), lab.behind_nat("still")
     moving = lab.public("moving") if kind == "public" else lab.behind_nat("moving")

@@ -165,6 +165,7 @@ def test_two_nodes_behind_nats_merge_through_the_first_peer(swarm: Swarm) -> Non
         wait_for_page(node, "a relay", lambda status: "reached through" in reach(status))
 
 
+@pytest.mark.exhaustive
 def test_when_their_only_relay_dies_they_say_that_they_are_alone_and_train_on(swarm: Swarm) -> None:
     swarm.first.kill()
     for node in swarm.nodes.values():
@@ -176,6 +177,7 @@ def test_when_their_only_relay_dies_they_say_that_they_are_alone_and_train_on(sw
         wait_for_a_step(node)
 
 
+@pytest.mark.exhaustive
 def test_when_it_comes_back_they_find_each_other(swarm: Swarm) -> None:
     swarm.start_first()
     wait_for_merge_of(swarm.nodes["home-a"], swarm.nodes["home-b"])
@@ -184,6 +186,7 @@ def test_when_it_comes_back_they_find_each_other(swarm: Swarm) -> None:
 # ---------------------------------------------------------------- all sorts
 
 
+@pytest.mark.exhaustive
 def test_a_node_that_can_only_dial_and_one_in_town_take_part(swarm: Swarm) -> None:
     office = swarm.join(swarm.lab.firewalled("office", HOME_LINK))
     town = swarm.join(swarm.lab.public("town", HOME_LINK))
@@ -194,6 +197,7 @@ def test_a_node_that_can_only_dial_and_one_in_town_take_part(swarm: Swarm) -> No
     wait_for_page(town, "dialed", lambda status: reach(status) == "other nodes can dial this one")
 
 
+@pytest.mark.exhaustive
 def test_a_joiner_on_a_slow_link_reaches_the_head_and_fetches_little_more_than_the_state(
     swarm: Swarm,
 ) -> None:
@@ -209,6 +213,7 @@ def test_a_joiner_on_a_slow_link_reaches_the_head_and_fetches_little_more_than_t
     del swarm.nodes["slow"]
 
 
+@pytest.mark.exhaustive
 def test_a_member_relays_on_when_the_first_peer_dies(swarm: Swarm) -> None:
     a, b, town = (swarm.nodes[name] for name in ("home-a", "home-b", "town"))
     relay = peer_of(town)[-8:]
@@ -221,6 +226,7 @@ def test_a_member_relays_on_when_the_first_peer_dies(swarm: Swarm) -> None:
     wait_for_merge_of(*swarm.nodes.values())
 
 
+@pytest.mark.exhaustive
 def test_nodes_whose_addresses_change_are_found_again(swarm: Swarm) -> None:
     """The one in town, which relayed, and one behind a NAT."""
     swarm.start_first()
@@ -233,6 +239,7 @@ def test_nodes_whose_addresses_change_are_found_again(swarm: Swarm) -> None:
     wait_for_page(swarm.nodes["home-a"], "it relays again", lambda s: relay in reach(s))
 
 
+@pytest.mark.exhaustive
 def test_both_sides_of_a_cut_merge_and_one_lineage_is_left(swarm: Swarm) -> None:
     a, b, office, town = (swarm.nodes[name] for name in ("home-a", "home-b", "office", "town"))
     there = [swarm.host(name) for name in ("first", "home-a", "office")]
@@ -244,6 +251,7 @@ def test_both_sides_of_a_cut_merge_and_one_lineage_is_left(swarm: Swarm) -> None
     wait_for_merge_of(a, b, office, town)
 
 
+@pytest.mark.exhaustive
 def test_in_the_end_all_agree_to_the_last_bit_and_nothing_is_left(swarm: Swarm) -> None:
     nodes = list(swarm.nodes.values())
     settle_on_one_lineage(nodes)

@@ -17,6 +17,7 @@ from rollout_swarm import (
     episode_of,
     swarm,
 )
+from seeds import seeds
 from virtual_clock import run_virtual
 
 from p2pdiloco_daemon.tasks.rl import step_rollout
@@ -342,7 +343,7 @@ def test_when_all_who_took_shares_are_gone_the_rest_learns_them() -> None:
     run_virtual(script())
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6, quick=2))
 def test_no_step_hangs_whatever_dies_and_comes_back(seed: int) -> None:
     rng = random.Random(seed)
 
