@@ -5,7 +5,8 @@ P2PDilocoError
 ├── StoreError     the disk or a checkpoint on it
 ├── NetworkError   the node's own network process is gone
 └── PeerError      what a peer sent is wrong: refuse it, count it, go on
-    └── PayloadError   tensor bytes that do not decode to what was announced
+    ├── UnsupportedRunError   an authentic spec that this installation cannot run
+    └── PayloadError          tensor bytes that do not decode to what was announced
 
 Every message says what happened, what was expected, what was got, and what to do.
 """
@@ -29,6 +30,10 @@ class NetworkError(P2PDilocoError):
 
 class PeerError(P2PDilocoError):
     """A peer sent something that breaks the protocol; the local node is fine."""
+
+
+class UnsupportedRunError(PeerError):
+    """The owner signed a spec that is not valid here. Every other peer would send the same."""
 
 
 class PayloadError(PeerError):

@@ -20,7 +20,7 @@ from typing import Self
 import msgpack
 from pydantic import JsonValue, ValidationError
 
-from p2pdiloco.errors import PeerError
+from p2pdiloco.errors import PeerError, UnsupportedRunError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import describe_errors, protocol_problem
 
@@ -69,7 +69,10 @@ class SignedSpec:
             )
         if not verify(signed.owner, bytes_to_sign(signed.spec_bytes), signed.signature):
             raise PeerError(f"the spec is not signed by its owner {signed.owner}; do not use it")
-        spec_from_bytes(signed.spec_bytes)
+        try:
+            spec_from_bytes(signed.spec_bytes)
+        except PeerError as error:
+            raise UnsupportedRunError(str(error)) from error
         return signed
 
     @classmethod

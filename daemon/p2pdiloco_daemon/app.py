@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.run_files import RunFiles
@@ -201,7 +201,7 @@ async def _find_spec(context: NodeContext) -> SignedSpec:
         for peer in peers:
             try:
                 signed = node_dir.checked(await exchange.spec(peer))
-            except (ExchangeError, P2PDilocoError) as error:
+            except (ExchangeError, PeerError) as error:
                 offline = isinstance(error, Unreachable)
                 need = " A newcomer needs a peer of the invite to be up." if offline else ""
                 board.sentence = f"Looking for the run: {error}.{need}"

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pdiloco.errors import PeerError, StoreError, UserError
+from p2pdiloco.errors import PeerError, StoreError, UnsupportedRunError, UserError
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco_bootstrap.identity import verify_with_key
 from p2pdiloco_bootstrap.invite import parse_invite
@@ -52,8 +52,14 @@ class NodeDirectory:
             ) from error
 
     def checked(self, packed: bytes) -> SignedSpec:
-        """PeerError unless this is the spec of our run, signed by the owner in the invite."""
-        signed = SignedSpec.unpack(packed, verify_with_key, self.run_id)
+        """Raises PeerError unless this is our run's spec, and UserError if we cannot run it."""
+        try:
+            signed = SignedSpec.unpack(packed, verify_with_key, self.run_id)
+        except UnsupportedRunError as error:
+            raise UserError(
+                f"this installation cannot take part; the run may need a newer p2pdiloco, "
+                f"or an extension that its owner has: {error}"
+            ) from error
         if signed.owner != self.owner:
             raise PeerError(f"the spec is signed by {signed.owner}, the invite by {self.owner}")
         return signed

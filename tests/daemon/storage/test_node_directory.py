@@ -42,6 +42,16 @@ def join(directory: Path, text: str | None) -> NodeDirectory:
     return open_directory(directory, text, lambda: NOW)
 
 
+@pytest.mark.parametrize("known", [b'"rda"', b'"int8"', b'"quorum"', b'"wire"'])
+def test_only_the_runs_own_spec_can_end_a_join_as_unsupported(tmp_path: Path, known: bytes) -> None:
+    spec_bytes = RUN.spec_bytes.replace(known, b'"wobble"')
+    run = SignedSpec(spec_bytes, OWNER.public_key, OWNER.sign(bytes_to_sign(spec_bytes)))
+    with pytest.raises(UserError, match=r"(?s)extension.*wobble"):
+        join(tmp_path / "same", invite(run)).checked(run.pack())
+    with pytest.raises(PeerError):
+        join(tmp_path / "other", invite()).checked(run.pack())
+
+
 def test_an_invite_is_remembered(tmp_path: Path) -> None:
     node_dir = join(tmp_path / "node", invite())
     assert (node_dir.run_id, node_dir.owner) == (RUN.run_id, OWNER.public_key)
