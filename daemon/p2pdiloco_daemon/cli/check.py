@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import shlex
 import sys
 from itertools import islice
 from pathlib import Path
@@ -52,7 +53,8 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(report.model_dump_json())
     else:
-        print(*report.lines(), f"next: p2pdiloco bootstrap {arguments.file}", sep="\n")
+        quoted = shlex.quote(str(arguments.file))
+        print(*report.lines(), f"next: p2pdiloco bootstrap {quoted}", sep="\n")
     return 0
 
 

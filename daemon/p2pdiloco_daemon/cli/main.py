@@ -17,6 +17,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Returns the exit code: 0 for success, 1 for a failure, 2 for invalid input."""
     # transformers imports torch's compiler, which would create an unused cache directory.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.sep)
+    os.environ.setdefault("GOMP_SPINCOUNT", "0")  # Spinning threads would starve a local learner.
     _reset_inherited_state()
     try:
         return _run(argv)

@@ -2,6 +2,7 @@
 
 import argparse
 import re
+import shlex
 import textwrap
 from pathlib import Path
 
@@ -92,8 +93,9 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"{data.dataset} is no file here, so it is taken for a dataset on the hub")
     print(f"{path}: the run's description; read and edit it")
     print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
-    print(f"next: p2pdiloco bootstrap {path}")
-    print(f"or first see what it would train on, and what that takes: p2pdiloco check {path}")
+    quoted = shlex.quote(str(path))
+    print(f"next: p2pdiloco bootstrap {quoted}")
+    print(f"or first see what it would train on, and what that takes: p2pdiloco check {quoted}")
     return 0
 
 

@@ -100,6 +100,6 @@ class DiskQueue:
             self._errors.pop(what, None)
             self.saved_at = now
             return
-        if error != self._errors.get(what):
+        if what not in self._errors:  # once per outage, although each error names another file
             logger.warning("%s", error)
         self._errors[what] = error

@@ -19,7 +19,7 @@ def test_it_writes_spec_and_key(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert main(["new", str(path)]) == 0
     assert read_spec_file(path) == RunSpec(name="my-run")
     assert stat.S_IMODE((tmp_path / "My Run.key").stat().st_mode) == 0o600
-    assert "next: p2pdiloco bootstrap" in capsys.readouterr().out
+    assert f"next: p2pdiloco bootstrap '{path}'" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("existing", ["run.toml", "run.key"])
