@@ -17,7 +17,12 @@ from swarm_processes import (
 
 from p2pdiloco_daemon.status.view import JsonObject
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.loopback,
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+]
 
 BELOW_QUORUM = SPEC + "quorum = 3\ngossip_below_quorum = true\n"
 SEVERAL_BYTES = 40_000
@@ -105,7 +110,6 @@ def _swapped(node: NodeProcess) -> int:
     return int(kinds["mix"]["received_bytes"]) if "mix" in kinds else 0
 
 
-@pytest.mark.exhaustive
 def test_nodes_that_wait_for_a_quorum_tell_how_far_their_predictions_are_apart(
     swarm: Swarm,
 ) -> None:

@@ -26,6 +26,7 @@ from p2pdiloco_daemon.storage.replica import FragmentState
 from p2pdiloco_daemon.storage.store import Store
 
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.loopback,
     pytest.mark.slow,
     pytest.mark.timeout(1800),
@@ -153,7 +154,6 @@ def damage(node: NodeProcess, fragment: int, which: str) -> JsonObject:
             return found
 
 
-@pytest.mark.exhaustive
 def test_a_synchronizer_whose_anchor_is_damaged_tells_and_is_healed(swarm: Swarm) -> None:
     victim = wait_until("a synchronizer", swarm.synchronizer)
     damage(victim, 0, "anchor")

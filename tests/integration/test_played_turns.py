@@ -35,7 +35,12 @@ from p2pdiloco_daemon.rollouts.worker import (
     running_rollouts,
 )
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.loopback,
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+]
 
 PATIENCE_S = 1500.0
 RUN_ID = "run"
@@ -170,7 +175,6 @@ async def move_on(worker: Worker) -> None:
         await rollouts.play(TurnId(STEP + 2, 0, 0), b"")
 
 
-@pytest.mark.exhaustive
 def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
     async def run() -> None:
         async with working() as worker:

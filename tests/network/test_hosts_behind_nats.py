@@ -25,7 +25,12 @@ from benchmarks.lab import Lab
 from p2pdiloco_bootstrap import reachability
 from p2pdiloco_bootstrap.host import Host
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.loopback,
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+]
 
 NO_RELAY = "it has found no relay"
 PUNCH_PAUSE_S = 25.0
@@ -70,7 +75,6 @@ def test_a_relay_that_comes_back_serves_two_hosts_behind_nats_again(
     asyncio.run(main())
 
 
-@pytest.mark.exhaustive
 def test_a_member_that_can_be_dialed_relays_on_when_the_first_peer_dies(
     lab: Lab, tmp_path: Path
 ) -> None:
@@ -99,7 +103,6 @@ def test_a_member_that_can_be_dialed_relays_on_when_the_first_peer_dies(
     asyncio.run(main())
 
 
-@pytest.mark.exhaustive
 def test_two_hosts_behind_nats_become_connected_directly(
     lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,7 +129,6 @@ def test_two_hosts_behind_nats_become_connected_directly(
 
 
 @pytest.mark.parametrize("kind", ["public", "behind_nat"])
-@pytest.mark.exhaustive
 def test_a_host_that_moves_is_found_again(lab: Lab, tmp_path: Path, kind: str) -> None:
     town, still = lab.public("town"), lab.behind_nat("still")
     moving = lab.public("moving") if kind == "public" else lab.behind_nat("moving")
