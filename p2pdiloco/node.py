@@ -19,6 +19,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Ledger
 from p2pdiloco.protocol.lineage import Chain, Record, Signer
 from p2pdiloco.protocol.membership import Membership
+from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import Condition, NodeConfig
 from p2pdiloco.protocol.wire import (
@@ -48,6 +49,7 @@ class Node:
         now: float,
         chains: Sequence[Chain | None] = (),
         saved: Mapping[str, Any] | None = None,
+        orders: OrderLog | None = None,
     ):
         num = len(config.genesis_digests)
         held = list(chains) or [None] * num
@@ -62,6 +64,7 @@ class Node:
             Membership(config.me),
             Ledger(num),
             Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
+            orders=orders,
         )
         self.strategy = strategy(self.state)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)

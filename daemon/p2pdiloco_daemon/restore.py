@@ -10,7 +10,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain, Signer
 from p2pdiloco.protocol.state import NodeConfig
-from p2pdiloco.round_settings import payloads_of, sync_times_of
+from p2pdiloco.round_settings import payloads_of, step_tokens_max, sync_times_of
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.strategies.gossip.settings import (
     gossip_plan,
@@ -85,6 +85,9 @@ def restore_node(
         adaptive=payloads_of(spec) if overlaps and spec.sync.adaptive else None,
         keep_in_flight=float(spec.sync.keep_in_flight) if overlaps else 0.0,
         follows_progress=spec.sync.adaptive,
+        is_robust=spec.security.robust,
+        step_tokens_max=step_tokens_max(spec),
+        end_tokens=spec.end_tokens,
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"))
     storage.store.save_json(SAVED_NODE, saved(node))

@@ -16,10 +16,12 @@ from p2pdiloco.protocol.actions import Action, Note, Send
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
-from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Signer
+from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Signer
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION, Head, Message
 
 ROUNDS_KEPT = 20
@@ -73,6 +75,12 @@ class NodeConfig:
     keep_in_flight: float = 0.0
     follows_progress: bool = False
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
+    is_robust: bool = False
+    step_tokens_max: int = TOKENS_MAX
+    """The most tokens that the spec allows an inner step to have."""
+    end_tokens: int | None = None
+    is_observer: bool = False
+    """Whether this node only follows and serves the merges."""
 
 
 class Condition(Enum):
@@ -82,6 +90,9 @@ class Condition(Enum):
     TRAINING = "training"
     ISOLATED = "isolated"
     SETTLED = "settled"
+    FOLLOWING = "following"
+    FINISHING = "finishing"
+    FINISHED = "finished"
     LEFT = "left"
 
 
@@ -138,6 +149,21 @@ class CoreState:
     plan: RoundPlan | None = None
     """In an adaptive run, from the first step of any learner on."""
     stepped_at: float = float("-inf")
+    orders: OrderLog | None = None
+    """None in a run that takes no orders."""
+    evidence: Evidence = field(default_factory=Evidence)
+    named: dict[PeerId, Accusation] = field(default_factory=dict)
+    """The members that are taken to be faulty, which may include this node."""
+    audits: Counter[str] = field(default_factory=Counter)
+    """This node's audits by outcome: right, false or failed."""
+    ending_since: float | None = None
+    """When this node stopped its learner for the end of the run."""
+
+    @property
+    def end_tokens(self) -> int | None:
+        """The merged tokens after which the run ends."""
+        amended = self.orders.amendment.end_tokens if self.orders else None
+        return self.config.end_tokens if amended is None else amended or None
 
     @property
     def times(self) -> SyncTimes:
@@ -198,7 +224,7 @@ class CoreState:
     @property
     def ready(self) -> bool:
         """Whether this node holds every fragment and takes part in rounds."""
-        if not self._whole:
+        if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
         return self._whole and not self.settling and not self.gone
 
