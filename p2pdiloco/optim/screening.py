@@ -64,7 +64,9 @@ def direction_findings(
 
 
 def _judge(peer: PeerId, excess: Excess) -> Iterator[Finding]:
-    if excess.length > OVERSIZED_AT:
+    # In the warm-up a fast member also has the higher learning rate, so its steps count twice.
+    speedup = excess.plain_length / excess.length if excess.length else 1.0
+    if excess.length > OVERSIZED_AT * speedup:
         yield Finding(peer, "oversized", EVIDENCE)
     elif excess.length < LENGTH_SLACK:
         yield Finding(peer, "oversized", -EVIDENCE)

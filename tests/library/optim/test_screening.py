@@ -64,3 +64,8 @@ def test_the_daemon_compares_directions_only_on_shared_data(source: str, blamed:
     spec = mock.Mock(rl=None, data=mock.Mock(source=source))
     Screener(shell, spec).start(mock.Mock(parts=parts), pulled)
     assert [f.peer for f in shell.post.call_args.args[0].findings if f.evidence > 0] == blamed
+
+
+def test_a_fast_member_is_not_blamed_for_its_lead_in_the_warm_up() -> None:
+    found = size_findings(parts_of(10, 1, 1), [Size(80), Size(1), Size(1)])
+    assert all(finding.evidence < 0 for finding in found)
