@@ -26,7 +26,7 @@ from p2pdiloco.protocol.ids import (
     sentence,
 )
 from p2pdiloco.protocol.lineage import Attestation, Record
-from p2pdiloco.protocol.orders import Order
+from p2pdiloco.protocol.orders import Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
@@ -110,9 +110,11 @@ class Heartbeat:
         tuple[Suspicion, ...], Field(max_length=SUSPICIONS_MAX), OMITTED_IF_EMPTY
     ] = ()
     proofs: Annotated[tuple[Count, ...], Field(max_length=PROOFS_MAX), OMITTED_IF_EMPTY] = ()
-    """The leading bits of the digests of the records that the sender knows to be false."""
+    """The members that the sender can prove faulty; see `tag_of_peer`."""
     is_ending: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has stopped its learner for the end of the run."""
+    is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender is a first peer whose heads are the final model."""
 
     @property
     def number(self) -> tuple[int, int]:
@@ -235,6 +237,10 @@ class Mixing:
 _RoundMessage = RoundOpened | GroupOpened | ContributionReady | RoundDeclined
 Message = Heartbeat | _RoundMessage | Committed | Disputed | Ordered | Left | Mixing
 _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="kind")])
+
+
+def tag_of_peer(peer: str) -> int:
+    return int.from_bytes(fingerprint(peer)[:7])
 
 
 def pack(message: Message) -> bytes:
