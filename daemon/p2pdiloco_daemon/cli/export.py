@@ -6,6 +6,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import last_node
+from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.storage.files import require_free_directory
@@ -49,7 +50,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    node: Path = arguments.node or last_node()
+    node: Path = arguments.node or _default_source(arguments.best)
     if not node.is_dir():
         raise UserError(f"there is no node in {node}; name its directory with --from")
     require_free_directory(arguments.directory)
@@ -73,6 +74,16 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"held-out loss: {scored.loss:.4f} nats per token, at {scored.tokens:,} tokens")
     print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
     return 0
+
+
+def _default_source(best: bool) -> Path:
+    first_peer = last_first_peer()
+    try:
+        return first_peer if best and first_peer else last_node()
+    except UserError:
+        if first_peer is None:
+            raise
+        return first_peer
 
 
 def _require_model(node: Path, best: bool) -> None:
