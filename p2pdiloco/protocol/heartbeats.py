@@ -11,7 +11,6 @@ from p2pdiloco.protocol.wire import (
     NAME_CHARS_MAX,
     Head,
     Heartbeat,
-    tag_of_peer,
 )
 
 NO_HEAD = Head(-1, "0" * 64, 0)
@@ -38,8 +37,6 @@ class Heartbeats:
         audience = membership.audience(state.now, state.rng)
         for peer in audience:
             state.send(peer, message)
-        if stranger := membership.take_rumour():
-            state.send(stranger, message)
         report = self._without_sightings(message)
         for peer in dict.fromkeys(self._subscribers()):
             if peer not in audience:
@@ -65,7 +62,7 @@ class Heartbeats:
         """Updates the membership, and returns whether the heartbeat was new."""
         state, is_newcomer = self.state, self._is_newcomer(sender, heartbeat)
         is_new = state.membership.heard(sender, heartbeat, state.now)
-        if is_new and is_newcomer and (state.ready or state.config.is_observer):
+        if is_new and is_newcomer and state.ready:
             state.send(sender, self._build())
         return is_new
 
@@ -82,7 +79,7 @@ class Heartbeats:
         return replace(message, sightings=()) if self.state.membership.slowness > 1 else message
 
     def _build(self) -> Heartbeat:
-        state, log = self.state, self.state.orders
+        state = self.state
         self._sequence += 1
         return Heartbeat(
             run_id=state.config.run_id,
@@ -99,12 +96,6 @@ class Heartbeats:
             sightings=state.membership.sightings(state.now, state.rng),
             attempts=tuple(state.attempt(r) for r in state.registers),
             asks_for_time=tuple(r.index for r in state.registers if r.asks_for_time),
-            is_observer=state.config.is_observer,
-            orders=(len(log.orders), log.checksum) if log and log.orders else None,
-            suspicions=state.evidence.suspicions,
-            proofs=tuple(map(tag_of_peer, state.proofs)),
-            is_ending=state.is_ending,
-            is_sealed=state.sealed_by == state.me,
         )
 
     def _head(self, register: Register) -> Head:

@@ -20,8 +20,7 @@ MARKER = ".p2pdiloco"
 
 _FILES = ("inner.safetensors", "join.json", "listen.json", "node.json", "peers.json", "run.spec")
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)
-_FOLDERS = ("fragments", "genesis", "run-files", "first-peer")
-RESERVED_NAMES = ("lock", *_FOLDERS, *_FILES, *TEMPORARY_NAMES)
+RESERVED_NAMES = ("lock", "fragments", "genesis", "run-files", *_FILES, *TEMPORARY_NAMES)
 """Key files are not listed: one that exists is read and never replaced."""
 
 

@@ -9,15 +9,12 @@ from p2pdiloco.strategies.quorum.contributor import NO_NEW_STEP
 from p2pdiloco_bootstrap.peer_api import Contribution
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.shell import Expected, Shell, reason_of
-from p2pdiloco_daemon.storage.replica import Buffer, payload_digest
 from p2pdiloco_daemon.strategies.base import StrategyHandlers
-from p2pdiloco_daemon.strategies.quorum.screening import Screener
 
 
 class QuorumHandlers(StrategyHandlers):
-    def __init__(self, shell: Shell, screener: Screener | None = None) -> None:
+    def __init__(self, shell: Shell) -> None:
         super().__init__(shell)
-        self._screener = screener
         self._snapshots: dict[int, actions.PrepareContribution] = {}
         self._num_installs: Counter[int] = Counter()
 
@@ -34,9 +31,6 @@ class QuorumHandlers(StrategyHandlers):
                 self._shell.start(self._merge(action), f"merge {action.round}")
             case actions.MergeGroup():
                 self._shell.start(self._merge_group(action), f"merge a group of {action.round}")
-            case actions.ScreenContributions():
-                assert self._screener, "a robust run needs a screener"
-                self._screener.start(action, self._storage.pulled(action.round))
             case actions.DropRound(round_id):
                 self._storage.drop_round(round_id)
             case actions.CommitRecord(record):
@@ -86,9 +80,6 @@ class QuorumHandlers(StrategyHandlers):
             num_bytes = await self._storage.prepare(
                 round_id, taken.values, *counters, action.density
             )
-            own = self._storage.contribution(round_id)
-            assert own
-            digest = await self._digest(own.payload)
             if self._shell.node.state.config.keep_in_flight:
                 if num_installs != self._num_installs[taken.fragment]:
                     raise P2PDilocoError("the fragment was installed anew in the meantime")
@@ -97,13 +88,7 @@ class QuorumHandlers(StrategyHandlers):
             self._shell.report_damage(error)
             self._shell.post(events.ContributionFailed(round_id, str(error)))
         else:
-            self._shell.post(events.ContributionPrepared(round_id, *counters, num_bytes, digest))
-
-    async def _digest(self, payload: Buffer) -> str:
-        """Only robust runs attest to their contributions."""
-        if not self._storage.replica.is_robust:
-            return ""
-        return await self._storage.compute(payload_digest, payload)
+            self._shell.post(events.ContributionPrepared(round_id, *counters, num_bytes))
 
     async def _pull(self, round_id: RoundId, peer: PeerId) -> None:
         try:
@@ -115,11 +100,7 @@ class QuorumHandlers(StrategyHandlers):
             self._shell.report_damage(error)
             self._shell.post(events.PullFailed(round_id, peer, reason_of(error)))
         else:
-            digest = await self._digest(got.payload)
-            size = len(got.payload) if digest else 0
-            self._shell.post(
-                events.ContributionPulled(round_id, peer, got.steps, got.tokens, digest, size)
-            )
+            self._shell.post(events.ContributionPulled(round_id, peer, got.steps, got.tokens))
 
     async def _contribution(self, round_id: RoundId, peer: PeerId) -> Contribution:
         """Our own does not go over the network."""
@@ -143,29 +124,17 @@ class QuorumHandlers(StrategyHandlers):
         except P2PDilocoError as error:
             self._shell.post(events.MergeFailed(action.round, str(error)))
         else:
-            digest = await self._digest(merged.payload)
-            self._shell.post(events.GroupMerged(action.round, len(merged.payload), digest))
+            self._shell.post(events.GroupMerged(action.round, len(merged.payload)))
 
     async def _merge(self, action: actions.MergeRound) -> None:
         try:
-            merge = await self._storage.merge(
-                action.round,
-                action.parts,
-                action.density,
-                action.norm_limit,
-                action.outer_learning_rate,
-            )
+            merge = await self._storage.merge(action.round, action.parts, action.density)
         except P2PDilocoError as error:
             self._shell.report_damage(error)
             self._shell.post(events.MergeFailed(action.round, str(error)))
         else:
             self._shell.post(
                 events.RoundMerged(
-                    action.round,
-                    merge.digest,
-                    len(merge.payload),
-                    merge.state.digest,
-                    merge.norm,
-                    merge.discounted,
+                    action.round, merge.digest, len(merge.payload), merge.state.digest
                 )
             )
