@@ -13,18 +13,22 @@ from typing import Any
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
-from p2pdiloco.protocol import events, learner
+from p2pdiloco.protocol import events, learner, order_gossip, verdicts
 from p2pdiloco.protocol.actions import Action
+from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Ledger
-from p2pdiloco.protocol.lineage import Chain, Record, Signer
+from p2pdiloco.protocol.lineage import Chain, Record, Signer, unpack_record
 from p2pdiloco.protocol.membership import Membership
+from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import Condition, NodeConfig
+from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.protocol.wire import (
     Heartbeat,
     Left,
     Message,
+    Ordered,
 )
 from p2pdiloco.strategies.selection import strategy_of
 
@@ -48,6 +52,7 @@ class Node:
         now: float,
         chains: Sequence[Chain | None] = (),
         saved: Mapping[str, Any] | None = None,
+        orders: OrderLog | None = None,
     ):
         num = len(config.genesis_digests)
         held = list(chains) or [None] * num
@@ -59,14 +64,17 @@ class Node:
             rng,
             now,
             registers,
-            Membership(config.me),
+            Membership(config.me, trusts_hearsay=not config.is_robust),
             Ledger(num),
             Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
+            orders=orders,
         )
         self.strategy = strategy(self.state)
+        self.ending = Ending(self.state, self.strategy)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
         if saved:
+            self._resume_verdicts(saved)
             self._resume_ledger(saved)
 
     def handle(self, event: events.Event, now: float) -> list[Action]:
@@ -76,9 +84,12 @@ class Node:
         state.now = now
         self.history.append((now, event))
         if not state.gone:
+            self.ending.update()
             self.strategy.before_event()
             self._dispatch(event)
         if not state.gone:
+            self.ending.update()
+            learner.follow_amendments(state)
             self.strategy.after_event(event)
             self._poll()
         actions, state.out = state.out, []
@@ -99,6 +110,10 @@ class Node:
             return Condition.LEFT
         if not all(r.chain for r in state.registers):
             return Condition.FETCHING
+        if state.is_ending:
+            return Condition.FINISHED if self.ending.is_finished else Condition.FINISHING
+        if state.config.is_observer:
+            return Condition.FOLLOWING
         if state.settling:
             return Condition.SETTLED
         alone = not state.membership.ready(state.now)
@@ -120,14 +135,27 @@ class Node:
         )
 
     def save(self) -> dict[str, Any]:
-        """Returns, as plain data, what keeps the ledger exact across a restart."""
-        installed = [r.installed for r in self.state.registers]
-        return {"ledger": self.state.ledger.save(), "installed": installed}
+        """Returns, as plain data, the ledger and the verdicts that must survive a restart."""
+        state = self.state
+        saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
+        proofs = [[r.pack().hex(), state.named[peer].reason] for peer, r in state.proofs.items()]
+        verdicts = {"proofs": proofs, "confirmed": self.ending.confirmed}
+        return saved | {key: value for key, value in verdicts.items() if value}
 
     def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
         """What a donor answers to FetchRecords, ascending."""
         chain = self.state.registers[fragment].chain
         return tuple(r for r in chain.records if r.version > version) if chain else ()
+
+    def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
+        self.ending.confirmed = list(saved.get("confirmed", ()))
+        for packed, reason in saved.get("proofs", ()):
+            try:
+                record = unpack_record(bytes.fromhex(packed))
+            except PeerError as error:
+                raise ValueError(f"a saved proof is {error}") from error
+            self.state.proofs[record.synchronizer] = record
+            self.state.named[record.synchronizer] = Accusation(str(reason), proof=record.digest)
 
     def _resume_ledger(self, saved: Mapping[str, Any]) -> None:
         ledger = self.state.ledger = Ledger.load(saved["ledger"])
@@ -164,6 +192,12 @@ class Node:
                 strategy.fetcher.state_damaged(event)
             case events.WrongBytes(peer, reason):
                 state.refuse(reason, peer)
+            case events.OrdersFound(orders):
+                self._orders_found(orders)
+            case events.ContributionsScreened(findings):
+                for finding in findings:
+                    if finding.peer != state.me:
+                        state.evidence.add(finding)
             case events.SettleAsked():
                 state.settling = True
                 strategy.heartbeats.broadcast()
@@ -179,22 +213,39 @@ class Node:
             self.state.membership.forget(self.state.now)
             strategy.fetcher.poll()
             self._start_from_genesis()
+            self.ending.beat()
+            if self.state.config.is_robust:
+                verdicts.update(self.state)
         strategy.poll(beats)
 
     def _receive(self, sender: PeerId, message: Message) -> None:
         """A message that breaks the protocol is refused and counted; it never raises."""
-        if isinstance(message, Left):
-            self.state.membership.left(sender)
-            return
+        state = self.state
         try:
-            if isinstance(message, Heartbeat):
-                self.strategy.heartbeats.check(message)
-            self.strategy.receive(sender, message)
+            match message:
+                case _ if state.is_revoked(sender):
+                    state.refuse("a message of a revoked member")
+                case Left():
+                    state.membership.left(sender)
+                case Ordered(orders):
+                    order_gossip.take(state, orders)
+                case Heartbeat():
+                    self.strategy.heartbeats.check(message)
+                    order_gossip.heartbeat(state, sender, message)
+                    self.strategy.receive(sender, message)
+                case _:
+                    self.strategy.receive(sender, message)
         except PeerError as error:
-            self.state.refuse(str(error), sender)
+            state.refuse(str(error), sender)
+
+    def _orders_found(self, orders: Sequence[Order]) -> None:
+        try:
+            order_gossip.take(self.state, orders)
+        except PeerError as error:
+            self.state.refuse(str(error))
 
     def _peers_found(self, peers: Sequence[PeerId]) -> None:
-        new = [p for p in peers if p != self.state.me]
+        new = [p for p in peers if p != self.state.me and not self.state.is_revoked(p)]
         membership = self.state.membership
         for peer in new:
             if peer not in membership.members:

@@ -31,3 +31,9 @@ def payloads_of(spec: RunSpec) -> Payloads:
         density=density,
         num_embedding_values=first.size if all(s.is_embedding for s in first.slots) else 0,
     )
+
+
+def step_tokens_max(spec: RunSpec) -> int:
+    """The most tokens that one inner step of an honest learner has."""
+    rows = spec.rl.num_groups * spec.rl.group_size if spec.rl else spec.inner.batch_size
+    return rows * spec.data.sequence_length

@@ -22,6 +22,9 @@ MANIFEST_PROTOCOL_VERSION = 2
 ADAPTIVE_PROTOCOL_VERSION = 3
 """The same for a run with sparse payloads, adaptive rounds, kept steps or Muon."""
 
+ORDERS_PROTOCOL_VERSION = 4
+"""The same for a run with admission, robust merges or an end. Only it takes the owner's orders."""
+
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 Share = Annotated[float, Field(ge=0, lt=1)]
 
@@ -356,6 +359,30 @@ class LimitsSpec(_Section):
     With sync.adaptive, more members than this are merged in two stages."""
 
 
+class SecuritySpec(_Section):
+    """What the run defends itself against; see docs/security.md."""
+
+    members_only: bool = False
+    """Peers serve only those who show a certificate made from an invite."""
+    robust: bool = False
+    """Contributions are bounded and screened, counts are signed, and merges are audited."""
+
+
+class EndSpec(_Section):
+    """When the run ends. Without either key it goes on until `p2pdiloco finish`."""
+
+    tokens: int | None = Field(default=None, ge=1, lt=1 << 62)
+    """Merged tokens of all members together."""
+    epochs: float | None = Field(default=None, gt=0, le=1e6)
+    """The same in multiples of the run's training data."""
+
+    @model_validator(mode="after")
+    def _at_most_one(self) -> Self:
+        if self.tokens and self.epochs:
+            raise ValueError("set either tokens or epochs, not both")
+        return self
+
+
 class TensorLayout(_Section):
     """A trained tensor of the model: with all of them every node can tell the fragments apart."""
 
@@ -418,6 +445,8 @@ class GenesisSpec(_Section):
     """The digest of each fragment's version 0, in fragment order."""
     manifest: Manifest | None = _added(None)
     """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
+    epoch_tokens: int | None = _added(None, ge=1)
+    """The tokens that learners count in one pass over the training data, where that is known."""
 
     @model_validator(mode="after")
     def _counts_agree(self) -> Self:
@@ -446,6 +475,8 @@ class RunSpec(_Section):
     sync: SyncSpec = SyncSpec()
     rl: RlSpec | None = None
     limits: LimitsSpec = LimitsSpec()
+    security: SecuritySpec = _added(SecuritySpec())
+    end: EndSpec = _added(EndSpec())
     genesis: GenesisSpec | None = None
 
     @model_validator(mode="after")
@@ -534,9 +565,23 @@ class RunSpec(_Section):
         """Whether states have an outer momentum. Before protocol 3 all do, used or not."""
         return self.outer.momentum > 0 or self.sync.gossips or not self.needs_protocol_3
 
+    @property
+    def takes_orders(self) -> bool:
+        """Whether the run needs protocol 4, so that every member obeys the owner's orders."""
+        return self.security != SecuritySpec() or self.end != EndSpec()
+
+    @property
+    def end_tokens(self) -> int | None:
+        """The merged tokens after which the run ends, unless it is amended."""
+        if self.end.epochs and self.genesis and self.genesis.epoch_tokens:
+            return math.ceil(self.end.epochs * self.genesis.epoch_tokens)
+        return self.end.tokens
+
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """The draft completed to a run."""
         version = MANIFEST_PROTOCOL_VERSION if genesis.manifest else self.protocol_version
         if self.needs_protocol_3:
             version = ADAPTIVE_PROTOCOL_VERSION
+        if self.takes_orders:
+            version = ORDERS_PROTOCOL_VERSION
         return RunSpec(**{**dict(self), "genesis": genesis, "protocol_version": version})

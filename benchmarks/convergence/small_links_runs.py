@@ -146,9 +146,9 @@ class Learner:
 
 
 class Run:
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: Setting, learners: Sequence[Learner] = ()) -> None:
         self.setting = setting
-        self.learners = _make_learners(setting)
+        self.learners = learners or make_learners(setting, first_model(setting))
         self.fragments = self.learners[0].loop.fragments
         self.anchors = [_read(self.learners[0].loop, p) for p in range(NUM_FRAGMENTS)]
         self.momenta = [np.zeros_like(anchor) for anchor in self.anchors]
@@ -251,12 +251,12 @@ class Run:
                 loop.overwrite_fragment(p, anchor)
         windows = 8 if self.setting.model == "0.18M" else 4
         return held_out_loss(
-            loop.model, _text(self.setting.fine_tunes), self.setting.length, windows
+            loop.model, text_of(self.setting.fine_tunes), self.setting.length, windows
         )
 
 
 @functools.cache
-def _text(is_manual: bool) -> Text:
+def text_of(is_manual: bool) -> Text:
     if is_manual:
         return split_text(" ".join(" ".join(topics.values()).split()).encode(), ByteTokenizer())
     return open_text(DataSpec())
@@ -276,11 +276,16 @@ def _read(loop: InnerLoop, p: int) -> Vector:
     return values
 
 
-def _make_learners(setting: Setting) -> list[Learner]:
+def first_model(setting: Setting) -> torch.nn.Module:
     if setting.fine_tunes:
-        model = _pretrained(setting.model, setting.seed, setting.length)
-    else:
-        model = build_model(MODELS[setting.model], setting.seed, setting.length)
+        return copy.deepcopy(_pretrained(setting.model, setting.seed, setting.length))
+    return build_model(MODELS[setting.model], setting.seed, setting.length)
+
+
+def make_learners(
+    setting: Setting, model: torch.nn.Module, texts: Sequence[Text] = ()
+) -> list[Learner]:
+    """Without `texts`, one for each learner, all read the setting's."""
     plan = plan_fragments(parameter_shapes(model), NUM_FRAGMENTS, embedding_names(model))
     spec = InnerSpec(
         optimizer="muon" if setting.muon_lr else "adamw",
@@ -291,7 +296,8 @@ def _make_learners(setting: Setting) -> list[Learner]:
     )
     learners = []
     for m, step_time in enumerate(setting.step_times):
-        stream = TextStream(_text(setting.fine_tunes), setting.length, setting.seed, f"learner {m}")
+        text = texts[m] if texts else text_of(setting.fine_tunes)
+        stream = TextStream(text, setting.length, setting.seed, f"learner {m}")
         with mock.patch.object(muon, "MOMENTUM", setting.muon_momentum):
             loop = InnerLoop(copy.deepcopy(model), stream, spec, plan)
         learners.append(Learner(loop, step_time, setting.keep))

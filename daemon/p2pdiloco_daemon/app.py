@@ -17,6 +17,7 @@ from typing import TypeVar
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import RunSpec
@@ -70,6 +71,7 @@ from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.replica import replica_of
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.strategies.selection import handlers_of
@@ -90,6 +92,7 @@ class NodeContext:
     options: NodeOptions
     node_dir: NodeDirectory
     identity: Identity
+    orders: OrderLog
     network: Network
     exchange: Exchange
     traffic: Traffic
@@ -136,6 +139,7 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
         stack.enter_context(lock_directory(options.directory))
         node_dir = open_directory(options.directory, options.invite)
         identity = Identity.load_or_create(node_dir.identity_path)
+        orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
         traffic = Traffic()
         board, settle = StatusBoard(node_dir, identity.peer_id, started, traffic), SettleRequest()
         served = ServedLog()
@@ -156,6 +160,7 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
             options=options,
             node_dir=node_dir,
             identity=identity,
+            orders=orders,
             network=network,
             exchange=exchange,
             traffic=traffic,
@@ -282,8 +287,9 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
 async def _restore(context: NodeContext, signed: SignedSpec, storage: NodeStorage) -> Node:
     context.board.sentence = "Reading what is on disk."
     now = asyncio.get_running_loop().time()
+    orders = context.orders if signed.spec.takes_orders else None
     return await storage.disk.run(
-        restore_node, storage, signed, context.identity, context.node_dir, now
+        restore_node, storage, signed, context.identity, context.node_dir, now, orders
     )
 
 
@@ -386,12 +392,13 @@ def _background_tasks(
             run.storage.replica, context.exchange, context.board.provision
         ),
     }
+    assert context.board.reporter
+    background["merge rate"] = context.board.reporter.keep_measuring()
     if run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
     if run.rl:
         background["dispatching"] = run.rl.dispatch(context.exchange, context.network.session)
     if run.signed.spec.sync.slack_steps:
-        assert context.board.reporter
         background["measuring"] = measure_machine(
             context.served,
             run.storage,

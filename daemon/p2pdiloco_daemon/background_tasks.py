@@ -27,6 +27,7 @@ PROGRESS_S = 0.5
 DISCOVERY_S = (1.0, 60.0)
 """First and longest pause between looks into the DHT; it doubles."""
 LEARNER_ROLE = "learner"
+OBSERVER_ROLE = "observer"
 PEERS_REMEMBERED = 16
 """Members whose addresses are kept: a restart finds the swarm when no first peer is left."""
 
@@ -78,7 +79,12 @@ def tell_of_sleep(shell: NodeShell, look_again: asyncio.Event, seconds: float) -
 
 
 async def discover(
-    host: Host, run_id: str, shell: NodeShell, storage: NodeStorage, look_again: asyncio.Event
+    host: Host,
+    run_id: str,
+    shell: NodeShell,
+    storage: NodeStorage,
+    look_again: asyncio.Event,
+    roles: tuple[str, ...] = (LEARNER_ROLE,),
 ) -> None:
     """Announces this node and looks up members, with a backoff that `look_again` resets."""
     discovery = Discovery(host, run_id)
@@ -92,11 +98,11 @@ async def discover(
     while True:
         members: tuple[PeerId, ...] = ()
         try:
-            await discovery.announce((LEARNER_ROLE,))
+            await discovery.announce(roles)
             found = {
                 PeerId(m.peer): m.addresses
                 for m in await discovery.members()
-                if LEARNER_ROLE in m.roles and m.peer != host.peer_id
+                if {LEARNER_ROLE, OBSERVER_ROLE} & set(m.roles) and m.peer != host.peer_id
             }
             members = tuple(found)
             remembered = dict(islice((found | remembered | found).items(), PEERS_REMEMBERED))

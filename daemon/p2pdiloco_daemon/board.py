@@ -8,7 +8,7 @@ from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.report import Reporter, traffic_status
-from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 
@@ -16,10 +16,16 @@ class StatusBoard:
     """Serves a minimal status while the node starts, and the reporter's afterwards."""
 
     def __init__(
-        self, node_dir: NodeDirectory, peer_id: str, started: float, traffic: Traffic
+        self,
+        node_dir: NodeDirectory,
+        peer_id: str,
+        started: float,
+        traffic: Traffic,
+        is_observer: bool = False,
     ) -> None:
         self._node_dir = node_dir
         self._traffic = traffic
+        self._is_observer = is_observer
         self.started = started
         self.sentence = "Starting."
         self.peer_id = peer_id
@@ -43,5 +49,6 @@ class StatusBoard:
             sentence=self.sentence,
             uptime_s=asyncio.get_running_loop().time() - self.started,
             page_url=self.page_url,
+            overview=whole_run.Overview() if self._is_observer else None,
             traffic=traffic_status(self._traffic),
         )

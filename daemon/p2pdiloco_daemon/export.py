@@ -1,7 +1,8 @@
 """Exports a node's model as a Hugging Face checkpoint. Too slow for the daemon's event loop."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -14,10 +15,20 @@ from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.run_files import RunFiles, listed, sha256_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
+from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.storage.files import require_free_directory
-from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica, replica_of
 from p2pdiloco_daemon.storage.store import Store
+
+
+@dataclass(frozen=True, slots=True)
+class Exported:
+    versions: tuple[int, ...]
+    """Of each fragment."""
+    scored: ScoredModel | None = None
+    """Set for the best model."""
 
 
 def export_checkpoint(
@@ -26,25 +37,29 @@ def export_checkpoint(
     precision: Precision = "float32",
     *,
     adapter_only: bool = False,
-) -> int:
-    """Writes the newest anchors in a node's directory to `directory`; the node may be running.
-    Returns the number of merges in them.
+    best: bool = False,
+) -> Exported:
+    """Writes the newest anchors of a node or first peer to `directory`, or the first peer's `best`.
+    The node may be running.
 
     UserError if the node has nothing yet, or `directory` exists and is not empty.
     """
     require_free_directory(directory)
-    signed = open_directory(node_directory, None).spec()
-    if signed is None:
-        raise UserError(f"{node_directory} has not received its run yet; let it join first")
-    spec, files = signed.spec, RunFiles.in_directory(node_directory)
+    spec, files = _spec_in(node_directory), RunFiles.in_directory(node_directory)
     if adapter_only and spec.adapter is None:
         raise UserError("this run trains the whole model and has no adapter; leave out --adapter")
     _require_model_files(spec, files)
-    states = newest_states(spec, fragments_of(spec), node_directory)
-    anchors = [state.anchor for state in states]
+    fragments = fragments_of(spec)
+    if best:
+        scored, anchors = read_best(node_directory, [fragment.size for fragment in fragments])
+        exported = Exported(scored.versions, scored)
+    else:
+        states = newest_states(spec, fragments, node_directory)
+        anchors = [state.anchor for state in states]
+        exported = Exported(tuple(state.version for state in states))
     with _atomic_directory(directory) as folder:
         open_task(spec, files).export(anchors, folder, precision, adapter_only=adapter_only)
-    return sum(state.version for state in states)
+    return exported
 
 
 def newest_states(
@@ -54,6 +69,14 @@ def newest_states(
     replica = replica_of(spec, tuple(fragments))
     with Store(node_directory, len(fragments), read_only=True) as store:
         return [_newest_state(replica, store, fragment.index) for fragment in fragments]
+
+
+def _spec_in(directory: Path) -> RunSpec:
+    of_first_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
+    signed = of_first_peer or open_directory(directory, None).spec()
+    if signed is None:
+        raise UserError(f"{directory} has not received its run yet; let it join first")
+    return signed.spec
 
 
 def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
@@ -92,6 +115,12 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
 
 
 def _newest_state(replica: Replica, store: Store, fragment: int) -> FragmentState:
+    with suppress(UserError, StoreError):  # a running node may replace files while they are read
+        return _replayed(replica, store, fragment)
+    return _replayed(replica, store, fragment)
+
+
+def _replayed(replica: Replica, store: Store, fragment: int) -> FragmentState:
     stored = store.load(fragment)
     if stored is None:
         raise UserError(

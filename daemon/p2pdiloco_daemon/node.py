@@ -14,13 +14,13 @@ from typing import Any
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.orders import Order
 from p2pdiloco_daemon.catch_up import CatchUpHandlers
 from p2pdiloco_daemon.exchange import Exchange
 from p2pdiloco_daemon.shell import Expected, LearnerCommands, Shell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import (
-    StateDamagedError,
-)
+from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
+from p2pdiloco_daemon.storage.replica import StateDamagedError
 from p2pdiloco_daemon.strategies.base import StrategyHandlers
 
 INBOX_MAX = 512
@@ -60,6 +60,7 @@ class NodeShell:
         self._inbox: asyncio.Queue[events.Event] = asyncio.Queue()
         self._sending: Counter[PeerId] = Counter()
         self._running: set[asyncio.Task[None]] = set()
+        self._orders_saved = 0
         self._gone = asyncio.Event()
         self._all_sent = asyncio.Event()
         self._all_sent.set()
@@ -99,6 +100,17 @@ class NodeShell:
     def save(self) -> None:
         """Saves, in the background, what this node needs after a restart."""
         self.storage.save_json(SAVED_NODE, saved(self.node))
+        self._save_orders()
+
+    def _save_orders(self) -> None:
+        """Writes the log if it differs from the file, so that a failed write is tried again."""
+        log = self.node.state.orders
+        if log and log.checksum != self._orders_saved:
+            self.storage.disk.save("orders", self._write_orders, tuple(log.orders), log.checksum)
+
+    def _write_orders(self, orders: tuple[Order, ...], checksum: int) -> None:
+        write_orders(self.storage.store.directory / ORDERS_FILE, orders)
+        self._orders_saved = checksum
 
     def post(self, event: events.Event) -> None:
         self._inbox.put_nowait(event)
@@ -122,6 +134,8 @@ class NodeShell:
                 )
             case actions.CatchUp():
                 self.start(self._catch_up.catch_up(action), f"catch up fragment {action.fragment}")
+            case actions.SaveOrders():
+                self._save_orders()
             case actions.InstallFragment():
                 self.strategy.install(action)
             case _:

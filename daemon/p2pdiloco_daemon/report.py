@@ -1,25 +1,33 @@
 """Builds the status of a running node from its components."""
 
-from collections.abc import Callable
-from dataclasses import asdict, dataclass
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import version
 from typing import Protocol
 
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.pacer import Pacer
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.serving import Traffic
+from p2pdiloco_daemon import run_report
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node import NodeShell
 from p2pdiloco_daemon.rollouts.report import RolloutReport
-from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.merge_rate import MergeRate
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 DIGEST_SHOWN = 12
+MEASURE_EVERY_S = 1.0
+VERSIONS_BEHIND_MAX = 2
+"""Further behind, a node is catching up, which says nothing about the speed of the run."""
 
 
 class NetworkReport(Protocol):
@@ -46,15 +54,51 @@ class Reporter:
     storage: NodeStorage
     traffic: Traffic
     lag: LagMonitor
-    learner: LearnerReport
+    learner: LearnerReport | None
+    """None on the first peer."""
     network: NetworkReport
     rollouts: RolloutReport | None = None
     dispatched: Callable[[], view.Dispatching] | None = None
     """Set only in an rl run."""
     page_url: str | None = None
     stopping: bool = False
+    invite_name_of: Callable[[PeerId], str | None] = lambda _peer: None
+    admission_refusals: Callable[[], Mapping[str, int]] = dict
+    addresses: Callable[[], Sequence[str]] = tuple
+    export_command: str = "p2pdiloco export"
+    evaluation: Callable[[], whole_run.Evaluation] = whole_run.Evaluation
+    accounts: Callable[[], Sequence[whole_run.Account]] = tuple
+    """Only the first peer has this and `evaluation`."""
+    _rate: MergeRate = field(default_factory=MergeRate, init=False)
+
+    async def keep_measuring(self) -> None:
+        """Samples the run's progress, so that the first reader already sees the time left."""
+        while True:
+            registers = self.node.state.registers
+            is_current = all(
+                r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
+            )
+            self._rate.add(self.now(), self.node.strategy.tokens_merged if is_current else None)
+            await asyncio.sleep(MEASURE_EVERY_S)
 
     def status(self) -> view.Status:
+        status, state, learner = self._common_status(), self.node.state, self.learner
+        if learner is None:
+            return replace(status, overview=self._overview(status.members))
+        return replace(
+            status,
+            learner=self._learner(learner),
+            loss_curve=learner.losses.points(),
+            held_out_curve=learner.held_out.points(),
+            held_out_per_token_curve=learner.held_out_per_token.points(),
+            reward_curve=learner.shares.rewards.points(),
+            tokens=view.snapshot(view.TokenLedger, state.ledger.totals(), unit="token-fragments"),
+            learning=learner.shares.status() if self.spec.rl else None,
+            plan=view.Plan.of(state.plan, state.step_s) if state.plan else None,
+            pacing=self._pacing() if state.config.times.slack_steps else None,
+        )
+
+    def _common_status(self) -> view.Status:
         state = self.node.state
         synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
         return view.Status(
@@ -67,13 +111,13 @@ class Reporter:
             sentence=self._sentence(),
             uptime_s=self.now() - self.started,
             page_url=self.page_url,
-            learner=self._learner(),
-            loss_curve=self.learner.losses.points(),
-            held_out_curve=self.learner.held_out.points(),
-            held_out_per_token_curve=self.learner.held_out_per_token.points(),
-            reward_curve=self.learner.shares.rewards.points(),
-            tokens=view.snapshot(view.TokenLedger, state.ledger.totals(), unit="token-fragments"),
-            learning=self.learner.shares.status() if self.spec.rl else None,
+            completion=run_report.completion(
+                self.node, self._rate, self.now(), self.export_command
+            ),
+            access=run_report.access(self.spec, self.addresses(), self.admission_refusals()),
+            orders=run_report.orders(state, self._label),
+            learning_rates=run_report.learning_rates(state, self.spec),
+            defences=run_report.defences(state, self._label),
             rollouts=self.rollouts.status(self.now()) if self.rollouts else None,
             dispatching=self.dispatched() if self.dispatched else None,
             merges_total=state.merges,
@@ -88,8 +132,6 @@ class Reporter:
                 view.snapshot(view.Round, r, seconds_ago=self.now() - r.at)
                 for r in reversed(state.rounds)
             ],
-            plan=view.Plan.of(state.plan, state.step_s) if state.plan else None,
-            pacing=self._pacing() if state.config.times.slack_steps else None,
             fragments=[self._fragment(register) for register in state.registers],
             members=self._members(),
             traffic=traffic_status(self.traffic),
@@ -121,13 +163,16 @@ class Reporter:
     def _state(self) -> view.NodeState:
         if self.stopping:
             return view.NodeState.STOPPING
-        if self.node.is_settled:
+        if self.node.is_settled and not self.node.state.is_ending:
             return view.NodeState.SETTLED
         by_condition = {
             Condition.FETCHING: view.NodeState.FETCHING,
             Condition.TRAINING: view.NodeState.TRAINING,
             Condition.ISOLATED: view.NodeState.ISOLATED,
             Condition.SETTLED: view.NodeState.TRAINING,
+            Condition.FOLLOWING: view.NodeState.FOLLOWING,
+            Condition.FINISHING: view.NodeState.FINISHING,
+            Condition.FINISHED: view.NodeState.FINISHED,
             Condition.LEFT: view.NodeState.STOPPING,
         }
         return by_condition[self.node.condition]
@@ -148,9 +193,6 @@ class Reporter:
     def _activity(self) -> str:
         state = self.node.state
         held = sum(r.chain is not None for r in state.registers)
-        others = len(state.membership.ready(state.now))
-        swarm = f"{others} other node{'s' if others != 1 else ''}"
-        idle = self._why_idle()
         match self._state():
             case view.NodeState.STOPPING:
                 return "Leaving: saving and saying goodbye."
@@ -158,51 +200,92 @@ class Reporter:
                 return "Training has stopped, as asked; everything that was merged has arrived."
             case view.NodeState.FETCHING:
                 return f"Fetching the model: {held} of {len(state.registers)} fragments are here."
-            case view.NodeState.ISOLATED if idle:
-                return f"No other node can be reached; {idle}."
-            case view.NodeState.ISOLATED:
-                return (
-                    "No other node can be reached: training locally, "
-                    f"{self.node.strategy.describe_alone()}, and looking for the others."
-                )
+            case view.NodeState.FINISHING:
+                return f"The run is ending: {self.node.ending.explanation}."
+            case view.NodeState.FINISHED:
+                return f"The run is finished; {self.node.ending.explanation}."
             case _:
-                pass
+                return self._training(self.learner) if self.learner else self._following()
+
+    def _following(self) -> str:
+        state = self.node.state
+        alive = state.membership.alive(state.now)
+        num_ready = sum(m.ready and m.peer not in state.named for m in alive)
+        if not num_ready:
+            return "Waiting for members: nobody is training."
+        words = f"Following the run, with {plural(num_ready, 'member')} contributing"
+        quorum = state.config.times.quorum
+        if num_ready < quorum and not state.config.gossip:
+            return f"{words}; {quorum} are needed for a merge."
+        return f"{words}."
+
+    def _training(self, learner: LearnerReport) -> str:
+        state = self.node.state
+        others, idle = len(state.membership.ready(state.now)), self._why_idle(learner)
+        swarm = plural(others, "other node")
+        if self._state() is view.NodeState.ISOLATED:
+            if idle:
+                return f"No other node can be reached; {idle}."
+            return (
+                "No other node can be reached: training locally, "
+                f"{self.node.strategy.describe_alone()}, and looking for the others."
+            )
         if state.settling:
             return "Training has stopped, as asked; what was merged last is still on its way."
         if idle:
             go_on = "goes on" if others == 1 else "go on"
             return f"{idle[0].upper()}{idle[1:]}; {swarm} {go_on} meanwhile."
-        waits = self.learner.state is view.LearnerState.IDLE
+        if state.me in state.named:
+            return "Training, but the other members leave this node's work out."
+        waits = learner.state is view.LearnerState.IDLE
         return self.node.strategy.describe(swarm, "waits for rollouts" if waits else "learns")
 
-    def _why_idle(self) -> str | None:
+    def _why_idle(self, learner: LearnerReport) -> str | None:
         """What keeps the learner from training, in words; None while it trains."""
-        if self.learner.state is view.LearnerState.RESTARTING:
+        if learner.state is view.LearnerState.RESTARTING:
             return "the learner process ended and is started again"
-        if not self.node.state.learner_alive or self.learner.state not in (
+        if not self.node.state.learner_alive or learner.state not in (
             view.LearnerState.TRAINING,
             view.LearnerState.IDLE,
         ):
             return "waiting for the learner to start"
-        if self._stands_still():
+        if self._stands_still(learner):
             return (
                 f"the learner has taken no step for more than {STILL_S:.0f} s: its process hangs, "
                 "was stopped, or waits for the machine"
             )
         return None
 
-    def _stands_still(self) -> bool:
-        return self.learner.stands_still(self.now(), self.node.state.step_s)
+    def _stands_still(self, learner: LearnerReport) -> bool:
+        return learner.stands_still(self.now(), self.node.state.step_s)
 
     # ---------------------------------------------------------------- sections
 
-    def _learner(self) -> view.Learner:
-        state, learner = self.node.state, self.learner
+    def _overview(self, members: Sequence[view.Member]) -> whole_run.Overview:
+        accounts = sorted(self.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
+        counted = [m for m in members if m.alive and m.peer not in self.node.state.named]
+        return whole_run.Overview(
+            evaluation=self.evaluation(),
+            tokens_per_s=sum(m.tokens_per_s or 0.0 for m in counted),
+            accounts=accounts[: view.MEMBERS_MAX],
+            num_accounts=len(accounts),
+        )
+
+    def _label(self, peer: PeerId) -> str:
+        """The id comes first, because a member can take the name of another."""
+        member, invite = self.node.state.membership.members.get(peer), self.invite_name_of(peer)
+        names = [repr(member.heartbeat.name)] if member and member.heartbeat else []
+        names += [f"invite {invite!r}"] if invite else []
+        return f"{peer[-8:]} ({', '.join(names)})" if names else peer[-8:]
+
+    def _learner(self, learner: LearnerReport) -> view.Learner:
+        state = self.node.state
+        is_still = state.is_ending or self._stands_still(learner)
         return view.snapshot(
             view.Learner,
             learner,
-            state=view.LearnerState.PAUSED if learner.paused else learner.state,
-            tokens_per_s=(not self._stands_still() and state.tokens_per_s) or None,
+            state=view.LearnerState.PAUSED if learner.paused or state.is_ending else learner.state,
+            tokens_per_s=(not is_still and state.tokens_per_s) or None,
             step_s=state.step_s or None,
         )
 
@@ -285,16 +368,23 @@ class Reporter:
                 max(0, r.newest_seen - r.version) for r in state.registers if r.chain
             ),
             step_s=state.step_s or None,
-            tokens_per_s=state.tokens_per_s or None,
+            tokens_per_s=None if state.is_ending else state.tokens_per_s or None,
             last_heard_s=0.0,
             is_synchronizer=state.me in synchronizers,
+            invite_name=self.invite_name_of(state.me),
         )
         known = sorted(state.membership.members.items())
-        return [me, *(self._member(m, peer in synchronizers) for peer, m in known)]
+        others = [self._member(m, p in synchronizers) for p, m in known if not self._observes(m)]
+        return [me, *others] if self.learner else others
+
+    def _observes(self, member: Member) -> bool:
+        """Until it has spoken, a first peer is taken for an observer."""
+        if member.heartbeat:
+            return member.heartbeat.is_observer
+        return member.peer in self.node.state.config.genesis_donors
 
     def _member(self, member: Member, is_synchronizer: bool) -> view.Member:
         state, heartbeat = self.node.state, member.heartbeat
-        donors = state.config.genesis_donors
         heard = self.now() - member.last_news
         behind = None
         if heartbeat:
@@ -303,14 +393,16 @@ class Reporter:
         return view.Member(
             peer=member.peer,
             name=heartbeat.name if heartbeat else "",
-            alive=member.alive(state.now) or (member.peer in donors and heartbeat is None),
+            alive=member.alive(state.now),
             ready=bool(heartbeat and heartbeat.ready),
-            role=view.Role.BOOTSTRAP if member.peer in donors else view.Role.LEARNER,
             versions_behind=behind,
             step_s=heartbeat.step_s or None if heartbeat else None,
-            tokens_per_s=heartbeat.tokens_per_s or None if heartbeat else None,
+            tokens_per_s=heartbeat.tokens_per_s or None
+            if heartbeat and not heartbeat.is_ending
+            else None,
             last_heard_s=heard if heard < float("inf") else None,
             is_synchronizer=is_synchronizer,
+            invite_name=self.invite_name_of(member.peer),
         )
 
 

@@ -9,8 +9,9 @@ from typing import Any
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain, Signer
+from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import NodeConfig
-from p2pdiloco.round_settings import payloads_of, sync_times_of
+from p2pdiloco.round_settings import payloads_of, step_tokens_max, sync_times_of
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.strategies.gossip.settings import (
     gossip_plan,
@@ -48,6 +49,8 @@ def restore_node(
     identity: Identity,
     node_dir: NodeDirectory,
     now: float,
+    orders: OrderLog | None = None,
+    is_observer: bool = False,
 ) -> Node:
     """Builds the core from what is on disk. This blocks."""
     spec, signer = signed.spec, _Signer(identity)
@@ -85,8 +88,12 @@ def restore_node(
         adaptive=payloads_of(spec) if overlaps and spec.sync.adaptive else None,
         keep_in_flight=float(spec.sync.keep_in_flight) if overlaps else 0.0,
         follows_progress=spec.sync.adaptive,
+        is_observer=is_observer,
+        is_robust=spec.security.robust,
+        step_tokens_max=step_tokens_max(spec),
+        end_tokens=spec.end_tokens,
     )
-    node = _restore_ledger(config, signer, now, chains, kept.get("core"))
+    node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
     storage.store.save_json(SAVED_NODE, saved(node))
     return node
 
@@ -107,10 +114,11 @@ def _restore_ledger(
     now: float,
     chains: Sequence[Chain | None],
     core: Mapping[str, Any] | None,
+    orders: OrderLog | None,
 ) -> Node:
     """Builds the core with the saved ledger, or with a new one if that cannot be read."""
     try:
-        return Node(config, signer, random.Random(), now, chains, core)
+        return Node(config, signer, random.Random(), now, chains, core, orders)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         logger.warning("the kept ledger is damaged (%r); a new one begins", error)
-        return Node(config, signer, random.Random(), now, chains)
+        return Node(config, signer, random.Random(), now, chains, orders=orders)

@@ -40,9 +40,12 @@ def unpack_predictions(data: bytes | bytearray) -> npt.NDArray[np.float32]:
     """f32 [POSITIONS, BUCKETS] whose rows sum to 1. PeerError for anything else."""
     if len(data) != PREDICTIONS_BYTES:
         raise PeerError(f"expected predictions of {PREDICTIONS_BYTES} bytes, got {len(data)}")
-    received = np.frombuffer(data, "<f2").reshape(POSITIONS, BUCKETS).astype(np.float32)
+    halves = np.frombuffer(data, "<f2").reshape(POSITIONS, BUCKETS)
+    if not np.isfinite(halves).all():
+        raise PeerError("expected probabilities of each position, got other numbers")
+    received = halves.astype(np.float32)
     sums = received.sum(axis=1, keepdims=True)
-    if not (np.isfinite(received).all() and (received >= 0).all() and (sums > 0.5).all()):
+    if not ((received >= 0).all() and (sums > 0.5).all()):
         raise PeerError("expected probabilities of each position, got other numbers")
     normalized: npt.NDArray[np.float32] = received / sums
     return normalized

@@ -6,6 +6,7 @@ from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.mixing_plan import Row
+from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.wire import Message
 
 
@@ -62,11 +63,65 @@ class PullContribution:
 class MergeRound:
     """Merge what was pulled, weighted by its counters, encode once, apply it. Answer: RoundMerged
     or MergeFailed.
+
+    A robust run bounds the parts against each other, and clips the result to `norm_limit` unless
+    that is 0. Without an `outer_learning_rate` the spec's applies.
     """
 
     round: RoundId
     parts: tuple[Contributor, ...]
     density: float | None = None
+    norm_limit: float = 0.0
+    outer_learning_rate: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ScreenContributions:
+    """Examine what was pulled, including what the merge will leave out. The round does not wait.
+
+    Answer: any number of ContributionsScreened.
+    """
+
+    round: RoundId
+    parts: tuple[Contributor, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class AuditMerge:
+    """Fetch the record's payload and contributions, from their authors or from `donors`, and
+    recompute the merge. If it is false, keep and serve them all as proof.
+
+    Answer: MergeAudited or AuditFailed.
+    """
+
+    record: Record
+    donors: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DropProof:
+    """Free what was kept of the false merge whose record has this digest."""
+
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class SaveOrders:
+    """The log of orders has grown; write it to disk."""
+
+
+@dataclass(frozen=True, slots=True)
+class PauseLearner:
+    """Stop or resume inner steps. A paused learner still takes snapshots and receives fragments."""
+
+    is_paused: bool
+
+
+@dataclass(frozen=True, slots=True)
+class AmendLearner:
+    """Use the amendment's inner learning rates from the next step on."""
+
+    amendment: Amendment
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +173,8 @@ class CatchUp:
     vouching: tuple[Record, ...]
     records: tuple[Record, ...]
     donors: tuple[PeerId, ...]
+    rolls_back: bool = False
+    """Whether the lineage that we hold is void, so that it must not return after a restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +258,10 @@ class BlendValues:
 
 
 ContributionAction = PrepareContribution | DropContribution | PullContribution
-QuorumAction = ContributionAction | MergeRound | MergeGroup | DropRound | CommitRecord
+AuditAction = ScreenContributions | AuditMerge | DropProof
+QuorumAction = ContributionAction | AuditAction | MergeRound | MergeGroup | DropRound | CommitRecord
 MixAction = OpenMix | FetchMix | CutRound | FinishRound | TakeValues | BlendValues
-Action = Send | Note | FetchRecords | CatchUp | InstallFragment | QuorumAction | MixAction
+LearnerAction = InstallFragment | PauseLearner | AmendLearner
+Action = (
+    Send | Note | SaveOrders | FetchRecords | CatchUp | LearnerAction | QuorumAction | MixAction
+)

@@ -6,6 +6,8 @@ from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.orders import Order
+from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.protocol.wire import Message
 
 
@@ -78,6 +80,8 @@ class ContributionPrepared:
     steps: int
     tokens: int
     num_bytes: int
+    payload_digest: str = ""
+    """A robust run needs it, here and in the events below."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +100,8 @@ class ContributionPulled:
     peer: PeerId
     steps: int
     tokens: int
+    payload_digest: str = ""
+    num_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +122,9 @@ class RoundMerged:
     payload_digest: str
     payload_bytes: int
     state_digest: str
+    norm: float = 0.0
+    discounted: int = 0
+    """A robust run puts this and `norm` into the record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +133,38 @@ class GroupMerged:
 
     round: RoundId
     num_bytes: int
+    payload_digest: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ContributionsScreened:
+    """This node has examined contributions of others."""
+
+    findings: tuple[Finding, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class MergeAudited:
+    """Answers AuditMerge. `flaw` says how the merge is false, and is None if it is right."""
+
+    record: Record
+    flaw: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AuditFailed:
+    """Answers AuditMerge. `withheld` if the synchronizer was asked and did not serve an input."""
+
+    record: Record
+    reason: str
+    withheld: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class OrdersFound:
+    """Orders have reached this node other than by gossip. They need not be new or valid."""
+
+    orders: tuple[Order, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,9 +330,12 @@ class LeaveAsked:
 LearnerEvent = StepsDone | LearnerStarted | LearnerStopped | FragmentInstalled
 CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
 ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
-QuorumEvent = ContributionEvent | RoundMerged | GroupMerged | MergeFailed | DispatcherIdle
+AuditEvent = MergeAudited | AuditFailed
+QuorumEvent = (
+    ContributionEvent | AuditEvent | RoundMerged | GroupMerged | MergeFailed | DispatcherIdle
+)
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
-PeerEvent = MessageArrived | PeersFound | WrongBytes
-LocalEvent = Woke | MachineMeasured | SettleAsked | LeaveAsked
+PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened
+LocalEvent = Woke | MachineMeasured | OrdersFound | SettleAsked | LeaveAsked
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

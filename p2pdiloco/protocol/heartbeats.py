@@ -11,6 +11,7 @@ from p2pdiloco.protocol.wire import (
     NAME_CHARS_MAX,
     Head,
     Heartbeat,
+    tag_of_peer,
 )
 
 NO_HEAD = Head(-1, "0" * 64, 0)
@@ -37,6 +38,8 @@ class Heartbeats:
         audience = membership.audience(state.now, state.rng)
         for peer in audience:
             state.send(peer, message)
+        if stranger := membership.take_rumour():
+            state.send(stranger, message)
         report = self._without_sightings(message)
         for peer in dict.fromkeys(self._subscribers()):
             if peer not in audience:
@@ -62,7 +65,7 @@ class Heartbeats:
         """Updates the membership, and returns whether the heartbeat was new."""
         state, is_newcomer = self.state, self._is_newcomer(sender, heartbeat)
         is_new = state.membership.heard(sender, heartbeat, state.now)
-        if is_new and is_newcomer and state.ready:
+        if is_new and is_newcomer and (state.ready or state.config.is_observer):
             state.send(sender, self._build())
         return is_new
 
@@ -79,7 +82,7 @@ class Heartbeats:
         return replace(message, sightings=()) if self.state.membership.slowness > 1 else message
 
     def _build(self) -> Heartbeat:
-        state = self.state
+        state, log = self.state, self.state.orders
         self._sequence += 1
         return Heartbeat(
             run_id=state.config.run_id,
@@ -96,6 +99,12 @@ class Heartbeats:
             sightings=state.membership.sightings(state.now, state.rng),
             attempts=tuple(state.attempt(r) for r in state.registers),
             asks_for_time=tuple(r.index for r in state.registers if r.asks_for_time),
+            is_observer=state.config.is_observer,
+            orders=(len(log.orders), log.checksum) if log and log.orders else None,
+            suspicions=state.evidence.suspicions,
+            proofs=tuple(map(tag_of_peer, state.proofs)),
+            is_ending=state.is_ending,
+            is_sealed=state.sealed_by == state.me,
         )
 
     def _head(self, register: Register) -> Head:

@@ -18,7 +18,7 @@ Sentence = Annotated[str, Field(max_length=SENTENCE_CHARS_MAX, pattern=r"^\P{Cc}
 """Text for people; without control characters, since logs and terminals show it."""
 FragmentIndex = Annotated[int, Field(ge=0, lt=4096)]
 OMITTED_IF_EMPTY = Field(exclude_if=lambda value: not value)
-"""Marks a field of protocol 3, so that the bytes and digests of older runs stay as they are."""
+"""Marks a later field, so that the bytes and digests of older runs stay as they are."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -3,7 +3,8 @@
 from math import isfinite
 
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.actions import InstallFragment
+from p2pdiloco.protocol.actions import AmendLearner, InstallFragment, PauseLearner
+from p2pdiloco.protocol.orders import Amendment, amendment_of
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import CoreState
 
@@ -23,6 +24,10 @@ def steps_done(node: CoreState, event: events.StepsDone) -> None:
 
 def learner_started(node: CoreState) -> None:
     node.learner_alive = True
+    if node.is_ending:
+        node.do(PauseLearner(True))
+    if node.amendment != Amendment():
+        node.do(AmendLearner(node.amendment))
     for register in node.registers:
         if register.chain and not register.pursuit:
             hand_over(node, register)
@@ -37,6 +42,16 @@ def hand_over(node: CoreState, register: Register) -> None:
         keep = node.share_to_keep(register)
         register.handed, register.offered_for = register.chain.digest, 0
         node.do(InstallFragment(register.index, register.version, keep, _progress(node, register)))
+
+
+def follow_amendments(node: CoreState) -> None:
+    """The inner rates change when the first fragment reaches the amendment's version."""
+    if node.orders and node.orders.orders:
+        version = max(register.version for register in node.registers)
+        amendment = amendment_of(node.orders.amendment_for(version))
+        if amendment != node.amendment:
+            node.amendment = amendment
+            node.do(AmendLearner(amendment))
 
 
 def _progress(node: CoreState, register: Register) -> int | None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from statistics import median_low
-from typing import Annotated, Protocol
+from typing import Annotated, NamedTuple, Protocol
 
 import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
@@ -30,16 +30,21 @@ from p2pdiloco.protocol.ids import (
     PeerText,
     Sentence,
 )
+from p2pdiloco.protocol.orders import Order
 
 RECORDS_KEPT = 256
 """A node that missed fewer merges of a fragment than this can still account for its tokens."""
 CONTRIBUTORS_MAX = 64
 """Contributors of one merge; the synchronizer pulls from each, so its downlink bounds them."""
-RECORD_BYTES_MAX = 32 * 1024
+RECORD_BYTES_MAX = 48 * 1024
 REFUSAL_BYTES_MAX = 320
 """This bounds each reason, so that a record with the most refusals is within the size limit."""
 TOKENS_MAX = 2**50
 """More tokens than this in one contribution are a lie or a bug."""
+ROLLBACK_MAX = 8
+"""A false merge is undone while it is among this many newest ones of its fragment."""
+
+Magnitude = Annotated[float, Field(ge=0, le=1e30, allow_inf_nan=False)]
 
 
 class Signer(Protocol):
@@ -49,6 +54,14 @@ class Signer(Protocol):
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool: ...
 
 
+class Attestation(NamedTuple):
+    """What a contributor has signed together with its counters."""
+
+    payload_digest: Digest
+    payload_bytes: Annotated[int, Field(ge=1, lt=2**40)]
+    signature: Annotated[bytes, Field(max_length=64)]
+
+
 @dataclass(frozen=True, slots=True)
 class Contributor:
     """A merged peer, with its inner steps and tokens since it last received the fragment."""
@@ -56,6 +69,8 @@ class Contributor:
     peer: PeerText
     tokens: Annotated[int, Field(ge=1, le=TOKENS_MAX)]
     steps: Annotated[int, Field(ge=1, lt=2**40)]
+    attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
+    """Every contributor of a robust run has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +120,18 @@ class Record:
     """In an adaptive run, the inner steps of all periods so far. Learning rates follow it."""
     groups: Annotated[tuple[GroupRecord, ...], Field(max_length=GROUP_MAX), OMITTED_IF_EMPTY] = ()
     """In a two-stage merge the contributors are aggregators, and this has the group of each."""
+    amendment: Annotated[Order | None, OMITTED_IF_EMPTY] = None
+    """The owner's order whose learning rates apply. It is embedded, so replicas need no log."""
+    is_final: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the round was opened as the last of its fragment."""
+    density: Annotated[float, Field(ge=0, le=1), OMITTED_IF_EMPTY] = 0.0
+    """In a robust run, the density that the merge was cut to; 0 is the spec's."""
+    norm: Annotated[Magnitude, OMITTED_IF_EMPTY] = 0.0
+    """In a robust run, the length of the decoded payload."""
+    norm_limit: Annotated[Magnitude, OMITTED_IF_EMPTY] = 0.0
+    """The length that the merge was clipped to, which follows from its parent; 0 is no limit."""
+    discounted: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """Claimed tokens that do not count, because the other contributions make them implausible."""
 
     @cached_property
     def signed_part(self) -> bytes:
@@ -116,7 +143,7 @@ class Record:
 
     @property
     def tokens(self) -> int:
-        return sum(contributor.tokens for contributor in self.contributors)
+        return sum(contributor.tokens for contributor in self.contributors) - self.discounted
 
     @property
     def period_steps(self) -> int:

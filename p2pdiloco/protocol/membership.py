@@ -99,6 +99,11 @@ class Membership:
     """The strategy clears it."""
     _voices: dict[PeerId, Member] = field(default_factory=dict)
     """The members that sent a direct heartbeat; the newest comes last."""
+    trusts_hearsay: bool = True
+    """Whether a sighting can add a member. If not, it must speak to us or be discovered first."""
+    ignored: frozenset[PeerId] = frozenset()
+    """The members whose claims about their learners do not count."""
+    _rumour: PeerId | None = None
 
     # ---------------------------------------------------------------- news
 
@@ -131,7 +136,9 @@ class Membership:
         for sighting in sightings:
             peer, incarnation, sequence, _, _ = sighting
             member = members.get(peer)
-            if member is None and len(members) < HEARSAY_MAX:
+            if member is None and not self.trusts_hearsay:
+                self._rumour = self._rumour if peer == self.me else peer
+            elif member is None and len(members) < HEARSAY_MAX:
                 member = self.meet(peer, now)
             if member is None or incarnation < member.incarnation:
                 continue
@@ -151,6 +158,12 @@ class Membership:
         del self.members[member.peer]
         self.members[member.peer] = member
 
+    def take_rumour(self) -> PeerId | None:
+        """Returns a peer that is known only from a sighting, so that it can be greeted. A large
+        swarm waits for discovery instead, or all its members would call on each newcomer."""
+        peer, self._rumour = self._rumour, None
+        return peer if len(self.members) < VOICES_MAX else None
+
     def left(self, peer: PeerId) -> None:
         if member := self.members.get(peer):
             if not member.left:
@@ -165,7 +178,7 @@ class Membership:
                 member.ready = False
                 self._changes(member.peer)
         for member in list(self._silent_for(FORGET_S, now)):
-            self._drop(member.peer)
+            self.drop(member.peer)
 
     def _silent_for(self, seconds: float, now: float) -> Iterator[Member]:
         return takewhile(lambda m: now - max(m.since, m.last_news) > seconds, self.members.values())
@@ -175,10 +188,10 @@ class Membership:
         idle = [m for m in self.members.values() if not m.alive(now) or not m.heartbeat]
         if idle:
             oldest = min(idle, key=lambda m: (m.alive(now), max(m.since, m.last_news), m.peer))
-            self._drop(oldest.peer)
+            self.drop(oldest.peer)
         return bool(idle)
 
-    def _drop(self, peer: PeerId) -> None:
+    def drop(self, peer: PeerId) -> None:
         if self.members.pop(peer).ready:
             self._changes(peer)
         self._voices.pop(peer, None)
@@ -223,7 +236,8 @@ class Membership:
 
     def ready(self, now: float, at_most: int = VOICES_MAX) -> list[tuple[Member, Heartbeat]]:
         """Returns those of `voices` that can contribute."""
-        return [(m, h) for m, h in self.voices(now, at_most) if h.ready]
+        voices = self.voices(now, at_most)
+        return [(m, h) for m, h in voices if h.ready and m.peer not in self.ignored]
 
     def candidate(self, peer: PeerId) -> float | None:
         """Returns the peer's uplink if it could synchronize, else None."""

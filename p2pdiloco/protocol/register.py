@@ -23,6 +23,7 @@ class Offer:
     opening: int
     preparing: bool = False
     report: ContributionReady | None = None
+    parent: str = ""
 
     @property
     def tokens(self) -> int:
@@ -106,6 +107,9 @@ class Register(Generic[RoundT]):
     invited_to: tuple[int, int] = (0, 0)
     """The version and opening of the last round that we were invited to."""
     invited_at: float = 0.0
+    void_from: int | None = None
+    """While the lineage is being rolled back, its first version that may not stand."""
+    void_until: float = 0.0
 
     @property
     def version(self) -> int:
@@ -113,7 +117,7 @@ class Register(Generic[RoundT]):
 
     def gains_from(self, weight: tuple[int, int]) -> bool:
         """Whether it is worth asking for a lineage of this weight."""
-        if self.chain is None:
+        if self.chain is None or self.void_from:
             return True
         return weight > self.chain.weight or (self.distrusted and weight == self.chain.weight)
 

@@ -16,10 +16,12 @@ from p2pdiloco.protocol.actions import Action, Note, Send
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
-from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Signer
+from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record, Signer
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.protocol.orders import Amendment, OrderLog
 from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION, Head, Message
 
 ROUNDS_KEPT = 20
@@ -73,6 +75,12 @@ class NodeConfig:
     keep_in_flight: float = 0.0
     follows_progress: bool = False
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
+    is_robust: bool = False
+    step_tokens_max: int = TOKENS_MAX
+    """The most tokens that the spec allows an inner step to have."""
+    end_tokens: int | None = None
+    is_observer: bool = False
+    """Whether this node only follows and serves the merges."""
 
 
 class Condition(Enum):
@@ -82,6 +90,9 @@ class Condition(Enum):
     TRAINING = "training"
     ISOLATED = "isolated"
     SETTLED = "settled"
+    FOLLOWING = "following"
+    FINISHING = "finishing"
+    FINISHED = "finished"
     LEFT = "left"
 
 
@@ -138,6 +149,34 @@ class CoreState:
     plan: RoundPlan | None = None
     """In an adaptive run, from the first step of any learner on."""
     stepped_at: float = float("-inf")
+    orders: OrderLog | None = None
+    """None in a run that takes no orders."""
+    evidence: Evidence = field(default_factory=Evidence)
+    named: dict[PeerId, Accusation] = field(default_factory=dict)
+    """The members that are taken to be faulty, which may include this node."""
+    audits: Counter[str] = field(default_factory=Counter)
+    """This node's audits by outcome: right, false or failed."""
+    ending_since: float | None = None
+    """When this node stopped its learner for the end of the run."""
+    sealed_by: PeerId | None = None
+    """The first peer, once it holds the final model. No other peer is followed then."""
+    proofs: dict[PeerId, Record] = field(default_factory=dict)
+    """For each member that is proven faulty, a false record that it has signed."""
+    amendment: Amendment = field(default_factory=Amendment)
+    """The amendment whose inner learning rates are in force."""
+
+    @property
+    def is_ending(self) -> bool:
+        return self.ending_since is not None
+
+    def is_revoked(self, peer: PeerId) -> bool:
+        return self.orders is not None and self.orders.revocation_of(peer) is not None
+
+    @property
+    def end_tokens(self) -> int | None:
+        """The merged tokens after which the run ends."""
+        amended = self.orders.amendment.end_tokens if self.orders else None
+        return self.config.end_tokens if amended is None else amended or None
 
     @property
     def times(self) -> SyncTimes:
@@ -168,7 +207,7 @@ class CoreState:
             )
             self.refusals[OTHER_REASONS] += self.refusals.pop(rarest)
         self.refusals[reason] += 1
-        if peer and self.cooled_down(peer):
+        if peer and self.strikes.over(peer, self.now):
             pause_s = self.strikes.begin(peer, self.now)
             self.note(f"{peer[-8:]} is left alone for {pause_s:.0f} s: {reason}")
 
@@ -178,11 +217,14 @@ class CoreState:
             raise PeerError(f"fragment {fragment}; the run has {len(self.registers)}")
 
     def cooled_down(self, peer: PeerId) -> bool:
-        """Whether the peer has no strike in force."""
-        return self.strikes.over(peer, self.now)
+        """Whether the peer has no strike in force, and is not named as faulty."""
+        return self.strikes.over(peer, self.now) and (peer not in self.named or peer == self.me)
+
+    def may_follow(self, peer: PeerId) -> bool:
+        return self.cooled_down(peer) and self.sealed_by in (None, peer)
 
     def may_ask(self, peer: PeerId) -> bool:
-        return self.cooled_down(peer) and self.unhelpful.over(peer, self.now)
+        return self.may_follow(peer) and self.unhelpful.over(peer, self.now)
 
     def better_heads(self, register: Register) -> list[Head]:
         """Returns the heads of live, trusted members that are newer or heavier than ours."""
@@ -191,14 +233,14 @@ class CoreState:
             heartbeat.heads[p]
             for member, heartbeat in self.membership.voices(self.now)
             if register.gains_from_head(heartbeat.heads[p])
-            and self.cooled_down(member.peer)
+            and self.may_follow(member.peer)
             and self.unhelpful.count(member.peer) < UNBELIEVED_AFTER
         ]
 
     @property
     def ready(self) -> bool:
         """Whether this node holds every fragment and takes part in rounds."""
-        if not self._whole:
+        if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
         return self._whole and not self.settling and not self.gone
 

@@ -25,13 +25,15 @@ from p2pdiloco.protocol.ids import (
     Sentence,
     sentence,
 )
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.lineage import Attestation, Record
+from p2pdiloco.protocol.orders import Order, fingerprint
+from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
 """What a run asks for unless it uses something newer. A node speaks the version of its run."""
-PROTOCOL_VERSION_MAX = 3
+PROTOCOL_VERSION_MAX = 4
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
-sparse payloads, adaptive rounds and two-stage merges."""
+sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """A heartbeat of a run with `FRAGMENTS_MAX` fragments and `SIGHTINGS_MAX` sightings fits."""
 SIGHTINGS_MAX = 64
@@ -41,6 +43,9 @@ FRAGMENTS_MAX = 400
 HELD_MAX = 4096
 """Turns that one report may list: more trajectories than a step has on any one worker."""
 NAME_CHARS_MAX = 64
+ORDERS_AT_ONCE = 64
+PROOFS_MAX = 32
+"""A node keeps the proofs of this many false merges."""
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 
 
@@ -97,6 +102,19 @@ class Heartbeat:
     attempts: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     kind: Literal["heartbeat"] = "heartbeat"
+    is_observer: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender follows the merges without ever training, as the first peer does."""
+    orders: Annotated[tuple[Count, Count] | None, OMITTED_IF_EMPTY] = None
+    """The length and checksum of the sender's log of orders."""
+    suspicions: Annotated[
+        tuple[Suspicion, ...], Field(max_length=SUSPICIONS_MAX), OMITTED_IF_EMPTY
+    ] = ()
+    proofs: Annotated[tuple[Count, ...], Field(max_length=PROOFS_MAX), OMITTED_IF_EMPTY] = ()
+    """The members that the sender can prove faulty; see `tag_of_peer`."""
+    is_ending: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender has stopped its learner for the end of the run."""
+    is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender is a first peer whose heads are the final model."""
 
     @property
     def number(self) -> tuple[int, int]:
@@ -144,6 +162,7 @@ class ContributionReady:
     kind: Literal["contribution_ready"] = "contribution_ready"
     group: Annotated[GroupRecord | None, OMITTED_IF_EMPTY] = None
     """An aggregator reports the merge of its group, with the sums of the counters."""
+    attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +181,22 @@ class Committed:
 
     record: Record
     kind: Literal["committed"] = "committed"
+
+
+@dataclass(frozen=True, slots=True)
+class Disputed:
+    """The sender found this merge false, and serves what the receiver needs to recompute it."""
+
+    record: Record
+    kind: Literal["disputed"] = "disputed"
+
+
+@dataclass(frozen=True, slots=True)
+class Ordered:
+    """Orders of the owner that the receiver may lack."""
+
+    orders: Annotated[tuple[Order, ...], Field(min_length=1, max_length=ORDERS_AT_ONCE)]
+    kind: Literal["ordered"] = "ordered"
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,8 +235,12 @@ class Mixing:
 
 
 _RoundMessage = RoundOpened | GroupOpened | ContributionReady | RoundDeclined
-Message = Heartbeat | _RoundMessage | Committed | Left | Mixing
+Message = Heartbeat | _RoundMessage | Committed | Disputed | Ordered | Left | Mixing
 _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="kind")])
+
+
+def tag_of_peer(peer: str) -> int:
+    return int.from_bytes(fingerprint(peer)[:7])
 
 
 def pack(message: Message) -> bytes:

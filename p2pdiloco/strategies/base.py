@@ -65,6 +65,16 @@ class Strategy(ABC):
         """Whether a round has yet to end before the node is settled."""
         return False
 
+    @property
+    def tokens_merged(self) -> int:
+        """The run's progress: the tokens that have gone into every fragment."""
+        return min(r.chain.tokens_total if r.chain else 0 for r in self.state.registers)
+
+    @property
+    def is_drained(self) -> bool:
+        """At the end of the run: whether the last work is merged, as far as this node can tell."""
+        return not self.is_busy
+
     def synchronizer_of(self, register: Register) -> Lease:
         return None, 0, 0
 

@@ -87,6 +87,22 @@ def test_a_node_that_trains_says_with_whom(tmp_path: Path) -> None:
     play_swarm(tmp_path, scenario)
 
 
+def test_the_rate_of_merges_is_measured_while_nobody_looks(tmp_path: Path) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(30)
+        reporter = report_of(swarm.nodes[A])
+        async with asyncio.TaskGroup() as group:
+            measuring = group.create_task(reporter.keep_measuring())
+            await swarm.train(100)
+            measuring.cancel()
+        completion = reporter.status().completion
+        average = completion.tokens_merged / reporter.now()
+        assert completion.tokens_per_s == pytest.approx(average, rel=0.3)
+
+    play_swarm(tmp_path, scenario)
+
+
 def test_too_few_for_a_merge_say_so(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -270,7 +286,7 @@ def test_the_parts_of_the_status_agree_with_the_swarm(tmp_path: Path) -> None:
         assert status.tokens.adds_up and status.tokens.processed % TOKENS_PER_STEP == 0
         assert status.tokens.merged > 0 and status.merges_total > 10
         assert [m.peer for m in status.members if m.is_self] == [A]
-        assert {m.peer: m.role for m in status.members}[BOOT] is view.Role.BOOTSTRAP
+        assert BOOT not in [m.peer for m in status.members]
         assert all(re.fullmatch("[0-9a-f]{12}", str(f.digest)) for f in status.fragments)
         assert status.first_merge_s is not None and 5 < status.first_merge_s < 20
         assert status.rounds[0].seconds_ago <= status.rounds[-1].seconds_ago

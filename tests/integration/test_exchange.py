@@ -21,16 +21,12 @@ from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
 from p2pdiloco.protocol.ids import MixId
 from p2pdiloco.protocol.uplink import Uplink
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
-from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco_bootstrap import dht as dht_module
 from p2pdiloco_bootstrap import discovery as discovery_module
-from p2pdiloco_bootstrap.app import BootstrapOptions, running_bootstrap
 from p2pdiloco_bootstrap.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity, verify_with_key
-from p2pdiloco_bootstrap.invite import parse_invite
+from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.p2pd import DaemonEnded
 from p2pdiloco_bootstrap.peer_api import (
     MESSAGE_BYTES_MAX,
@@ -39,7 +35,6 @@ from p2pdiloco_bootstrap.peer_api import (
     RecordsPage,
     exchange_application,
     merge_path,
-    state_path,
 )
 from p2pdiloco_bootstrap.serving import (
     MAX_REQUESTS_PER_PEER,
@@ -593,51 +588,3 @@ def test_a_port_in_use_is_named(swarm: Swarm, tmp_path: Path) -> None:
 
     with pytest.raises(UserError, match=rf"port {port} of 127.0.0.1 is in use by another program"):
         swarm.run(main())
-
-
-def test_the_first_peer_gives_spec_and_genesis_to_whoever_has_its_invite(
-    swarm: Swarm, tmp_path: Path
-) -> None:
-    owner = Identity.generate()
-    packed = DATA[: 2 << 20]
-    digest = "cd" * 32
-    spec = RunSpec(name="a-run").with_genesis(
-        GenesisSpec(
-            num_parameters=10,
-            tensors=(TensorLayout(name="w", shape=(10,)),),
-            state_digests=(digest,) * RunSpec(name="a-run").sync.num_fragments,
-        )
-    )
-    spec_bytes = canonical_bytes(spec)
-    signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
-    options = BootstrapOptions(
-        directory=tmp_path,
-        listen="127.0.0.1",
-        signed_spec=signed.pack(),
-        genesis={0: packed},
-    )
-
-    async def main() -> None:
-        async with running_bootstrap(options) as first:
-            text = await first.invite(owner, time.time() + 3600)
-            invite = parse_invite(text, time.time())
-            assert invite.owner == owner.public_key
-            async with swarm.open_node("newcomer", *invite.bootstraps) as newcomer:
-                peer = first.host.peer_id
-                got = await newcomer.exchange.spec(peer)
-                assert SignedSpec.unpack(got, verify_with_key, invite.run_id).spec == spec
-                page = await newcomer.exchange.records(peer, 0, 0)
-                assert page == RecordsPage((), ((0, digest),))
-                state = await newcomer.exchange.fetch(
-                    [peer], state_path(0, 0, digest), len(packed), digest, check=lambda *_: None
-                )
-                assert state.data == packed
-                with pytest.raises(Refused, match="404"):
-                    await newcomer.exchange.get(peer, state_path(0, 1, digest), 1 << 30)
-                with pytest.raises(Refused, match="404"):
-                    await newcomer.exchange.send(peer, b"hello")
-                assert first.traffic.up["state"] == len(packed)
-                members = await Discovery(newcomer.host, first.run_id).members()
-                assert [(m.peer, m.roles) for m in members] == [(peer, ("bootstrap",))]
-
-    swarm.run(main())

@@ -39,7 +39,7 @@ COMMANDS = (
     "p2pdiloco_daemon.app",
     "p2pdiloco_daemon.rollouts.process",
     "p2pdiloco_daemon.cli.forked",
-    "p2pdiloco_bootstrap.app",
+    "p2pdiloco_daemon.first_peer.app",
 )
 """The modules to preload for forking whole nodes and first peers."""
 

@@ -2,36 +2,36 @@
 
 import argparse
 import asyncio
-import dataclasses
+import ipaddress
+import logging
+import re
 import sys
-import time
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec_file import read_spec_file
 from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.cli.directories import bootstrap_directory
+from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
-from p2pdiloco_daemon.cli.ports import port_number, require_free
+from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
 from p2pdiloco_daemon.genesis import prepare_run, read_signed_spec, served_files
-from p2pdiloco_daemon.preflight.report import Report, sharing_of
-from p2pdiloco_daemon.signals import add_supervisor_option, stop_signals
+from p2pdiloco_daemon.log import configure_logging
+from p2pdiloco_daemon.preflight.report import Report
+from p2pdiloco_daemon.signals import add_supervisor_option
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.genesis_states import genesis_path
-
-if TYPE_CHECKING:
-    from p2pdiloco_bootstrap.app import BootstrapOptions
 
 PORT = 8600
 """TCP port of the first peer: one fixed number to open or forward."""
 
-INVITE_DAYS = 30
-"""How long an invite is good; `bootstrap` prints a new one at each start."""
+PAGE_PORT = 8699
+"""The port of its status page. Nodes take 8700, and those of a demo count up from there."""
+
+_DNS_NAME = re.compile(r"(?=.{1,253}$)([a-z0-9][a-z0-9-]{0,62}\.)*[a-z][a-z0-9-]{0,62}")
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -40,7 +40,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="start a run: its first peer, and the invite to it",
         description="Checks the run that FILE describes as `p2pdiloco check` does, signs it with "
         "the owner's key beside FILE, and stays the peer through which others find the run until "
-        "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite. Once nodes "
+        "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite, follows "
+        "the merges, and keeps the newest and the best model for `p2pdiloco export`. Once nodes "
         "have joined they find each other without it.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
@@ -62,14 +63,61 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="directory of the peer: its key, first weights and data (default: one per run "
         "name under the person's data directory)",
     )
+    parser.add_argument(
+        "--announce",
+        type=announced_address,
+        action="append",
+        default=[],
+        metavar="HOST:PORT",
+        help="where others reach this peer, on a cloud machine or behind a forwarded port: an IP "
+        "address or a DNS name; may be repeated (default: the addresses that it listens at)",
+    )
+    parser.add_argument(
+        "--status-port",
+        type=port_number,
+        metavar="PORT",
+        help=f"port of the status page on 127.0.0.1 (default: {PAGE_PORT}, or else a free one)",
+    )
+    parser.add_argument(
+        "--no-evaluate",
+        action="store_true",
+        help="do not measure the held-out loss, and so keep no best model",
+    )
+    parser.add_argument(
+        "--no-follow",
+        action="store_true",
+        help="for a small machine or link: keep no merged model, and have no status page",
+    )
     add_supervisor_option(parser)
     parser.set_defaults(run=run)
+
+
+def announced_address(text: str) -> str:
+    """argparse type: turns HOST:PORT into a multiaddr. A name is resolved by whoever dials it."""
+    host, port = host_and_port(text)
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        if port and _DNS_NAME.fullmatch(name := host.lower().removesuffix(".")):
+            return f"/dns/{name}/tcp/{port}"
+    else:
+        is_plain = ip.version == 4 or (text.startswith("[") and "%" not in host)
+        if port and is_plain and not (ip.is_unspecified or ip.is_multicast):
+            return f"/ip{ip.version}/{ip}/tcp/{port}"
+    raise argparse.ArgumentTypeError(
+        "expected an address that others can dial, such as 203.0.113.7:8600, [2001:db8::7]:8600 "
+        f"or run.example.org:8600, got {text!r}"
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
     draft = read_spec_file(arguments.file)
     owner = _read_owner(owner_key_path(arguments.file))
     require_free(arguments.listen, arguments.port, "--port")
+    if arguments.status_port:
+        require_free("127.0.0.1", arguments.status_port, "--status-port")
+    if len(arguments.announce) > BOOTSTRAPS_MAX:
+        raise UserError(f"an invite has room for {BOOTSTRAPS_MAX} addresses; --announce fewer")
     directory: Path = arguments.dir or bootstrap_directory(draft.name)
     with lock_directory(directory):
         started = read_signed_spec(directory)
@@ -80,8 +128,7 @@ def run(arguments: argparse.Namespace) -> int:
             doing = "checking the run and making its first weights ..."
         print(doing, file=sys.stderr, flush=True)
         signed = prepare_run(draft, owner, directory, arguments.file.absolute().parent, _show)
-        files = served_files(signed.spec, directory)
-        asyncio.run(serve(arguments, owner, signed, directory, files))
+        _serve(arguments, owner, signed, directory)
     return 0
 
 
@@ -89,82 +136,33 @@ def _show(report: Report) -> None:
     print(*report.lines(), "", sep="\n", file=sys.stderr, flush=True)
 
 
-async def serve(
-    arguments: argparse.Namespace,
-    owner: Identity,
-    signed: SignedSpec,
-    directory: Path,
-    files: Mapping[str, Path],
+def _serve(
+    arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
 ) -> None:
-    """Runs the first peer until one of `stop_signals`; NetworkError when p2pd does not stay."""
+    files = served_files(signed.spec, directory)
     # imported late: hivemind takes seconds, and a mistake in the spec should be told at once
-    from p2pdiloco_bootstrap.app import BootstrapOptions
+    from p2pdiloco_daemon.first_peer.app import run_first_peer
+    from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
-    options = BootstrapOptions(
+    options = FirstPeerOptions(
         directory=directory,
-        listen=arguments.listen,
-        port=arguments.port,
-        signed_spec=signed.pack(),
-        genesis={p: genesis_path(directory, p) for p in range(signed.spec.sync.num_fragments)},
+        signed=signed,
+        owner=owner,
+        say=partial(print, flush=True),
+        listen=(arguments.listen, arguments.port),
         files=files,
+        announced=tuple(dict.fromkeys(arguments.announce)),
+        status_ports=(PAGE_PORT, 0) if arguments.status_port is None else (arguments.status_port,),
+        follows=not arguments.no_follow,
+        evaluates=not arguments.no_evaluate,
+        supervisor_fd=arguments.supervisor_fd,
     )
-    with stop_signals(arguments.supervisor_fd) as stop:
-        keeping = asyncio.create_task(_supervise(options, owner, signed), name="first peer")
-        stopping = asyncio.create_task(stop.wait(), name="stop")
-        await asyncio.wait((keeping, stopping), return_when=asyncio.FIRST_COMPLETED)
-        keeping.cancel()
-        stopping.cancel()
-        await asyncio.wait((keeping, stopping))
-        if not keeping.cancelled():
-            keeping.result()
-
-
-async def _supervise(options: "BootstrapOptions", owner: Identity, signed: SignedSpec) -> None:
-    """Runs the first peer, and restarts it whenever its p2pd exits. It never returns."""
-    from p2pdiloco_bootstrap.app import running_bootstrap
-    from p2pdiloco_daemon.network import Deaths, first_start_failed, reason_of
-
-    deaths, loop, was_up = Deaths(), asyncio.get_running_loop(), False
-    while True:
-        started = loop.time()
-        async with AsyncExitStack() as stack:
-            try:
-                peer = await stack.enter_async_context(running_bootstrap(options))
-                addresses = await peer.host.addresses()
-                invite = await peer.invite(owner, time.time() + INVITE_DAYS * 86400)
-            except (UserError, OSError) as error:
-                if not was_up:
-                    raise first_start_failed(error) from error
-                reason = reason_of(error)
-            else:
-                was_up = True
-                print(*_welcome(signed, invite, addresses), sep="\n", flush=True)
-                # The invite names this port, so a restart must reuse it.
-                port = int(addresses[0].partition("/tcp/")[2].split("/")[0])
-                options = dataclasses.replace(options, port=port)
-                try:
-                    await peer.watch()
-                except OSError as error:
-                    reason = str(error)
-        delay_s = deaths.one_more(reason, loop.time() - started)
-        print(f"{reason}; it is started again", file=sys.stderr, flush=True)
-        await asyncio.sleep(delay_s)
-
-
-def _welcome(signed: SignedSpec, invite: str, addresses: Sequence[str]) -> list[str]:
-    """Returns the start-up message. The invite has a line of its own, for copying."""
-    own = " --data FOLDER" if signed.spec.data.source == "own" else ""
-    return [
-        f"run {signed.spec.name}, id {signed.run_id}",
-        f"reached at {', '.join(addresses)}",
-        f"data: {sharing_of(signed.spec)}",
-        f"invite, good for {INVITE_DAYS} days; whoever has it can join:",
-        "",
-        invite,
-        "",
-        f"next: p2pdiloco join INVITE{own}, here in another terminal and on other machines",
-        "Ctrl-C stops this peer; nodes that have joined go on without it",
-    ]
+    configure_logging()
+    if arguments.supervisor_fd is None:  # a demo must not displace the owner's run
+        remember_first_peer(directory)
+    # A line for each merge would scroll the invite away. The status page has them.
+    logging.getLogger("p2pdiloco_daemon.node").setLevel(logging.WARNING)
+    asyncio.run(run_first_peer(options))
 
 
 def _read_owner(path: Path) -> Identity:

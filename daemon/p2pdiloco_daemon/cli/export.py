@@ -6,16 +6,18 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import last_node
+from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
+from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.storage.files import require_free_directory
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "export",
         help="write the run's model as a Hugging Face checkpoint",
-        description="Writes the newest merged model that a node of this machine holds to DIR: "
+        description="Writes the newest merged model that a node or first peer holds to DIR: "
         "weights (safetensors), config and tokenizer, as AutoModelForCausalLM.from_pretrained(DIR) "
         "loads them. The node may be running.",
     )
@@ -25,7 +27,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         dest="node",
         type=Path,
         metavar="NODE_DIR",
-        help="directory of the node (default: of the run joined last)",
+        help="directory of the node or first peer (default: of the run joined last, or else of "
+        "the run started last)",
+    )
+    parser.add_argument(
+        "--best",
+        action="store_true",
+        help="write the model with the lowest held-out loss, which the first peer keeps",
     )
     parser.add_argument(
         "--adapter",
@@ -42,20 +50,58 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    node: Path = arguments.node or last_node()
+    node: Path = arguments.node or _default_source(arguments.best)
     if not node.is_dir():
         raise UserError(f"there is no node in {node}; name its directory with --from")
     require_free_directory(arguments.directory)
-    if not (node / JOIN_FILE).exists():
-        raise UserError(f"{node} has not joined a run yet; --from takes the --dir of a `join`")
+    _require_model(node, arguments.best)
     # imported late: torch takes seconds, and a wrong argument should be told at once
     from p2pdiloco_daemon.export import export_checkpoint
 
     quiet_libraries()
-    num_merges = export_checkpoint(
-        node, arguments.directory, arguments.dtype, adapter_only=arguments.adapter
+    exported = export_checkpoint(
+        node,
+        arguments.directory,
+        arguments.dtype,
+        adapter_only=arguments.adapter,
+        best=arguments.best,
     )
+    num_merges = sum(exported.versions)
     merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
     print(f"{arguments.directory}: written from {node}, {merges}")
+    print(f"fragment versions: {', '.join(map(str, exported.versions))}")
+    if scored := exported.scored:
+        print(f"held-out loss: {scored.loss:.4f} nats per token, at {scored.tokens:,} tokens")
     print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
     return 0
+
+
+def _default_source(best: bool) -> Path:
+    first_peer = last_first_peer()
+    try:
+        return first_peer if best and first_peer else last_node()
+    except UserError:
+        if first_peer is None:
+            raise
+        return first_peer
+
+
+def _require_model(node: Path, best: bool) -> None:
+    if best and best_path(node).exists():
+        return
+    if (node / JOIN_FILE).exists():
+        if best:
+            raise UserError("only the first peer keeps a best model; name its --dir with --from")
+    elif not (node / SPEC_FILE).exists():
+        raise UserError(
+            f"{node} has not joined a run yet; --from takes the --dir of a `join` or `bootstrap`"
+        )
+    elif not (node / "fragments").exists():
+        raise UserError(
+            f"the first peer in {node} does not follow the merges; name a member with --from"
+        )
+    elif best:
+        raise UserError(
+            f"the first peer in {node} has not scored a model; see its status page, or leave out "
+            "--best"
+        )

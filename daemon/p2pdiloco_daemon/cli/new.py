@@ -35,6 +35,8 @@ _SECTION_COMMENTS = {
     "sync": "When and how the learners are merged.",
     "rl": "Reinforcement learning in place of text; needs sync.num_fragments = 1.",
     "limits": "Bounds that all nodes share.",
+    "security": "What the run defends itself against.",
+    "end": "When the run ends: after so many tokens or epochs, or else by `p2pdiloco finish`.",
 }
 
 

@@ -4,6 +4,7 @@ import argparse
 import json
 import urllib.error
 import urllib.request
+from collections.abc import Iterator
 from http.client import HTTPException
 
 from rich.filesize import decimal
@@ -17,6 +18,7 @@ _TIMEOUT_S = 5.0
 """A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
 
 _STATUS_BYTES_MAX = 4 << 20
+_MEMBERS_SHOWN = 10
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -73,21 +75,60 @@ def read_status(port: int) -> JsonObject:
 
 def summary(status: JsonObject) -> list[str]:
     """Returns an overview, then the figures of each card of the page, the headline first."""
-    lines = [status["sentence"], *(f"{name:<14}{text}" for name, text in _overview(status) if text)]
+    rows = [*_verdicts(status), *_overview(status), *_whole_run(status), *_accounts(status)]
+    lines = [status["sentence"], *(f"{name:<14}{text}" for name, text in rows if text)]
     cards = figures.render(Status, status)
     for card in (cards.pop("headline"), *cards.values()):
         lines.append("")
         for row in card:
             text = row["text"] or "not known yet"
             lines.append(f"{row['label'].lower():<19} {text:<13} {row['note']}".rstrip())
-    return lines
+    return ["".join(c if c.isprintable() else " " for c in line) for line in lines]
+
+
+def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    if defences := status.get("defences"):
+        yield from (("FAULTY", each["words"]) for each in defences["named"])
+    if completion := status.get("completion"):
+        yield "export with", completion["export_command"]
+        yield "progress", completion["words"]
+
+
+def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    if access := status.get("access"):
+        yield "access", access["words"]
+        yield from (("join --via", address) for address in access["addresses"])
+        yield from (("not admitted", f"{n:,}: {why}") for why, n in access["refusals"].items())
+    yield from (("refused", f"{n:,}: {why}") for why, n in status["refusals"].items())
+    if defences := status.get("defences"):
+        yield "audits", defences["words"]
+    yield from ((f"order {each['number']}", each["words"]) for each in status.get("orders") or ())
+
+
+def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    overview = status.get("overview")
+    members = overview["accounts"] if overview else status["members"]
+    for member in members[:_MEMBERS_SHOWN]:
+        facts = (
+            f"{member['name']} ({member['peer'][-8:]})",
+            member.get("invite_name") and f"invite {member['invite_name']}",
+            f"{member['tokens_merged']:,} tokens merged"
+            if overview
+            else not member["alive"] and "silent",
+            member.get("is_revoked") and "revoked",
+        )
+        yield "member", ", ".join(fact for fact in facts if fact)
+    if (total := overview["num_accounts"] if overview else status["num_members"]) > _MEMBERS_SHOWN:
+        yield "", f"and {total - _MEMBERS_SHOWN} more"
+    yield "problem", overview and overview["evaluation"]["problem"]
 
 
 def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
     """A node of version 0.1.0 reports no files or progress, and held-out loss only per byte."""
-    learner, files, traffic = status["learner"], status.get("files", {}), status["traffic"]
-    per_byte = None if learner.get("held_out_loss_per_token") else learner["held_out_loss"]
+    learner, files, traffic = status["learner"] or {}, status.get("files", {}), status["traffic"]
+    per_byte = None if learner.get("held_out_loss_per_token") else learner.get("held_out_loss")
     sent, received = decimal(traffic["sent_bytes"]), decimal(traffic["received_bytes"])
+    is_restarting = learner.get("state") == LearnerState.RESTARTING
     ledger = (
         "{processed} processed = {merged} merged + {pending} pending + {rejected_total} rejected "
         "+ {lost_total} lost ({unit})"
@@ -95,17 +136,17 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
     return [
         ("run", f"{status['run']['name']} ({status['run']['id']})"),
         ("node", f"{status['node_name']} ({status['peer_id']})"),
-        ("state", f"{status['state']}, learner {learner['state']}"),
+        ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
         ("held out", per_byte and f"{per_byte:.3f} nats per byte"),
         ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
         ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
-        ("tokens", ledger.format_map(status["tokens"])),
+        ("tokens", status["tokens"] and ledger.format_map(status["tokens"])),
         ("traffic", f"{sent} sent, {received} received"),
         *(("data", note) for note in files.get("data_notes", ())),
         *(("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ())),
         ("problem", files.get("problem")),
-        ("problem", learner["last_error"] if learner["state"] == LearnerState.RESTARTING else None),
+        ("problem", learner["last_error"] if is_restarting else None),
         ("page", status["page_url"]),
     ]
 

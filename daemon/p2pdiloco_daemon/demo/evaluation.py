@@ -1,7 +1,5 @@
 """Evaluates the nodes' directories after a demo, in a child process because it loads torch."""
 
-import asyncio
-import os
 import sys
 import time
 from collections.abc import Iterable, Sequence
@@ -18,7 +16,7 @@ from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.bound import bound_command
+from p2pdiloco_daemon.children.one_shot import output_of
 from p2pdiloco_daemon.demo.directory import replacing_checkpoint
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION
 from p2pdiloco_daemon.genesis import read_signed_spec
@@ -72,21 +70,11 @@ class Findings(BaseModel, frozen=True):
 
 async def evaluate(request: Request) -> Findings:
     """Runs the child; it is ended when this is cancelled."""
-    child = await asyncio.create_subprocess_exec(
-        *bound_command("p2pdiloco_daemon.demo.evaluation"),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-        env={**os.environ, "OMP_NUM_THREADS": "1"},  # more threads are slower on a busy machine
-    )
+    given = request.model_dump_json().encode()
     try:
-        output, errors = await child.communicate(request.model_dump_json().encode())
-    finally:
-        if child.returncode is None:
-            child.kill()
-            await child.wait()
-    if child.returncode != 0:
-        raise RuntimeError(f"the evaluation failed:\n{errors.decode(errors='replace')}")
+        output = await output_of("p2pdiloco_daemon.demo.evaluation", given=given)
+    except ChildProcessError as error:
+        raise RuntimeError(f"the evaluation failed:\n{error}") from error
     return Findings.model_validate_json(output)
 
 

@@ -77,9 +77,9 @@ HERE = Home()
 async def bootstrap_peer(
     spec_file: Path, directory: Path, log: Path, home: Home = HERE
 ) -> AsyncIterator[str]:
-    """The first peer, running; gives its invite."""
+    """The first peer, running; gives its invite. The demo evaluates the model itself."""
     where = ["--dir", str(directory), "--listen", home.listen, "--port", "0"]
-    arguments = ["bootstrap", str(spec_file), *where]
+    arguments = ["bootstrap", str(spec_file), *where, "--status-port", "0", "--no-evaluate"]
     process = await _start(arguments, log, home, reads_output=True)
     try:
         async with asyncio.timeout(BOOTSTRAP_TIMEOUT_S):

@@ -12,7 +12,8 @@ from rich.filesize import decimal
 
 JsonObject = dict[str, Any]
 _T = TypeVar("_T")
-_BRIEF_CARDS = ("setup", "plan")
+Card = Literal["headline", "setup", "plan", "rates", "rollouts", "dispatching", "machine"]
+_BRIEF_CARDS = ("setup", "plan", "rates")
 """These leave out a figure that has no value."""
 
 
@@ -33,7 +34,7 @@ class Figure:
     label: str
     unit: str = "count"
     """A key of `UNITS`, or a format specification such as ".3f"."""
-    card: Literal["headline", "setup", "plan", "rollouts", "dispatching", "machine"] = "machine"
+    card: Card = "machine"
     note: str = ""
     """A template over the fields of the same class and of the status: "{step_s:duration}"."""
     fallback: str = ""
@@ -42,6 +43,10 @@ class Figure:
     bad_above: float = inf
     unless: str = ""
     """A section of the status whose presence hides this figure."""
+
+
+def plural(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _duration(s: float) -> str:

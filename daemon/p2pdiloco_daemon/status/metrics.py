@@ -10,7 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from p2pdiloco_daemon.status.figures import Metric, declared
-from p2pdiloco_daemon.status.view import Fragment, FragmentSync, NodeState, Status
+from p2pdiloco_daemon.status.view import LEARNER_SECTIONS, Fragment, FragmentSync, NodeState, Status
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -42,6 +42,8 @@ def _label_values(key: object) -> list[str]:
 
 def _fields(status: Status) -> Iterator[tuple[Metric, Any]]:
     for path, metric in declared(type(status), Metric):
+        if status.overview and path[0] in LEARNER_SECTIONS:
+            continue
         yield metric, reduce(lambda outer, name: outer and getattr(outer, name), path, status)
     for (name,), metric in declared(Fragment, Metric):
         by_fragment = {f.index: getattr(f, name) for f in status.fragments}
@@ -68,6 +70,12 @@ def _labelled(status: Status) -> Iterator[tuple[Metric, Any]]:
     for way in ("sent", "received"):
         counts = {kind: getattr(n, f"{way}_bytes") for kind, n in status.traffic.by_kind.items()}
         yield Metric(f"{way}_by_kind_bytes_total", f"Bytes {way}, by purpose.", ["kind"]), counts
+    if status.defences:
+        named = {each.peer: 1 for each in status.defences.named}
+        yield Metric("member_named", "1 for a member that is taken to be faulty.", ["peer"]), named
+    if status.overview:
+        merged = {each.peer: each.tokens_merged for each in status.overview.accounts}
+        yield Metric("member_tokens_merged", "Tokens merged from a member.", ["peer"]), merged
     lag_s = {stat: getattr(status.loop_lag, f"{stat}_ms") / 1000 for stat in ("p50", "p99", "max")}
     yield Metric("event_loop_lag_seconds", "How late the event loop was recently.", ["stat"]), lag_s
 
@@ -79,10 +87,16 @@ def _sums(status: Status) -> Iterator[tuple[Metric, float]]:
     left = sum(max(0, p.total_bytes - p.done_bytes) for p in status.progress if p.total_bytes)
     yield Metric("progress_left_bytes", "What is left of the files being fetched or read."), left
     yield Metric("file_unavailable", "1 while a file is unavailable."), bool(status.files.problem)
-    yield Metric("tokens_add_up", "1 if the ledger adds up exactly, else 0."), status.tokens.adds_up
+    if not status.overview:
+        yield Metric("tokens_add_up", "1 if the ledger adds up exactly."), status.tokens.adds_up
     yield Metric("checkpoint_failed", "1 if saving fails."), status.checkpoint.error is not None
     is_self = status.synchronizer is not None and status.synchronizer.is_self
     yield Metric("is_synchronizer", "1 if this node is the synchronizer."), is_self
+    if status.defences:
+        yield Metric("members_named", "Members taken to be faulty."), len(status.defences.named)
+    if status.orders is not None:
+        newest = max((order.number for order in status.orders), default=0)
+        yield Metric("newest_order", "Number of the owner's newest order here."), newest
     if status.dispatching:
         workers = status.dispatching.workers
         yield Metric("turns_dispatched_total", "Turns delivered."), sum(w.turns for w in workers)

@@ -22,7 +22,7 @@ class FragmentSync(StrEnum):
 class Role(StrEnum):
     LEARNER = "learner"
     BOOTSTRAP = "bootstrap"
-    """Helps others to join; trains nothing."""
+    """Only earlier releases list the first peer, which trains nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +96,8 @@ class Member:
     last_heard_s: float | None = None
     """Seconds since it was last heard of; 0 for this node."""
     is_synchronizer: bool = False
+    invite_name: str | None = None
+    """What the owner called the invite that admitted it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

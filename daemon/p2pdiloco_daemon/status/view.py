@@ -9,12 +9,16 @@ import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum, StrEnum
+from enum import Enum
 from typing import Annotated, Any, TypeAlias, TypeVar
 
+from p2pdiloco_daemon.status import whole_run
 from p2pdiloco_daemon.status.figures import Figure, Metric
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.plan import Plan as Plan
+from p2pdiloco_daemon.status.states import LearnerState as LearnerState
+from p2pdiloco_daemon.status.states import NodeState as NodeState
+from p2pdiloco_daemon.status.states import RolloutState as RolloutState
 from p2pdiloco_daemon.status.tables import Bound as Bound
 from p2pdiloco_daemon.status.tables import DispatchedWorker as DispatchedWorker
 from p2pdiloco_daemon.status.tables import Fragment as Fragment
@@ -31,50 +35,12 @@ ROUNDS_MAX = 20
 EVENTS_MAX = 50
 MEMBERS_MAX = 200
 """Bounds the work of page and event loop per second; `num_members` counts unlisted members too."""
+LEARNER_SECTIONS = ("learner", "tokens")
+"""A status with an overview has null for these in JSON, and none of their metrics."""
 
 CurvePoint: TypeAlias = tuple[int, float]
 """(inner step, value)."""
 _T = TypeVar("_T")
-
-
-class NodeState(StrEnum):
-    """What the node as a whole is doing; the page shows it as the colour of its sentence."""
-
-    STARTING = "starting"
-    FETCHING = "fetching"
-    """Taking the current state of the fragments from donors."""
-    TRAINING = "training"
-    ISOLATED = "isolated"
-    """Training locally: no other node can be reached."""
-    PAUSED = "paused"
-    SETTLED = "settled"
-    """Asked to stop training; everything merged that can be, anchors at rest."""
-    STOPPING = "stopping"
-    ERROR = "error"
-
-
-class LearnerState(StrEnum):
-    """What the learner child process is doing."""
-
-    STARTING = "starting"
-    WAITING = "waiting"
-    """Running, and not stepping until every fragment was installed once."""
-    TRAINING = "training"
-    IDLE = "idle"
-    """The learner has processed all its rollouts and waits for more."""
-    PAUSED = "paused"
-    RESTARTING = "restarting"
-    STOPPED = "stopped"
-
-
-class RolloutState(StrEnum):
-    """What the rollout worker is doing."""
-
-    STARTING = "starting"
-    WAITING = "waiting"
-    """Running, and without weights yet."""
-    SERVING = "serving"
-    RESTARTING = "restarting"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -366,7 +332,13 @@ class Disagreement:
     outputs: Annotated[
         float | None,
         Metric("output_disagreement", "Mean Jensen-Shannon distance to the latest partners, 0..1."),
-        Figure("Disagreement", ".3f", "headline", "parameters: {parameters_share:percent}"),
+        Figure(
+            "Disagreement",
+            ".3f",
+            "headline",
+            "parameters: {parameters_share:percent}",
+            unless="overview",
+        ),
     ] = None
     """Compares predictions on a fixed probe; a rise precedes spikes of the loss."""
     parameters: Annotated[
@@ -399,6 +371,15 @@ class Status:
     page_url: str | None = None
     progress: Sequence[Progress] = ()
     files: Files = field(default_factory=Files)
+    completion: whole_run.Completion | None = None
+    access: whole_run.Access | None = None
+    orders: Sequence[whole_run.Order] | None = None
+    """The owner's last orders, newest first; None in a run that takes none."""
+    learning_rates: whole_run.LearningRates | None = None
+    defences: whole_run.Defences | None = None
+    """None unless the run is robust."""
+    overview: whole_run.Overview | None = None
+    """Only the first peer has one."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()
@@ -438,7 +419,7 @@ class Status:
     """None in a run whose merges come as soon as they are due."""
     fragments: Sequence[Fragment] = ()
     members: Sequence[Member] = ()
-    """This node included."""
+    """This node included, but no observer."""
     traffic: Traffic = field(default_factory=Traffic)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     refusals: Annotated[
@@ -468,7 +449,7 @@ class Status:
             "lost_total": self.tokens.lost_total,
             "adds_up": self.tokens.adds_up,
         }
-        return document
+        return document | dict.fromkeys(LEARNER_SECTIONS if self.overview else ())
 
 
 def snapshot(section: type[_T], source: object, **values: object) -> _T:

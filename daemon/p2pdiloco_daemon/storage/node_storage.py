@@ -81,6 +81,8 @@ class Merge:
     payload: bytes
     digest: str
     state: FragmentState
+    norm: float = 0.0
+    discounted: int = 0
 
 
 @dataclass(slots=True)
@@ -204,13 +206,20 @@ class NodeStorage:
         if round_ := self._rounds.get(round_id):  # else it ended meanwhile
             round_.pulled[peer] = delta
 
+    def pulled(self, round_id: RoundId) -> Mapping[PeerId, EncodedVector]:
+        return self._rounds[round_id].pulled
+
     async def aggregate(
         self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None
     ) -> Prepared:
         """Merges what was taken in from `parts` into one contribution with their summed counters.
         It is kept until the round is dropped."""
         round_, p = self._rounds[round_id], round_id.fragment
-        payload = await self.compute(self.replica.aggregate, p, round_.weighted(parts), density)
+        if self.replica.is_robust:
+            deltas, merge = [round_.pulled[x.peer] for x in parts], self.replica.merge_robustly
+            payload = (await self.compute(merge, p, deltas, parts, density)).payload
+        else:
+            payload = await self.compute(self.replica.aggregate, p, round_.weighted(parts), density)
         steps, tokens = sum(part.steps for part in parts), sum(part.tokens for part in parts)
         round_.aggregate = Prepared(round_id, payload, steps, tokens)
         return round_.aggregate
@@ -220,26 +229,40 @@ class NodeStorage:
         return round_.aggregate if round_ else None
 
     async def merge(
-        self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None
+        self,
+        round_id: RoundId,
+        parts: Sequence[Contributor],
+        density: float | None = None,
+        norm_limit: float = 0.0,
+        rate: float | None = None,
     ) -> Merge:
         """Merges what was taken in from `parts`, weighted by their counters, and applies it.
         A sparse result is cut to `density`, by default the `merge_density` of the spec's."""
-        round_, period = self._rounds[round_id], period_of(parts)
+        round_ = self._rounds[round_id]
         weighted = round_.weighted(parts)
-        round_.merge = await self.compute(self._merge, round_id, weighted, period, density)
+        round_.merge = await self.compute(
+            self._merge, round_id, weighted, parts, density, norm_limit, rate
+        )
         return round_.merge
 
     def _merge(
         self,
         round_id: RoundId,
-        parts: Sequence[tuple[EncodedVector, float]],
-        period_steps: int,
+        weighted: Sequence[tuple[EncodedVector, float]],
+        parts: Sequence[Contributor],
         density: float | None,
+        norm_limit: float,
+        rate: float | None,
     ) -> Merge:
-        payload = self.replica.merge(round_id.fragment, parts, density)
         p, version = round_id.fragment, round_id.version
-        state = self.replica.apply(p, version, payload, period_steps)
-        return Merge(payload, payload_digest(payload), state)
+        if self.replica.is_robust:
+            deltas = [delta for delta, _ in weighted]
+            merged = self.replica.merge_robustly(p, deltas, parts, density, norm_limit)
+            payload, norm, discounted = merged.payload, merged.norm, merged.discounted
+        else:
+            payload, norm, discounted = self.replica.merge(p, weighted, density), 0.0, 0
+        state = self.replica.apply(p, version, payload, period_of(parts), rate)
+        return Merge(payload, payload_digest(payload), state, norm, discounted)
 
     def drop_round(self, round_id: RoundId) -> None:
         self._rounds.pop(round_id, None)

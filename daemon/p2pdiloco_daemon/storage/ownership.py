@@ -18,9 +18,13 @@ from p2pdiloco_bootstrap.identity import verify_with_key
 MARKER = ".p2pdiloco"
 """An empty file that is created before anything else, so that a crash leaves nothing unmarked."""
 
-_FILES = ("inner.safetensors", "join.json", "listen.json", "node.json", "peers.json", "run.spec")
+_FILES = (
+    *("inner.safetensors", "join.json", "listen.json", "node.json", "peers.json", "run.spec"),
+    *("certificate.bin", "orders.log"),
+)
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)
-RESERVED_NAMES = ("lock", "fragments", "genesis", "run-files", *_FILES, *TEMPORARY_NAMES)
+_FOLDERS = ("fragments", "genesis", "run-files", "first-peer")
+RESERVED_NAMES = ("lock", *_FOLDERS, *_FILES, *TEMPORARY_NAMES)
 """Key files are not listed: one that exists is read and never replaced."""
 
 

@@ -26,7 +26,9 @@ from p2pdiloco.optim.merge import MergeRule, Sliceable, norm, norm_of_parts
 from p2pdiloco.optim.merge import Vector as Vector
 from p2pdiloco.optim.merge_payload import merge_density, merge_payload
 from p2pdiloco.optim.outer import OuterStep, outer_step
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.optim.robust_merge import RobustMerge, robust_merge
+from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.storage.scratch import Scratch, pieces
 
@@ -107,6 +109,7 @@ class Replica:
         density: float = DENSITY_DEFAULT,
         error_decay: float = 1.0,
         error_lookahead: float = 0.0,
+        is_robust: bool = False,
     ) -> None:
         """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
         outer gradient, which is normal for rollouts with equal rewards and a fault elsewhere."""
@@ -114,6 +117,7 @@ class Replica:
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
         self.is_sparse = wire == "sparse"
+        self.is_robust = is_robust
         self.scratch = Scratch()
         self._outer_learning_rate = outer_learning_rate
         self._outer_momentum = outer_momentum
@@ -226,6 +230,20 @@ class Replica:
             return payload
         return encode_parts((p * factor for p in merged.pieces()), size, self._wire, density)
 
+    def merge_robustly(
+        self,
+        fragment: int,
+        deltas: Sequence[EncodedVector],
+        parts: Sequence[Contributor],
+        density: float | None,
+        norm_limit: float = 0.0,
+    ) -> RobustMerge:
+        """Like `aggregate`, but bounds the parts and also keeps `norm_limit`, unless that is 0."""
+        limit, base = norm_limit or math.inf, self._newest(fragment)
+        limit = min(limit, OFFERED_SHARE_MAX * self._norm_limit(base, limit / OFFERED_SHARE_MAX))
+        layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
+        return robust_merge(deltas, parts, layout, self._merge_rule, self._wire, density, limit)
+
     def _merged(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float
     ) -> bytes:
@@ -237,37 +255,52 @@ class Replica:
         return _clamped(wanted or merge_density(self._density, num_parts))
 
     def apply(
-        self, fragment: int, version: int, payload: Buffer, period_steps: int | None = None
+        self,
+        fragment: int,
+        version: int,
+        payload: Buffer,
+        period_steps: int | None = None,
+        rate: float | None = None,
     ) -> FragmentState:
         """Returns the state after a merge, for the caller to `put`. A paced run needs the record's
         `period_steps`. Raises like `_base` for version - 1, and PayloadError if the payload is
         malformed, exceeds the norm limit, or leads to values that are not finite."""
-        return self._apply_to(self._base(fragment, version - 1), payload, period_steps)
+        return self._apply_to(self._base(fragment, version - 1), payload, period_steps, rate)
 
     def follow(self, record: Record, payload: Buffer) -> FragmentState:
         """Like `apply`, for a merge that has its record. The record's digest proves the result
         right, so the base is hashed only if something is wrong."""
         base, state = self._held_at(record.fragment, record.version - 1), None
+        rate = amendment_of(record.amendment).outer_learning_rate
+        declared = record.norm if self.is_robust else None
         try:
             with np.errstate(over="ignore", invalid="ignore"):
-                state = self._apply_to(base, payload, record.period_steps)
+                state = self._apply_to(base, payload, record.period_steps, rate, declared)
         finally:
             if state is None or state.digest != record.state_digest:
                 verify_digest(base)
         return state
 
     def _apply_to(
-        self, base: FragmentState, payload: Buffer, period_steps: int | None
+        self,
+        base: FragmentState,
+        payload: Buffer,
+        period_steps: int | None,
+        rate: float | None,
+        declared_norm: float | None = None,
     ) -> FragmentState:
         fragment, version = base.fragment, base.version + 1
         delta = EncodedVector(payload, base.anchor.size, self._wire)
         length = norm_of_parts(delta.sent_values())
         self._check_norm(length / 2, base)  # quantizing twice may lengthen it
+        if declared_norm is not None and not math.isclose(length, declared_norm, rel_tol=1e-5):
+            raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
+        rate = self._outer_learning_rate if rate is None else rate
         if not self.stores_momentum:
-            parts = _descended(base.anchor, delta, np.float32(self._outer_learning_rate))
+            parts = _descended(base.anchor, delta, np.float32(rate))
             anchor = self.scratch.collect(parts, base.anchor.size)
             return make_state(fragment, version, anchor, NO_MOMENTUM)
-        step = self._outer_step(period_steps)
+        step = self._outer_step(period_steps, rate)
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
         inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
@@ -278,8 +311,8 @@ class Replica:
             new_anchor[:], new_momentum[:] = stepped
         return make_state(fragment, version, anchor, momentum)
 
-    def _outer_step(self, period_steps: int | None) -> OuterStep:
-        rate, momentum = self._outer_learning_rate, self._outer_momentum
+    def _outer_step(self, period_steps: int | None, rate: float) -> OuterStep:
+        momentum = self._outer_momentum
         if self._paced_inner_steps is None:
             return OuterStep.usual(rate, momentum)
         assert period_steps is not None, "in a paced run every merge has its period"
@@ -355,6 +388,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         density=spec.sync.density,
         error_decay=spec.sync.error_decay,
         error_lookahead=spec.sync.error_lookahead,
+        is_robust=spec.security.robust,
     )
 
 

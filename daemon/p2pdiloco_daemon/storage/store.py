@@ -109,7 +109,7 @@ class Store:
         UserError if another daemon has the directory, StoreError if it cannot be written.
         """
         assert snapshot_every >= 1 and max_snapshots >= 1
-        self._directory = directory
+        self.directory = directory
         self._snapshot_every = snapshot_every
         self._max_snapshots = max_snapshots
         self._fragments = [directory / "fragments" / f"{p:04d}" for p in range(num_fragments)]
@@ -130,9 +130,9 @@ class Store:
             raise
 
     def _prepare_folders(self) -> None:
-        with disk_access(self._directory):
+        with disk_access(self.directory):
             for name in TEMPORARY_NAMES:
-                (self._directory / name).unlink(missing_ok=True)
+                (self.directory / name).unlink(missing_ok=True)
             for folder in self._fragments:
                 folder.mkdir(parents=True, exist_ok=True)
                 for path in folder.iterdir():
@@ -295,7 +295,7 @@ class Store:
 
     def _json_path(self, name: str) -> Path:
         assert name.isidentifier(), name
-        return self._directory / f"{name}.json"
+        return self.directory / f"{name}.json"
 
     def _path(self, fragment: int, version: int, kind: str) -> Path:
         return versioned(self._fragments[fragment], version, kind)

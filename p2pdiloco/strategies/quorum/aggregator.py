@@ -41,6 +41,7 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
         opened=node.now,
         gather_deadline=node.now + node.gather_s(),
         upstream=sender,
+        is_final=node.is_ending,
     )
     rounds.invite(register, group)
 
@@ -56,7 +57,8 @@ def aggregated(node: QuorumState, event: events.GroupMerged) -> None:
     members = group_record.pack_members(tokens, group.parent)
     signed = group_record.bytes_to_sign(node.config.run_id, group.parent, steps, members)
     record = group_record.GroupRecord(members, node.signer.sign(signed))
-    group.result = ContributionReady(
+    report = ContributionReady(
         group.id, group.opening, steps, record.tokens, event.num_bytes, node.step_s, group=record
     )
+    group.result = contributor.attested(node, report, group.parent, event.payload_digest)
     node.send(group.upstream, group.result)

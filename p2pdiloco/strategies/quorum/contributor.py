@@ -6,13 +6,16 @@ A fragment has at most one offer, for the newest round that asked:
     learner receives the next version
 """
 
+from dataclasses import replace
+
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import DropContribution, PrepareContribution
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.learner import LEARNER_DIED, mark_stopped
 from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.merge_limits import attest
 from p2pdiloco.protocol.register import Offer
 from p2pdiloco.protocol.wire import ContributionReady, RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import election
@@ -39,7 +42,8 @@ def round_opened(
     if reason:
         decline(node, sender, round_id, reason)
         return None
-    if offer and offer.round == round_id:
+    is_same_base = offer and (offer.parent == message.parent or not node.config.is_robust)
+    if offer and offer.round == round_id and is_same_base:
         is_repeated = (offer.synchronizer, offer.opening) == (sender, message.opening)
         if is_repeated or not offer.report:
             offer.synchronizer, offer.opening = sender, message.opening
@@ -47,7 +51,7 @@ def round_opened(
     register.fence = round_id.fence
     if offer:
         node.do(DropContribution(register.index))
-    register.offer = Offer(round_id, sender, message.opening)
+    register.offer = Offer(round_id, sender, message.opening, parent=message.parent)
     prepare_if_possible(node, register)
     return None
 
@@ -72,7 +76,7 @@ def reason_not_to_join(
     if not node.ready or chain is None:
         return "not taking part at the moment"
     if not node.cooled_down(sender):
-        return "cooling down after wrong bytes"
+        return "taken to be faulty" if sender in node.named else "cooling down after wrong bytes"
     if register.distrusted:
         return "its own state is being replaced"
     if round_id.version <= chain.version:
@@ -96,6 +100,8 @@ def _reason_not_to_offer(
     leader = message.upstream if message.upstream and node.config.adaptive else sender
     if offer and offer.synchronizer != sender and _stands(node, offer, leader, round_id):
         return f"already in {offer.round} of {offer.synchronizer[-8:]}"
+    if node.is_closed(register):
+        return "the fragment has had its last merge"
     if not node.learner_alive:
         return "the learner is not running"
     if node.is_slow and register.installed != register.version:
@@ -107,7 +113,7 @@ def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) 
     """Whether our offer to another synchronizer stands. Only the elected peer may take it over,
     even in the same round: two peers may open it while their views still differ."""
     due = offer.round.version == round_id.version and node.is_alive(offer.synchronizer)
-    return due and not node.is_turn_of(sender, round_id)
+    return due and offer.synchronizer not in node.named and not node.is_turn_of(sender, round_id)
 
 
 def decline(node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str) -> None:
@@ -123,6 +129,9 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     """A learner that has not received the round's base yet receives it first."""
     offer = register.offer
     if offer and not offer.preparing and register.installed == offer.round.version - 1:
+        if node.is_ending and not register.steps:
+            failed(node, events.ContributionFailed(offer.round, NO_NEW_STEP))
+            return
         offer.preparing = True
         density = node.density(register.index)
         node.do(PrepareContribution(offer.round, node.config.blocks, node.is_slow, density))
@@ -135,10 +144,22 @@ def prepared(node: QuorumState, event: events.ContributionPrepared) -> Contribut
     if not offer or offer.round != event.round:
         return None
     register.offered_for = event.round.version
-    offer.report = ContributionReady(
+    report = ContributionReady(
         event.round, offer.opening, event.steps, event.tokens, event.num_bytes, node.step_s
     )
+    offer.report = attested(node, report, offer.parent, event.payload_digest)
     return offer.report
+
+
+def attested(
+    node: QuorumState, report: ContributionReady, parent: str, payload_digest: str
+) -> ContributionReady:
+    """Signs the report if the run is robust."""
+    if not node.config.is_robust:
+        return report
+    part, run_id = Contributor(node.me, report.tokens, report.steps), node.config.run_id
+    attestation = attest(node.signer, run_id, parent, part, payload_digest, report.num_bytes)
+    return replace(report, attestation=attestation)
 
 
 def failed(node: QuorumState, event: events.ContributionFailed) -> None:
@@ -211,8 +232,9 @@ def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: i
     for version in range(first, last + 1):
         node.ledger.revise(register.index, version, 0)
     lost = node.ledger.totals().lost.get(BRANCH, 0) - before
+    why = "rolled back" if register.void_from else "another lineage has more merged tokens"
     node.note(
-        f"fragment {register.index}: another lineage has more merged tokens; "
+        f"fragment {register.index}: {why}; "
         f"{last - first + 1} of our versions and {lost} tokens are lost"
     )
 

@@ -5,9 +5,10 @@ replica that diverged.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, verdicts
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learner import hand_over
@@ -24,14 +25,20 @@ from p2pdiloco.protocol.register import PendingCatchUp
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import contributor
+from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
+from p2pdiloco.strategies.quorum.records import line_of, remember
+from p2pdiloco.strategies.quorum.rollback import Rollbacks, sound_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
-from p2pdiloco.strategies.quorum.synchronizer import Synchronizer, line_of, remember
+from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 from p2pdiloco.strategies.quorum.transfer import adopted_chain, plan_catch_up
+from p2pdiloco.strategies.quorum.validation import check_new
 
 NEWS_S = 1.0
 """In a large swarm, a node waits this long for an announced record before it asks for it."""
 MAKER_NEWS_S = 8.0
 """It waits longer if the synchronizer announced it, whose uplink should serve only a few."""
+AUDITED_LAG = 3
+"""Of the merges that a node replays, it may audit this many newest ones."""
 
 
 class Follower(StateFetcher):
@@ -40,6 +47,13 @@ class Follower(StateFetcher):
     def __init__(self, node: QuorumState, synchronizer: Synchronizer):
         super().__init__(node)
         self.synchronizer = synchronizer
+        self.rollbacks = Rollbacks(node, self._replace_lineage)
+        self.auditor = Auditor(node, self.rollbacks.review_all)
+
+    def _replace_lineage(self, register: QuorumRegister) -> None:
+        self._distrust(register)
+        register.asked = None
+        self.ask(register, self.node.sealed_by or self.node.me)
 
     # ---------------------------------------------------------------- learning of newer versions
 
@@ -50,7 +64,9 @@ class Follower(StateFetcher):
             return  # gossip brings each record several times: its signature is looked at once
         check_record(record, node.config.run_id, node.signer)
         check_groups(record, node.signer)
-        if record.digest == register.disbelieved or not node.may_ask(sender):
+        check_new(self.auditor, register.chain, [record])
+        is_false = record.digest == register.disbelieved or record.synchronizer in node.proofs
+        if is_false or not node.may_ask(sender):
             node.refuse("a record of a peer that was of no use")
             return
         if register.chain is None:
@@ -84,6 +100,8 @@ class Follower(StateFetcher):
         return not self.node.config.adaptive and self.node.membership.tells_all(self.node.now)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        self.auditor.heartbeat(sender, heartbeat)
+        self.rollbacks.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
             if not register.gains_from_head(head):
                 continue
@@ -118,18 +136,24 @@ class Follower(StateFetcher):
                 register.index,
                 lambda record: check_record(record, node.config.run_id, node.signer),
             )
+            check_new(self.auditor, register.chain, event.records)
         except PeerError as error:
             node.refuse(str(error), event.peer)
             return
+        if self._forked(register, event.records):
+            self._fetch(register, event.peer, max(0, register.version - RECORDS_KEPT))
+        elif (records := sound_part(node, register, event.peer, event.records)) is None:
+            self.back_off(register, event.peer, "its lineage may not be followed")
+        else:
+            self._plan(register, replace(event, records=records))
+
+    def _plan(self, register: QuorumRegister, event: events.RecordsFetched) -> None:
+        node = self.node
         try:
-            if self._forked(register, event.records):
-                deeper = max(0, register.version - RECORDS_KEPT)
-                self._fetch(register, event.peer, deeper)
-                return
             plan = plan_catch_up(
-                register.chain,
+                None if register.void_from else register.chain,
                 event.records,
-                event.snapshots,
+                self._credible(register, event),
                 node.config.genesis_digests[register.index],
                 register.index,
                 replay=self.may_replay(register),
@@ -145,6 +169,15 @@ class Follower(StateFetcher):
             self.back_off(register, event.peer, "its lineage has a record that is wrong")
         else:
             self._start_catch_up(register, plan[0], plan[1], event.peer, event.records)
+
+    def _credible(
+        self, register: QuorumRegister, event: events.RecordsFetched
+    ) -> Sequence[events.SnapshotInfo]:
+        """A synchronizer's own snapshot cannot settle a doubt about its merge."""
+        doubted = next((r for r in event.records if r.digest == register.doubted), None)
+        if self.node.config.is_robust and doubted and doubted.synchronizer == event.peer:
+            return [each for each in event.snapshots if each.version < doubted.version]
+        return event.snapshots
 
     @staticmethod
     def _forked(register: QuorumRegister, records: Sequence[Record]) -> bool:
@@ -178,6 +211,7 @@ class Follower(StateFetcher):
             vouching=tuple(vouching),
             records=records,
             donors=self._donors(register, source, target),
+            rolls_back=register.void_from is not None,
         )
         register.pursuit = PendingCatchUp(catch_up, lineage, source)
         self.synchronizer.give_up(register, "a newer version is being fetched")
@@ -218,6 +252,8 @@ class Follower(StateFetcher):
             node.idle.forgive(event.record.synchronizer)
             if pursuit.is_news:
                 self.synchronizer.announcer.announce(event.record, pursuit.source)
+            if pursuit.catch_up.snapshot is None and pursuit.target - event.version < AUDITED_LAG:
+                self.auditor.merge_applied(register, event.record)
         register.failures = 0
         if event.version == pursuit.target:
             register.pursuit = None
@@ -233,11 +269,12 @@ class Follower(StateFetcher):
         register.chain = adopted_chain(before, pursuit.lineage, version, genesis)
         if register.distrusted:
             register.distrusted, register.mended_at = False, node.now
-        if before and pursuit.lineage:
-            first = _first_lost(before, pursuit.lineage)
+        if before and (pursuit.lineage or register.void_from):
+            first = _first_lost(before, pursuit.lineage) if pursuit.lineage else before.base + 1
             if first <= before.version:
                 register.fence = (0, 0)  # of a lineage that is followed no more
                 contributor.branch_lost(node, register, first, before.version)
+        register.void_from = None
         contributor.lineage_changed(node, register)
         contributor.version_reached(node, register)
 
@@ -245,6 +282,8 @@ class Follower(StateFetcher):
         register = self.node.registers[event.fragment]
         if event.diverged and register.pursuit:
             self._diverged(register, register.pursuit)
+        elif register.pursuit and register.pursuit.is_news and not register.failures:
+            self.auditor.audit(register.pursuit.catch_up.records[0])  # it may be invalid
         super().catch_up_failed(event)
 
     def _distrust(self, register: QuorumRegister) -> None:
@@ -259,6 +298,9 @@ class Follower(StateFetcher):
         if record.digest == register.doubted and not register.distrusted:
             register.disbelieved = record.digest
             node.refuse("a record of a state that its merge does not lead to", record.synchronizer)
+            if node.config.is_robust:  # every follower finds this by itself
+                flaw = "its payload does not lead to its state"
+                verdicts.name(node, record.synchronizer, accusation_of(record, flaw))
         else:
             register.doubted = record.digest
             node.refuse("this node's own state had diverged")

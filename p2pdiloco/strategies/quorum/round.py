@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
+from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.orders import Order
 from p2pdiloco.protocol.wire import ContributionReady, GroupOpened, RoundOpened
 
 GATHER_MIN_S = 20.0
@@ -59,6 +61,23 @@ class Round:
     upstream: PeerId | None = None
     """In the round of one group: the synchronizer, which gets the `result`."""
     result: ContributionReady | None = None
+    is_final: bool = False
+    """Whether it takes in the last work of the run, and so waits for everybody."""
+    density: float | None = None
+    amendment: Order | None = None
+    """This and `density` are set when the merge begins."""
+
+    @property
+    def parts(self) -> tuple[Contributor, ...]:
+        """What was pulled and not left out."""
+        return tuple(
+            Contributor(peer, got.tokens, got.steps, self.reports[peer].attestation)
+            for peer, got in sorted(self.pulled.items())
+        )
+
+    def leave_out(self, peer: PeerId, reason: str) -> None:
+        del self.pulled[peer]
+        self.refused[peer] = reason
 
     def invitation(self, peer: PeerId) -> RoundOpened | GroupOpened:
         if self.groups:

@@ -30,6 +30,8 @@ SYNCS_KEPT = 9
 """The plan rests on the median of this many sync times, which a failed round does not move."""
 STALLED_STEPS, STALLED_MIN_S = 10, 5.0
 """A learner that has finished no step for so long counts as slow, whatever its step time."""
+DRAIN_GATHERINGS = 10
+"""Steps that no round could merge in this many timeouts do not hold up the end of the run."""
 
 QuorumRegister = Register[Round]
 
@@ -92,7 +94,7 @@ class QuorumState(CoreState):
     @property
     def is_slow(self) -> bool:
         """Whether rounds take this learner's last snapshot instead of waiting for its next."""
-        if self.plan is None:
+        if self.plan is None or self.is_ending:
             return False
         is_stalled = self.now - self.stepped_at > max(STALLED_MIN_S, STALLED_STEPS * self.step_s)
         return is_stalled or self.step_s > self.plan.slow_step_s
@@ -110,8 +112,35 @@ class QuorumState(CoreState):
     def is_eligible(self, peer: PeerId) -> bool:
         """Whether the peer is alive, has not timed out lately, and has no strike in force."""
         if peer == self.me:
-            return True
+            return peer not in self.named
         return self.is_alive(peer) and self.idle.over(peer, self.now) and self.cooled_down(peer)
+
+    def may_contribute(self, peer: PeerId) -> bool:
+        """A member that is named without proof is still invited, to be screened again."""
+        return self.strikes.over(peer, self.now) and peer not in self.proofs
+
+    def is_closed(self, register: QuorumRegister) -> bool:
+        """Whether the fragment has had the last merge of the run."""
+        head = register.chain.head if register.chain else None
+        return self.is_ending and bool(self.sealed_by or (head and head.is_final))
+
+    def has_last_work(
+        self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
+    ) -> bool:
+        """At the end of the run: whether some learner has steps that a merge should take in."""
+        if self.ending_since is None or self.is_closed(register):
+            return False
+        is_late = self.now > self.ending_since + DRAIN_GATHERINGS * self.gather_s()
+        return not is_late and any(steps for steps, _, _ in self._learners(register, ready))
+
+    def _all_have_stopped(
+        self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
+    ) -> bool:
+        """Whether every member could answer a last round, or has had the time to."""
+        assert self.ending_since is not None
+        p, version = register.index, register.version
+        stopped = all(h.is_ending and h.heads[p].version == version for _, h in ready)
+        return stopped or self.now > self.ending_since + self.gather_s()
 
     def renew(self, beats: bool) -> bool:
         """Applies membership changes to the election, and returns whether there were any.
@@ -204,6 +233,8 @@ class QuorumState(CoreState):
 
     def is_due(self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]) -> bool:
         """Whether the period is over, and no request for time defers the round."""
+        if self.is_ending:
+            return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
         if self.plan and not self.config.times.slack_steps:
             paces = [(steps, step_s) for steps, _, step_s in self._learners(register, ready)]
             return self.plan.is_due(register.index, register.version, paces)

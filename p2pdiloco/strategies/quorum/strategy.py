@@ -1,4 +1,4 @@
-"""Routes events and messages to a node's roles: contributor, aggregator, synchronizer, follower."""
+"""Routes events and messages to a node's roles in quorum merges."""
 
 from collections.abc import Sequence
 
@@ -11,6 +11,7 @@ from p2pdiloco.protocol.state import Lease
 from p2pdiloco.protocol.wire import (
     Committed,
     ContributionReady,
+    Disputed,
     GroupOpened,
     Heartbeat,
     Message,
@@ -43,6 +44,18 @@ class QuorumStrategy(Strategy):
         deadlines.append(self.synchronizer.announcer.deadline)
         return min((d for d in deadlines if d is not None), default=None)
 
+    @property
+    def is_drained(self) -> bool:
+        state = self.state
+        ready = state.membership.ready(state.now)
+        return not self.fetcher.auditor.is_busy and not any(
+            (r.round and not r.round.upstream) or state.has_last_work(r, ready)
+            for r in state.registers
+        )
+
+    def ledger_restored(self) -> None:
+        self.fetcher.rollbacks.resume()
+
     def before_event(self) -> None:
         self._beats = self.heartbeats.is_due
         self._renewed = self.state.renew(self._beats)
@@ -57,6 +70,7 @@ class QuorumStrategy(Strategy):
     def poll(self, beats: bool) -> None:
         if beats:
             self._beat()
+        self.fetcher.rollbacks.poll(beats)
         self.synchronizer.poll()
         self.synchronizer.announcer.poll()
 
@@ -87,6 +101,10 @@ class QuorumStrategy(Strategy):
                 aggregator.aggregated(state, event)
             case events.MergeFailed():
                 synchronizer.merge_failed(event)
+            case events.MergeAudited():
+                self.fetcher.auditor.audited(event)
+            case events.AuditFailed():
+                self.fetcher.auditor.failed(event)
             case events.RecordsFetched():
                 self.fetcher.records_fetched(event)
             case events.StateReached():
@@ -106,6 +124,9 @@ class QuorumStrategy(Strategy):
             case Committed(record):
                 state.check_fragment(record.fragment)
                 self.fetcher.committed(sender, record)
+            case Disputed(record):
+                state.check_fragment(record.fragment)
+                self.fetcher.auditor.disputed(sender, record)
             case RoundOpened(round_id):
                 state.check_fragment(round_id.fragment)
                 if report := contributor.round_opened(state, sender, message):

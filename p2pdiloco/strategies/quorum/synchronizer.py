@@ -7,7 +7,6 @@ synchronizer is opened again by the next attempt, and contributors still have th
 from collections.abc import Sequence
 from statistics import median_low
 
-from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import (
@@ -17,10 +16,11 @@ from p2pdiloco.protocol.actions import (
     MergeRound,
     PullContribution,
 )
-from p2pdiloco.protocol.group_record import COUNTER_LIMIT
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Contributor, Record, check_group, refusal
+from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.merge_limits import norm_limit_after
+from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.wire import (
     ContributionReady,
@@ -28,9 +28,10 @@ from p2pdiloco.protocol.wire import (
     RoundDeclined,
     RoundOpened,
 )
-from p2pdiloco.strategies.quorum import contributor, election
+from p2pdiloco.strategies.quorum import contributor, election, vetting
 from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.groups import Groups, draw_groups
+from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
 from p2pdiloco.strategies.quorum.round import PULL_MIN_S, Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
@@ -55,11 +56,8 @@ LATE_S = 3.0
 about the attempt, and we adopt the highest that any has seen."""
 GROUP_PATIENCE = 3
 """Aggregators get this many times as long as members, because each runs a whole round."""
-GROUP_REFUSALS_MAX = 8
-"""The record of a two-stage merge has room for no more."""
 PULL_BYTES_PER_S_MIN = 64e3
 """An adaptive round waits for payloads of the usual size at this rate, half a Mbit/s."""
-PROGRESS_MAX = 2**62
 
 
 class Synchronizer:
@@ -103,7 +101,7 @@ class Synchronizer:
             timeout_s = max(timeout_s, IMPATIENT_MIN_S * node.membership.slowness)
             timeout_s += 0.0 if node.syncs_s else FIRST_SYNC_S
         ready = node.membership.ready(node.now, WITNESSES_MAX)
-        may_merge = node.ready and not node.lacks_quorum
+        may_merge = node.ready and (node.is_ending or not node.lacks_quorum)
         for register in node.registers if node.ready else ():
             self._check_timeout(register, may_merge and node.is_due(register, ready), timeout_s)
         self.update_owned()
@@ -174,7 +172,7 @@ class Synchronizer:
             num_spaced = times.num_fragments
             self.last_launch = max(self.last_launch, node.launch_seen_at)
         floor_s = schedule.launch_floor_s(times, node.pace_s(), num_spaced)
-        if node.now < self.last_launch + floor_s:
+        if node.now < self.last_launch + floor_s and not node.is_ending:
             self.explanation = f"launches are at least {floor_s:.2f} s apart"
             return
         free = [
@@ -203,7 +201,7 @@ class Synchronizer:
         round_id = RoundId(register.index, chain.version + 1, term, attempt)
         groups = self._groups(round_id)
         invited = list(groups) or self._invited(register)
-        quorum = 1 if groups else node.times.quorum
+        quorum = 1 if groups or node.is_ending else node.times.quorum
         if len(invited) < quorum:
             self.explanation = f"quorum {quorum} needed, {len(invited)} could contribute"
             return
@@ -217,6 +215,7 @@ class Synchronizer:
             opened=node.now,
             gather_deadline=node.now + node.gather_s() * (GROUP_PATIENCE if groups else 1),
             groups=groups,
+            is_final=node.is_ending,
         )
         self.invite(register, round_)
 
@@ -240,7 +239,7 @@ class Synchronizer:
         if not node.config.adaptive or node.times.slack_steps or len(node.ready_peers) < most:
             return {}
         known = node.membership.members.values()
-        members = [m.peer for m in known if m.ready and not m.left and node.cooled_down(m.peer)]
+        members = [m.peer for m in known if m.ready and not m.left and node.may_contribute(m.peer)]
         reliable = {
             m.peer: m.uplink_mb_s
             for m, h in node.membership.ready(node.now)
@@ -256,9 +255,9 @@ class Synchronizer:
         if node.config.adaptive:
             others = node.ready_peers
         else:
-            voices = node.membership.ready(node.now, INVITED_FROM * node.config.contributors_max)
-            others = [m.peer for m, h in voices if h.heads[p][:2] == head]
-        others = [peer for peer in others if node.cooled_down(peer)]
+            voices = node.membership.voices(node.now, INVITED_FROM * node.config.contributors_max)
+            others = [m.peer for m, h in voices if h.ready and h.heads[p][:2] == head]
+        others = [peer for peer in others if node.may_contribute(peer)]
         mine = [node.me] if node.learner_alive and register.installed is not None else []
         room = node.config.contributors_max - len(mine)
         if len(others) > room:
@@ -273,24 +272,15 @@ class Synchronizer:
         if not round_ or (round_.id, round_.opening) != (report.round, report.opening):
             self.node.refuse("a report for no open round")
             return
-        self._check_report(round_, peer, report)
+        vetting.check_report(self.node, round_, peer, report)
         if round_.report(peer, report, self.node.now):
             quorum_s = self.node.now - round_.opened
             self.node.clocks.quorum_s.add(quorum_s)
             round_.grace_until = self._grace_until(round_, quorum_s)
 
-    def _check_report(self, round_: Round, peer: PeerId, report: ContributionReady) -> None:
-        if bool(report.group) != bool(round_.groups):
-            raise PeerError("a report for the other stage of the round")
-        if report.group:
-            part, node = Contributor(peer, report.tokens, report.steps), self.node
-            check_group(part, report.group, node.config.run_id, round_.parent, node.signer)
-        elif round_.upstream and max(report.tokens, report.steps) >= COUNTER_LIMIT:
-            raise PeerError("more tokens or steps than one round can have")
-
     def _grace_until(self, round_: Round, quorum_s: float) -> float:
         node = self.node
-        if node.config.blocks:
+        if node.config.blocks or round_.is_final:
             return round_.gather_deadline
         if node.plan:  # quorum_s stands for the time to encode, which differs between machines
             grace_s = node.plan.grace_s * (GROUP_PATIENCE if round_.groups else 1)
@@ -353,8 +343,7 @@ class Synchronizer:
         round_ = self.node.registers[event.round.fragment].round
         if round_ and round_.id == event.round:
             report = round_.reports.get(event.peer)
-            if report and (report.tokens, report.steps) != (event.tokens, event.steps):
-                reason = "other counters than it reported"
+            if report and (reason := vetting.mismatch(report, event)):
                 self.node.refuse(reason, event.peer)
                 round_.pull_failed(event.peer, reason)
             else:
@@ -373,6 +362,7 @@ class Synchronizer:
             return
         for peer in open_pulls:
             round_.pull_failed(peer, "its outer gradient did not arrive in time")
+        vetting.screen(self.node, round_)
         num = round_.num_members
         quorum = self._members_needed(register, round_) if round_.groups else round_.quorum
         if num < max(1, quorum):
@@ -381,8 +371,18 @@ class Synchronizer:
             self._fails(register, round_, f"{num} of {quorum} needed were pulled")
             return
         round_.stage = RoundStage.MERGING
-        merge = MergeGroup if round_.upstream else MergeRound
-        self.node.do(merge(round_.id, self._parts(round_), self.node.density(register.index, num)))
+        round_.density = self.node.density(register.index, num)
+        self.node.do(self._merge_action(register, round_))
+
+    def _merge_action(self, register: QuorumRegister, round_: Round) -> MergeGroup | MergeRound:
+        node, chain = self.node, register.chain
+        assert chain
+        if round_.upstream:
+            return MergeGroup(round_.id, round_.parts, round_.density)
+        round_.amendment = next_amendment(node, chain)
+        limit = norm_limit_after(chain.head) if node.config.is_robust else 0.0
+        rate = amendment_of(round_.amendment).outer_learning_rate
+        return MergeRound(round_.id, round_.parts, round_.density, limit, rate)
 
     def _members_needed(self, register: QuorumRegister, round_: Round) -> int:
         """Views of a large swarm differ, so another node may lead the same round with most members.
@@ -393,12 +393,6 @@ class Synchronizer:
         invited = sum(1 + len(members) for members in round_.groups.values())
         return max(node.times.quorum, invited // 2)
 
-    @staticmethod
-    def _parts(round_: Round) -> tuple[Contributor, ...]:
-        return tuple(
-            Contributor(peer, got.tokens, got.steps) for peer, got in sorted(round_.pulled.items())
-        )
-
     def merged(self, event: events.RoundMerged) -> None:
         node, register = self.node, self.node.registers[event.round.fragment]
         round_, chain = register.round, register.chain
@@ -407,26 +401,7 @@ class Synchronizer:
         if round_.upstream:  # the answer is for an earlier round of ours, with the same id
             return
         assert chain and chain.digest == round_.parent, "a round outlived its base"
-        parts = self._parts(round_)
-        refused = tuple(refusal(p, r) for p, r in sorted(round_.refused.items()))
-        record = Record(
-            run_id=node.config.run_id,
-            fragment=register.index,
-            version=round_.id.version,
-            parent=chain.digest,
-            payload_digest=event.payload_digest,
-            payload_bytes=event.payload_bytes,
-            state_digest=event.state_digest,
-            contributors=parts,
-            refused=refused[: GROUP_REFUSALS_MAX if round_.groups else CONTRIBUTORS_MAX],
-            term=round_.id.term,
-            attempt=round_.id.attempt,
-            tokens_total=chain.tokens_total + sum(part.tokens for part in parts),
-            reason=sentence(round_.reason),
-            synchronizer=node.me,
-            progress=_progress(node, chain.head, round_) if node.config.follows_progress else 0,
-            groups=tuple(filter(None, (round_.reports[part.peer].group for part in parts))),
-        ).signed(node.signer)
+        record = record_of(node, chain, round_, event)
         register.round = None
         node.clocks.sync_s.add(node.now - round_.closed)
         self._commit(register, record, node.now - round_.opened)
@@ -475,40 +450,3 @@ class Synchronizer:
             )
         )
         self.node.note(f"{round_.id} is given up: {reason}")
-
-
-def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:
-    """The run advances by the steps of the learner that sets the pace. The planned period bounds a
-    false claim, and stands in where groups report only sums."""
-    period = node.times.inner_steps
-    if not round_.groups:
-        claimed = schedule.self_weighted_median([got.steps for got in round_.pulled.values()])
-        period = min(int(claimed), 2 * period)
-    return min(PROGRESS_MAX, (head.progress if head else 0) + period)
-
-
-def remember(node: QuorumState, record: Record, duration_s: float | None) -> None:
-    """Puts a committed round on the page."""
-    contributors = tuple(c.peer for c in record.contributors)
-    node.rounds.append(
-        RoundOutcome(
-            record.fragment,
-            record.version,
-            record.term,
-            record.attempt,
-            record.synchronizer,
-            contributors,
-            "merged",
-            record.reason,
-            node.now,
-            duration_s,
-        )
-    )
-
-
-def line_of(record: Record) -> str:
-    """A merge in one line, for the log."""
-    return (
-        f"fragment {record.fragment} v{record.version}: {record.num_members} merged by "
-        f"{record.synchronizer[-8:]} (term {record.term}.{record.attempt}): {record.reason}"
-    )

@@ -18,7 +18,7 @@ from p2pdiloco_daemon.status import metrics, view
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.figures import UNITS, Figure, Metric, declared, render
 from tests.daemon.status.test_app import next_event
-from tests.daemon.status.test_view import samples, status
+from tests.daemon.status.test_view import OVERVIEW, samples, status
 
 BROWSER = (
     "chromium --headless --no-sandbox --disable-gpu --disable-quic --no-first-run --dump-dom "
@@ -51,18 +51,18 @@ def rows(shown: view.Status) -> dict[str, view.JsonObject]:
     return {row["label"]: row for card in cards.values() for row in card}
 
 
-async def first_event() -> view.JsonObject:
+async def first_event(shown: view.Status = EXTENDED) -> view.JsonObject:
     async with (
-        serving_page(build_app(lambda: EXTENDED), 0) as url,
+        serving_page(build_app(lambda: shown), 0) as url,
         aiohttp.ClientSession(url) as session,
         session.get("/api/events") as response,
     ):
         return (await next_event(response))[1]
 
 
-async def drawn_page(profile: Path) -> str:
+async def drawn_page(profile: Path, shown: view.Status = EXTENDED) -> str:
     """The script draws an event as it loads, so that the browser need not wait for the stream."""
-    event = json.dumps(await first_event())
+    event = json.dumps(await first_event(shown))
 
     @web.middleware
     async def draw_at_once(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -71,7 +71,7 @@ async def drawn_page(profile: Path) -> str:
             response.text += f"connection.close(); connection.heard({event});"
         return response
 
-    app = build_app(lambda: EXTENDED)
+    app = build_app(lambda: shown)
     app.middlewares.append(draw_at_once)
     async with serving_page(app, 0) as url:
         browser = [*BROWSER.split(), f"--user-data-dir={profile}", url]
@@ -97,7 +97,8 @@ def test_a_browser_draws_a_new_figure_and_text_stays_text(tmp_path: Path) -> Non
 
 
 def test_every_note_names_fields_that_exist() -> None:
-    shown = rows(status()) | rows(replace(status(), learning=None))
+    shown = rows(replace(status(), overview=OVERVIEW)) | rows(status())
+    shown |= rows(replace(status(), learning=None))
     for _, figure in declared(view.Status, Figure):
         assert not figure.note or shown[figure.label]["note"] != figure.fallback
 
@@ -128,5 +129,8 @@ def test_durations_take_the_unit_that_fits() -> None:
 def test_the_command_reads_a_node_of_the_first_release() -> None:
     document = replace(status(), learning=None).to_json()
     del document["files"], document["progress"], document["held_out_per_token_curve"]
+    for key in ("completion", "access", "orders", "learning_rates", "defences", "overview"):
+        del document[key]
+    del document["members"][0]["invite_name"]
     del document["learner"]["fit"], document["learner"]["held_out_loss_per_token"]
     assert "held out      2.600 nats per byte" in command.summary(document)

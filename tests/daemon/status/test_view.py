@@ -10,7 +10,7 @@ import re
 import pytest
 
 from p2pdiloco_daemon.curve import Curve
-from p2pdiloco_daemon.status import metrics, view
+from p2pdiloco_daemon.status import metrics, view, whole_run
 
 HOSTILE = '</script><img src=x onerror=alert(1)>"\\\n\u202ename\ud800'
 
@@ -69,7 +69,23 @@ tokens.rejected.late tokens.rejected_total tokens.unit
 traffic.by_kind.merge.received_bytes traffic.by_kind.merge.sent_bytes
 traffic.received_bytes traffic.sent_bytes traffic.upload_limit_bytes_per_s
 uptime_s
+access.addresses[] access.members_only access.refusals.revoked access.words
+completion.end_tokens completion.export_command completion.left_s completion.percent
+completion.tokens_merged completion.tokens_per_s completion.words
+defences.audits.right defences.named[].is_self defences.named[].num_accusers defences.named[].peer
+defences.named[].proof defences.named[].reason defences.named[].words defences.words
+learning_rates.inner learning_rates.muon learning_rates.outer learning_rates.source
+members[].invite_name orders[].issued_at orders[].kind orders[].number orders[].words overview
 """
+OVERVIEW_KEYS = """
+accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].name accounts[].peer
+accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
+evaluation.loss evaluation.problem num_accounts tokens_per_s
+"""
+OVERVIEW = whole_run.Overview(
+    evaluation=whole_run.Evaluation(loss=2.0, best_loss=2.0, best_tokens=70, curve=[(70, 2.0)]),
+    accounts=[whole_run.Account(peer="peer-b", name="birch")],
+)
 
 SAMPLE_LINE = re.compile(
     r"(?P<name>[a-z_][a-z0-9_]*)"
@@ -166,6 +182,28 @@ def status(name: str = "birch") -> view.Status:
         ),
         tokens=view.TokenLedger(
             processed=100, merged=70, pending=20, rejected={"late": 7}, lost={"crash": 3}
+        ),
+        completion=whole_run.Completion(
+            tokens_merged=70, end_tokens=140, percent=50, tokens_per_s=7, left_s=10, words="50 %"
+        ),
+        access=whole_run.Access(
+            members_only=True, words="Members only.", addresses=[name], refusals={"revoked": 1}
+        ),
+        orders=[whole_run.Order(number=1, issued_at=0, kind="revoke", words=name)],
+        learning_rates=whole_run.LearningRates(inner=0.003, muon=0.01, outer=0.5, source="spec"),
+        defences=whole_run.Defences(
+            named=[
+                whole_run.NamedMember(
+                    peer="peer-c",
+                    is_self=False,
+                    reason=name,
+                    num_accusers=2,
+                    proof=None,
+                    words=name,
+                )
+            ],
+            audits={"right": 1},
+            words="1 right",
         ),
         merges_total=12,
         first_merge_s=31.0,
@@ -264,6 +302,8 @@ def samples(text: str) -> dict[str, float]:
 
 def test_the_names_in_the_document_are_the_documented_ones() -> None:
     assert sorted(key_paths(status().to_json())) == sorted(DOCUMENTED_KEYS.split())
+    first_peer = dataclasses.replace(status(), overview=OVERVIEW).to_json()
+    assert key_paths(first_peer["overview"]) == set(OVERVIEW_KEYS.split())
 
 
 def test_the_document_is_plain_json() -> None:

@@ -4,7 +4,7 @@ import {
   whole, NONE, count, byId, el, withAttributes, fill, setText,
 } from "./text.js";
 
-const MARGIN = { left: 56, right: 14, top: 10, bottom: 40 };
+const MARGIN = { left: 56, right: 20, top: 10, bottom: 40 };
 
 const LOSS_CHART = {
   title: "Loss",
@@ -13,8 +13,19 @@ const LOSS_CHART = {
   heldOut: "held out",
   unit: "nats per token",
   over: "inner steps of this node",
+  at: (x) => `at step ${whole.format(x)}`,
+  empty: "The curve begins with the first steps.",
+};
+const RUN_CHART = {
+  ...LOSS_CHART,
+  title: "Loss of the merged model",
+  training: null,
+  over: "tokens merged",
+  at: (x) => `at ${whole.format(x)} tokens`,
+  empty: "Two evaluations are needed.",
 };
 const REWARD_CHART = {
+  ...LOSS_CHART,
   title: "Reward",
   why: "Higher is better: how well the tasks are done that this node learns from, 1 at best.",
   training: null,
@@ -43,11 +54,12 @@ export const chart = {
 
   show(status) {
     const known = (points) => points.filter(([, value]) => value !== null);
-    this.words = status.learning ? REWARD_CHART : LOSS_CHART;
+    const evaluation = status.overview?.evaluation;
+    this.words = evaluation ? RUN_CHART : status.learning ? REWARD_CHART : LOSS_CHART;
     setText("chart-title", this.words.title);
-    setText("chart-why", this.words.why);
+    setText("chart-why", evaluation?.problem || this.words.why);
     this.training = status.learning ? [] : known(status.loss_curve);
-    this.heldOut = known(status.learning ? status.reward_curve : status.held_out_per_token_curve);
+    this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     this.draw();
   },
 
@@ -85,7 +97,7 @@ export const chart = {
     const all = [...this.training, ...this.heldOut];
     if (all.length < 2) {
       this.scale = null;
-      fill(this.svg, [label(width / 2, height / 2, "middle", "The curve begins with the first steps.")]);
+      fill(this.svg, [label(width / 2, height / 2, "middle", this.words.empty)]);
       return;
     }
     this.scale = scaleFor(all, width, height);
@@ -112,11 +124,11 @@ export const chart = {
       .filter(([, name]) => name);
     fill(this.legend, [
       ...named.map(([className, name, point]) => el("span", className, el("i", ""), text(name, point))),
-      el("span", "at", this.cursor === null ? "latest" : `at step ${whole.format(this.cursor)}`),
+      el("span", "at", this.cursor === null ? "latest" : this.words.at(this.cursor)),
     ]);
     this.svg.setAttribute("aria-label",
       `${this.words.title} over ${this.words.over}. ${named.map(([, name, p]) => text(name, p)).join(", ")}`
-      + `${this.cursor === null ? "" : ` at step ${this.cursor}`}.`);
+      + `${this.cursor === null ? "" : ` ${this.words.at(this.cursor)}`}.`);
   },
 
   drawCursor(height) {
@@ -144,7 +156,7 @@ export const apart = {
   },
 
   show(status) {
-    const told = status.disagreement;
+    const told = status.overview ? null : status.disagreement;
     byId("apart-card").hidden = told === null;
     this.points = (told ? told.curve : []).filter(([, value]) => value !== null);
     setText("apart-sum", told && told.outputs !== null ? told.outputs.toFixed(3) : "");

@@ -20,6 +20,9 @@ const STATES = {
   isolated: "Isolated, training locally",
   paused: "Paused",
   settled: "Settled",
+  following: "Following",
+  finishing: "Finishing",
+  finished: "Finished",
   stopping: "Stopping",
   error: "Needs attention",
 };
@@ -48,20 +51,35 @@ const FATES = [
 // --------------------------------------------------------------------------------------- pieces
 
 function drawHero(status) {
-  byId("hero").dataset.state = status.state;
-  setText("state", STATES[status.state] || status.state);
+  const state = isNamed(status, status.peer_id) && status.state === "training" ? "error" : status.state;
+  byId("hero").dataset.state = state;
+  setText("state", STATES[state] || state);
   setText("sentence", status.sentence);
   const advice = ADVICE[status.state];
   byId("advice").hidden = !advice;
   setText("advice", advice || "");
+  const command = status.completion?.export_command;
+  byId("export").hidden = !command;
+  setText("export-command", command || "");
+  fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "",
+    el("b", "", member.words), el("div", "", remedy(status, member)))));
   fill(byId("problems"), problems(status).map((text) => el("li", "", text)));
-  document.title = `${STATES[status.state] || status.state} · ${clean(status.run.name)}`;
+  document.title = `${STATES[state] || state} · ${clean(status.run.name)}`;
 }
 
-function drawProgress({ progress }) {
-  fill(byId("progress"), progress.map(({ what, words, percent }) => el("li", "",
+const isNamed = (status, peer) => Boolean(status.defences?.named.some((member) => member.peer === peer));
+
+function remedy(status, member) {
+  if (member.is_self) return "Check this machine’s data, hardware and installation, and tell the run’s owner.";
+  const isSafeToPaste = /^\w+$/.test(member.peer);
+  return status.overview && status.access.members_only && isSafeToPaste ? `To remove it: p2pdiloco revoke ${member.peer}` : "";
+}
+
+function drawProgress({ progress, completion }) {
+  const run = completion ? [{ ...completion, what: "The run", hasBar: completion.percent !== null }] : [];
+  fill(byId("progress"), [...run, ...progress].map(({ what, words, percent, hasBar = true }) => el("li", "",
     el("span", "", what), el("span", "soft", words),
-    withAttributes(el("progress", ""), { "max": 100, "aria-label": what, ...(percent === null ? {} : { value: percent }) }))));
+    hasBar && withAttributes(el("progress", ""), { "max": 100, "aria-label": what, ...(percent === null ? {} : { value: percent }) }))));
 }
 
 /** Draws the figures that the node has formatted for a card, followed by `extra` ones. */
@@ -90,14 +108,14 @@ function drawSetup(status) {
 function problems(status) {
   const { learner, checkpoint, tokens, rollouts } = status;
   const found = [];
-  const learnerIsDown = ["restarting", "stopped"].includes(learner.state) || status.state === "error";
-  if (learner.last_error && learnerIsDown) found.push(`Learner: ${learner.last_error}`);
+  const learnerIsDown = ["restarting", "stopped"].includes(learner?.state) || status.state === "error";
+  if (learner?.last_error && learnerIsDown) found.push(`Learner: ${learner.last_error}`);
   if (rollouts && rollouts.last_error && rollouts.state !== "serving") {
     found.push(`Rollouts: ${rollouts.last_error}`);
   }
   if (status.files.problem) found.push(status.files.problem);
   if (checkpoint.error) found.push(`Checkpoint not saved, training goes on: ${checkpoint.error}`);
-  if (!tokens.adds_up) found.push("The token ledger does not add up. Please report this as a bug.");
+  if (tokens && !tokens.adds_up) found.push("The token ledger does not add up. Please report this as a bug.");
   return found;
 }
 
@@ -121,36 +139,87 @@ function drawMembers(status) {
   setText("members-sum", silent ? `${here}, ${count(silent)} silent` : here);
   const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${clean(m.name)} ${m.peer}`;
   const sorted = [...status.members].sort((a, b) => (order(a) < order(b) ? -1 : 1));
-  const rows = sorted.map(memberRow);
+  const rows = sorted.map((member) => memberRow(member, isNamed(status, member.peer)));
   const unlisted = status.num_members - sorted.length;
   if (unlisted > 0) rows.push(el("li", "empty", `and ${count(unlisted)} more`));
   if (!sorted.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
   fill(byId("members"), rows);
 }
 
-function memberRow(member) {
-  const [tone, standing] = memberStanding(member);
+function memberRow(member, isFaulty) {
+  const [tone, standing] = isFaulty ? ["bad", "faulty"] : memberStanding(member);
   const speed = !member.alive || member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} tokens/s`;
   const heard = member.is_self || member.last_heard_s === null ? "" : ` · heard ${ago(member.last_heard_s)}`;
-  const role = member.role === "bootstrap" ? "bootstrap · " : "";
   const row = el("li", member.alive ? "" : "away",
     el("span", "name",
       el("bdi", "", clean(member.name) || shortPeer(member.peer)),
       member.is_self && el("span", "tag", "this node"),
       member.is_synchronizer && el("span", "tag accent", "synchronizer")),
     el("span", "right", el("span", `tag ${tone}`, standing)),
-    el("span", "soft", `${role}${shortPeer(member.peer)}${heard}`),
+    el("span", "soft", `${origin(member)}${heard}`),
     el("span", "right soft", speed));
   return withAttributes(row, { title: member.peer });
 }
 
+function origin({ peer, invite_name: invite }) {
+  return invite ? `${shortPeer(peer)} · invite ${clean(invite)}` : shortPeer(peer);
+}
+
 function memberStanding(member) {
   if (!member.alive) return ["", "silent"];
-  if (member.role === "bootstrap") return ["", "helping"];
   if (!member.ready) return ["warn", "not ready"];
   if (member.versions_behind === null) return ["", "unknown"];
   if (member.versions_behind > 0) return ["warn", `${count(member.versions_behind)} behind`];
   return ["good", "in sync"];
+}
+
+function drawAccounts(status) {
+  const { accounts = [], num_accounts: known = 0 } = status.overview || {};
+  byId("accounts-card").hidden = !known;
+  setText("accounts-sum", `${known > accounts.length ? `${accounts.length} of ` : ""}${plural(known, "member")}`);
+  fill(byId("accounts"), accounts.map((account) => withAttributes(el("li", "",
+    el("span", "name",
+      el("bdi", "", clean(account.name) || shortPeer(account.peer)),
+      account.is_revoked && el("span", "tag warn", "revoked"),
+      isNamed(status, account.peer) && el("span", "tag bad", "faulty")),
+    el("span", "right", whole.format(account.tokens_merged)),
+    el("span", "soft", origin(account)),
+    el("span", "right soft", account.last_seen_s === null ? "" : `seen ${ago(account.last_seen_s)}`)), { title: account.peer })));
+}
+
+function drawAccess(status) {
+  const { access, defences } = status;
+  byId("access-card").hidden = !access;
+  byId("open").hidden = !access || access.members_only;
+  if (!access) return;
+  setText("open", access.words);
+  setText("access-why", access.words);
+  setText("access-sum", access.members_only ? "members only" : "open");
+  byId("access-sum").className = `sum ${access.members_only ? "good" : "warn"}`;
+  const [address] = access.addresses;
+  fill(byId("via"), address
+    ? [el("p", "soft", "A newcomer can join through this node:"), el("code", "command", `p2pdiloco join INVITE --via ${address}`)]
+    : [el("p", "soft", "This node knows no address at which a newcomer could reach it.")]);
+  const refused = [
+    ...Object.entries(access.refusals).map(([reason, n]) => [`not admitted: ${reason}`, n]),
+    ...Object.entries(status.refusals),
+  ].sort(([, a], [, b]) => b - a);
+  drawCard(status, "checks", [
+    { label: "Audits of merges", text: defences ? defences.words : "off in this run", tone: defences?.audits.false ? "bad" : "" },
+    { label: "Refused from others", text: count(refused.reduce((sum, [, n]) => sum + n, 0)) },
+  ]);
+  byId("refusals").hidden = !refused.length;
+  fill(byId("refusals"), refused.map(([reason, n]) => el("li", "soft", el("bdi", "", reason), el("b", "", count(n)))));
+}
+
+function drawOrders(status) {
+  byId("orders-card").hidden = !status.figures.rates;
+  drawCard(status, "rates");
+  const when = (s) => new Date(1000 * s).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
+  const rows = (status.orders || []).map((order) => el("li", "",
+    el("div", "soft", `Order ${order.number} · ${when(order.issued_at)}`), el("div", "", order.words)));
+  const none = status.orders ? "The owner has given no orders." : "This run takes no orders.";
+  fill(byId("orders"), rows.length ? rows : [el("li", "empty", none)]);
 }
 
 function damageOf(fragment) {
@@ -215,6 +284,9 @@ function drawPacing(status) {
 
 function drawLedger(status) {
   const { tokens } = status;
+  byId("ledger-card").hidden = !tokens;
+  byId("rounds-card").className = tokens ? "card wide" : "card full";
+  if (!tokens) return;
   const amounts = {
     merged: tokens.merged, pending: tokens.pending, rejected: tokens.rejected_total, lost: tokens.lost_total,
   };
@@ -300,15 +372,6 @@ function rate(direction, traffic) {
   return `${bytes((traffic[direction] - first[direction]) / Math.max(seconds, 0.5))}/s now`;
 }
 
-function drawMachine(status) {
-  const refused = Object.entries(status.refusals);
-  drawCard(status, "machine", [{
-    label: "Refused from others",
-    text: count(refused.reduce((sum, [, n]) => sum + n, 0)),
-    title: refused.map(([reason, n]) => `${n}: ${reason}`).join("\n"),
-  }]);
-}
-
 function drawEvents(status) {
   const rows = status.events.map((event) => (
     el("li", "", el("span", "soft", ago(event.seconds_ago)), el("span", "", event.text))));
@@ -334,6 +397,9 @@ function draw(status) {
   chart.show(status);
   apart.show(status);
   drawMembers(status);
+  drawAccounts(status);
+  drawAccess(status);
+  drawOrders(status);
   drawFragments(status);
   drawRounds(status);
   byId("plan-card").hidden = !status.figures.plan;
@@ -343,7 +409,7 @@ function draw(status) {
   drawRollouts(status);
   drawDispatching(status);
   drawTraffic(status);
-  drawMachine(status);
+  drawCard(status, "machine");
   drawEvents(status);
 }
 

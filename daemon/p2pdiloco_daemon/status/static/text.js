@@ -84,7 +84,7 @@ export function clean(text) {
   return visible.length > 60 ? `${visible.slice(0, 60)}…` : visible;
 }
 
-export const shortPeer = (peer) => `…${peer.slice(-6)}`;
+export const shortPeer = (peer) => `…${peer.slice(-8)}`;
 
 export function namer(members) {
   const names = new Map(members.map((m) => [m.peer, clean(m.name)]));

@@ -9,12 +9,15 @@ from p2pdiloco.strategies.quorum.contributor import NO_NEW_STEP
 from p2pdiloco_bootstrap.peer_api import Contribution
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.shell import Expected, Shell, reason_of
+from p2pdiloco_daemon.storage.replica import Buffer, payload_digest
 from p2pdiloco_daemon.strategies.base import StrategyHandlers
+from p2pdiloco_daemon.strategies.quorum.screening import Screener
 
 
 class QuorumHandlers(StrategyHandlers):
-    def __init__(self, shell: Shell) -> None:
+    def __init__(self, shell: Shell, screener: Screener | None = None) -> None:
         super().__init__(shell)
+        self._screener = screener
         self._snapshots: dict[int, actions.PrepareContribution] = {}
         self._num_installs: Counter[int] = Counter()
 
@@ -31,6 +34,9 @@ class QuorumHandlers(StrategyHandlers):
                 self._shell.start(self._merge(action), f"merge {action.round}")
             case actions.MergeGroup():
                 self._shell.start(self._merge_group(action), f"merge a group of {action.round}")
+            case actions.ScreenContributions():
+                assert self._screener, "a robust run needs a screener"
+                self._screener.start(action, self._storage.pulled(action.round))
             case actions.DropRound(round_id):
                 self._storage.drop_round(round_id)
             case actions.CommitRecord(record):
@@ -80,6 +86,9 @@ class QuorumHandlers(StrategyHandlers):
             num_bytes = await self._storage.prepare(
                 round_id, taken.values, *counters, action.density
             )
+            own = self._storage.contribution(round_id)
+            assert own
+            digest = await self._digest(own.payload)
             if self._shell.node.state.config.keep_in_flight:
                 if num_installs != self._num_installs[taken.fragment]:
                     raise P2PDilocoError("the fragment was installed anew in the meantime")
@@ -88,7 +97,13 @@ class QuorumHandlers(StrategyHandlers):
             self._shell.report_damage(error)
             self._shell.post(events.ContributionFailed(round_id, str(error)))
         else:
-            self._shell.post(events.ContributionPrepared(round_id, *counters, num_bytes))
+            self._shell.post(events.ContributionPrepared(round_id, *counters, num_bytes, digest))
+
+    async def _digest(self, payload: Buffer) -> str:
+        """Only robust runs attest to their contributions."""
+        if not self._storage.replica.is_robust:
+            return ""
+        return await self._storage.compute(payload_digest, payload)
 
     async def _pull(self, round_id: RoundId, peer: PeerId) -> None:
         try:
@@ -100,7 +115,11 @@ class QuorumHandlers(StrategyHandlers):
             self._shell.report_damage(error)
             self._shell.post(events.PullFailed(round_id, peer, reason_of(error)))
         else:
-            self._shell.post(events.ContributionPulled(round_id, peer, got.steps, got.tokens))
+            digest = await self._digest(got.payload)
+            size = len(got.payload) if digest else 0
+            self._shell.post(
+                events.ContributionPulled(round_id, peer, got.steps, got.tokens, digest, size)
+            )
 
     async def _contribution(self, round_id: RoundId, peer: PeerId) -> Contribution:
         """Our own does not go over the network."""
@@ -124,17 +143,29 @@ class QuorumHandlers(StrategyHandlers):
         except P2PDilocoError as error:
             self._shell.post(events.MergeFailed(action.round, str(error)))
         else:
-            self._shell.post(events.GroupMerged(action.round, len(merged.payload)))
+            digest = await self._digest(merged.payload)
+            self._shell.post(events.GroupMerged(action.round, len(merged.payload), digest))
 
     async def _merge(self, action: actions.MergeRound) -> None:
         try:
-            merge = await self._storage.merge(action.round, action.parts, action.density)
+            merge = await self._storage.merge(
+                action.round,
+                action.parts,
+                action.density,
+                action.norm_limit,
+                action.outer_learning_rate,
+            )
         except P2PDilocoError as error:
             self._shell.report_damage(error)
             self._shell.post(events.MergeFailed(action.round, str(error)))
         else:
             self._shell.post(
                 events.RoundMerged(
-                    action.round, merge.digest, len(merge.payload), merge.state.digest
+                    action.round,
+                    merge.digest,
+                    len(merge.payload),
+                    merge.state.digest,
+                    merge.norm,
+                    merge.discounted,
                 )
             )

@@ -1,0 +1,164 @@
+"""The composition root of the first peer.
+
+    network -> page and observer, if it follows the merges -> peer API -> members file -> invite
+
+Leaving is the reverse of the reading order.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
+from p2pdiloco_bootstrap.discovery import Discovery
+from p2pdiloco_bootstrap.host import Host, HostOptions
+from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX, make_invite
+from p2pdiloco_bootstrap.peer_api import add_files, exchange_application
+from p2pdiloco_bootstrap.serving import Traffic
+from p2pdiloco_daemon.board import StatusBoard
+from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_daemon.first_peer import messages
+from p2pdiloco_daemon.first_peer.clerk import Clerk
+from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
+from p2pdiloco_daemon.first_peer.courier import carry_orders
+from p2pdiloco_daemon.first_peer.member_book import MemberBook
+from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
+from p2pdiloco_daemon.first_peer.room import require_room_to_follow
+from p2pdiloco_daemon.network import running_network
+from p2pdiloco_daemon.signals import stop_signals
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.order_file import load_orders
+
+
+async def run_first_peer(options: FirstPeerOptions) -> None:
+    """Runs until one of `stop_signals`. Raises NetworkError if p2pd does not stay."""
+    with stop_signals(options.supervisor_fd) as stop:
+        await _until(stop, _serve(options))
+
+
+async def _until(event: asyncio.Event, work: Coroutine[None, None, None]) -> None:
+    """Cancels endless work at the event, and waits for it. A single error is raised unwrapped."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            working = tasks.create_task(work, name="first peer")
+            await event.wait()
+            working.cancel()
+    except ExceptionGroup as group:
+        error: Exception = group
+        while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        raise error from error.__cause__
+
+
+async def _serve(options: FirstPeerOptions) -> None:
+    """Runs until it is cancelled, or the network has ended for good."""
+    ended = asyncio.Event()
+    async with AsyncExitStack() as stack:
+        reason, observer = _why_not_following(options), None
+        peer = await stack.enter_async_context(_first_peer(options, ended))
+        if reason:
+            duties = messages.not_following(reason)
+        else:
+            peer.board.page_url = page_url = await _open_page(peer, stack)
+            observer = await stack.enter_async_context(running_observer(peer))
+            duties = messages.following(options, page_url, observer.why_unscored)
+        is_serving, clerk = asyncio.Event(), Clerk(peer, observer)
+        work = partial(_on_the_network, peer, observer, is_serving)
+        await stack.enter_async_context(peer.network.working(work))
+        await _until(ended, _attend(peer, clerk, duties, is_serving))
+
+
+async def _attend(
+    peer: FirstPeer, clerk: Clerk, duties: list[str], is_serving: asyncio.Event
+) -> None:
+    await is_serving.wait()
+    await clerk.write()
+    options, addresses = peer.options, peer.book.run.addresses
+    invite = await asyncio.to_thread(_invite, options, addresses)
+    options.say(messages.welcome(options, invite, addresses, duties))
+    await clerk.run()
+
+
+def _invite(options: FirstPeerOptions, addresses: tuple[str, ...]) -> str:
+    expires_at = time.time() + messages.INVITE_DAYS * 86400
+    return make_invite(options.owner, options.signed.run_id, addresses, expires_at)
+
+
+def _why_not_following(options: FirstPeerOptions) -> str | None:
+    if not options.signed.spec.takes_orders:
+        return "the run is open to members of earlier releases, which know no observer"
+    if not options.follows:
+        return "it was started with --no-follow"
+    try:
+        require_room_to_follow(options.signed.spec, options.directory)
+    except UserError as error:
+        return str(error)
+    return None
+
+
+@asynccontextmanager
+async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncIterator[FirstPeer]:
+    signed, directory, (host, port) = options.signed, options.directory, options.listen
+    started, traffic = asyncio.get_running_loop().time(), Traffic()
+    node_dir = NodeDirectory(directory, signed.run_id, signed.owner, bootstraps=())
+    identity = Identity.load_or_create(directory / PEER_KEY)
+    book = MemberBook(read_members(directory))
+    orders = load_orders(directory, signed.run_id, signed.owner)
+    host_options = HostOptions(
+        identity_path=directory / PEER_KEY,
+        listen=(host, port or node_dir.listen_port(host)),  # invites name it, so it must stay
+        reachability="public",
+        announced=options.announced,
+    )
+    async with running_network(lambda: host_options, on_end=ended.set) as network:
+        yield FirstPeer(
+            options=options,
+            node_dir=node_dir,
+            identity=identity,
+            network=network,
+            exchange=Exchange(network.session, traffic),
+            traffic=traffic,
+            board=StatusBoard(node_dir, identity.peer_id, started, traffic, is_observer=True),
+            book=book,
+            orders=orders if signed.spec.takes_orders else None,
+        )
+
+
+async def _open_page(peer: FirstPeer, stack: AsyncExitStack) -> str:
+    *preferred, last = peer.options.status_ports
+    for port in preferred:
+        with suppress(UserError):  # the welcome names the port that was taken instead
+            return await stack.enter_async_context(serving_page(build_app(peer.board.read), port))
+    return await stack.enter_async_context(serving_page(build_app(peer.board.read), last))
+
+
+async def _on_the_network(
+    peer: FirstPeer, observer: Observer | None, is_serving: asyncio.Event, host: Host
+) -> None:
+    """As long as this host lives: serves what is held, and stays announced."""
+    options, signed = peer.options, peer.options.signed
+    paths = {p: genesis_path(options.directory, p) for p in range(signed.spec.sync.num_fragments)}
+    genesis = GenesisContent(signed, paths)
+    app = observer.application(genesis) if observer else exchange_application(genesis, peer.traffic)
+    add_files(app, options.files, peer.traffic)
+    async with host.serving(app):
+        addresses = tuple((await host.addresses())[:BOOTSTRAPS_MAX])
+        peer.book.update_run(peer=host.peer_id, addresses=addresses, page_url=peer.board.page_url)
+        is_serving.set()
+        await (observer.discover(host) if observer else _stay_announced(peer, host))
+
+
+async def _stay_announced(peer: FirstPeer, host: Host) -> None:
+    discovery = Discovery(host, peer.node_dir.run_id)
+    host.consult(discovery)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(discovery.keep_announced((BOOTSTRAP_ROLE,)), name="announcing")
+        if peer.orders:
+            tasks.create_task(carry_orders(peer, discovery, peer.orders), name="orders")

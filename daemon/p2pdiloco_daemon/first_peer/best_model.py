@@ -1,0 +1,79 @@
+"""The merged model with the lowest held-out loss so far.
+
+Weights and score are one sealed file, so a crash or a reader never sees one without the other.
+All calls block.
+"""
+
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from pydantic import BaseModel
+
+from p2pdiloco.errors import StoreError
+from p2pdiloco_daemon.first_peer.directory import FOLDER
+from p2pdiloco_daemon.storage.files import (
+    disk_access,
+    logging_store_errors,
+    read_body,
+    read_head,
+    seal,
+    write_whole,
+)
+from p2pdiloco_daemon.storage.replica import Vector, payload_digest
+from p2pdiloco_daemon.storage.scratch import pieces
+
+
+class ScoredModel(BaseModel, frozen=True):
+    versions: tuple[int, ...]
+    digests: tuple[str, ...]
+    """The state digest of each fragment."""
+    tokens: int
+    loss: float
+    """In nats per token."""
+
+
+def best_path(directory: Path) -> Path:
+    return directory / FOLDER / "best.model"
+
+
+def write_best(directory: Path, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
+    """Raises StoreError if the disk fails; the earlier model is then kept."""
+    hasher = hashlib.blake2b(digest_size=32)
+    for anchor in anchors:
+        for piece in pieces(anchor):
+            hasher.update(piece.data)
+    body = [anchor.data.cast("B") for anchor in anchors]
+    head = seal(0, 0, scored.model_dump_json().encode(), body, hasher.hexdigest())
+    write_whole(best_path(directory), head, body)
+
+
+def remove_best(directory: Path) -> None:
+    with disk_access(directory):
+        best_path(directory).unlink(missing_ok=True)
+
+
+def describe_best(directory: Path) -> ScoredModel | None:
+    """Returns None if no model is kept, and warns as well if the file is damaged."""
+    if best_path(directory).exists():
+        with logging_store_errors():
+            return ScoredModel.model_validate_json(read_head(best_path(directory), 0, 0).record)
+    return None
+
+
+def read_best(directory: Path, sizes: Sequence[int]) -> tuple[ScoredModel, list[Vector]]:
+    """Returns score and anchors. Raises StoreError if the file is missing or damaged."""
+    path = best_path(directory)
+    while True:
+        entry = read_head(path, 0, 0)
+        body = read_body(entry)
+        if body and payload_digest(body) == entry.digest and len(body) == 4 * sum(sizes):
+            anchors = split_anchors(np.frombuffer(body, np.float32), sizes)
+            return ScoredModel.model_validate_json(entry.record), anchors
+        if read_head(path, 0, 0) == entry:  # else a better model has just replaced it
+            raise StoreError(f"{path} is damaged; remove it, or export without --best")
+
+
+def split_anchors(values: Vector, sizes: Sequence[int]) -> list[Vector]:
+    return np.split(values, np.cumsum(sizes)[:-1])

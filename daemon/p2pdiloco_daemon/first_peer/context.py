@@ -1,0 +1,54 @@
+"""The options of a first peer, and the parts that it has whether or not it follows the merges."""
+
+import shlex
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.signed_spec import SignedSpec
+from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.serving import Traffic
+from p2pdiloco_daemon.board import StatusBoard
+from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_daemon.first_peer.member_book import MemberBook
+from p2pdiloco_daemon.network import Network
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FirstPeerOptions:
+    directory: Path
+    """The caller has locked it."""
+    signed: SignedSpec
+    owner: Identity
+    say: Callable[[str], None]
+    """Shows lines to the owner."""
+    listen: tuple[str, int]
+    files: Mapping[str, Path] = field(default_factory=dict)
+    """The run's files by SHA-256."""
+    announced: tuple[str, ...] = ()
+    """See `HostOptions.announced`."""
+    status_ports: tuple[int, ...] = (0,)
+    """The page takes the first one that is free."""
+    follows: bool = True
+    evaluates: bool = True
+    supervisor_fd: int | None = None
+    """See `stop_signals`."""
+
+    @property
+    def export_command(self) -> str:
+        return f"p2pdiloco export model --from {shlex.quote(str(self.directory.absolute()))}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FirstPeer:
+    options: FirstPeerOptions
+    node_dir: NodeDirectory
+    identity: Identity
+    network: Network
+    exchange: Exchange
+    traffic: Traffic
+    board: StatusBoard
+    book: MemberBook
+    orders: OrderLog | None

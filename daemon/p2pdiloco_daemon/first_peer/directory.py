@@ -1,0 +1,36 @@
+"""What the first peer keeps in its directory, beside the files of any node.
+
+DIR/first-peer/members.json   the run and its members, for the owner's commands
+DIR/first-peer/tally.json     the tokens of each member in the merges so far
+DIR/first-peer/scores.json    the held-out curve
+DIR/first-peer/best.model     the weights with the best score
+DIR/first-peer/tensorboard/   event files
+"""
+
+from pathlib import Path
+from typing import TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
+
+FOLDER = "first-peer"
+
+ModelT = TypeVar("ModelT", bound=BaseModel)
+
+
+def read_model(path: Path, kind: type[ModelT]) -> ModelT | None:
+    """Returns None if the file is missing, and warns as well if it is damaged."""
+    content = read_small(path) if path.exists() else None
+    try:
+        return None if content is None else kind.model_validate_json(content)
+    except ValidationError:
+        warn_skipped(path, "is damaged")
+        return None
+
+
+def write_model(path: Path, value: BaseModel) -> None:
+    """Writes atomically. Raises StoreError if the disk fails."""
+    with disk_access(path):
+        path.parent.mkdir(exist_ok=True)
+    write_whole(path, value.model_dump_json().encode(), ())

@@ -1,0 +1,145 @@
+"""Decides when the merged model is scored, and keeps the curve and the best model."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from p2pdiloco.node import Node
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.first_peer.best_model import (
+    ScoredModel,
+    describe_best,
+    remove_best,
+    write_best,
+)
+from p2pdiloco_daemon.first_peer.curves import CurveWriter
+from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.shell import Expected, reason_of
+from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
+from p2pdiloco_daemon.status.whole_run import Evaluation
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.replica import FragmentState, Vector
+
+DUTY_CYCLE = 0.05
+"""The share of the time during which the child runs, its start included."""
+PAUSE_MIN_S = 60.0
+"""The first score waits this long as well, so that a run's start has the machine to itself."""
+LOOK_S = 1.0
+
+Score = Callable[[Sequence[Vector]], Awaitable[float]]
+
+logger = logging.getLogger(__name__)
+
+
+class _Scores(BaseModel, frozen=True):
+    newest: ScoredModel | None = None
+    curve: tuple[tuple[int, float], ...] = ()
+
+    def followed_by(self, scored: ScoredModel) -> "_Scores":
+        """Drops points that a rollback has undone. A full curve is thinned where it is densest."""
+        curve = [point for point in self.curve if point[0] < scored.tokens]
+        curve.append((scored.tokens, scored.loss))
+        if len(curve) > CURVE_POINTS_MAX:
+            del curve[
+                min(range(1, len(curve) - 1), key=lambda i: curve[i + 1][0] - curve[i - 1][0])
+            ]
+        return _Scores(newest=scored, curve=tuple(curve))
+
+
+class Evaluator:
+    """The constructor reads the directory, and blocks."""
+
+    def __init__(
+        self, directory: Path, node: Node, storage: NodeStorage, curves: CurveWriter
+    ) -> None:
+        self.best = describe_best(directory)
+        self.problem: str | None = None
+        self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
+        self._path = directory / FOLDER / "scores.json"
+        self._scores = read_model(self._path, _Scores) or _Scores()
+        self._failed: tuple[str, ...] = ()
+        """The digests of the model that could not be scored last."""
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the model that is held has been scored, or the attempt has failed."""
+        states = self._unscored()
+        return not states or _digests(states) == self._failed
+
+    def status(self) -> Evaluation:
+        newest, best = self._scores.newest, self.best
+        return Evaluation(
+            loss=newest.loss if newest else None,
+            best_loss=best.loss if best else None,
+            best_tokens=best.tokens if best else None,
+            curve=self._scores.curve,
+            problem=self.problem,
+        )
+
+    async def run(self, score: Score) -> None:
+        """Scores new models within the duty cycle, and the final one at once."""
+        now = asyncio.get_running_loop().time
+        due_at = now() + PAUSE_MIN_S
+        while True:
+            await asyncio.sleep(LOOK_S)
+            self._drop_void_best()
+            is_final = self._node.condition is Condition.FINISHED and not self.is_up_to_date
+            if (states := self._unscored()) and (is_final or now() >= due_at):
+                started = now()
+                await self._evaluate(states, score)
+                due_at = max(now() + PAUSE_MIN_S, started + (now() - started) / DUTY_CYCLE)
+
+    def _unscored(self) -> list[FragmentState]:
+        """Returns the held states, if they are a whole merged model without a score."""
+        replica, newest = self._storage.replica, self._scores.newest
+        states = [state for p in replica.fragments if (state := replica.state(p.index))]
+        if len(states) < len(replica.fragments) or not any(state.version for state in states):
+            return []
+        return [] if self.best and newest and newest.digests == _digests(states) else states
+
+    async def _evaluate(self, states: Sequence[FragmentState], score: Score) -> None:
+        anchors, disk = [state.anchor for state in states], self._storage.disk
+        versions, digests = tuple(state.version for state in states), _digests(states)
+        tokens = self._node.strategy.tokens_merged
+        try:
+            loss = await score(anchors)
+            scored = ScoredModel(versions=versions, digests=digests, tokens=tokens, loss=loss)
+            if self._is_void(scored):
+                return
+            if self.best is None or loss < self.best.loss:
+                await disk.run(write_best, self._directory, scored, anchors)
+                self.best = scored
+        except Expected as error:
+            self._failed, self.problem = digests, f"the evaluation failed: {reason_of(error)}"
+            logger.warning("%s; it is tried again later", self.problem)
+            return
+        self._scores, self.problem = self._scores.followed_by(scored), None
+        disk.save("scores", write_model, self._path, self._scores)
+        disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss})
+        logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
+
+    def _drop_void_best(self) -> None:
+        if self.best and self._is_void(self.best):
+            logger.warning("the best model is dropped, because it may contain a false merge")
+            self.best = None
+            self._storage.disk.save("best model", remove_best, self._directory)
+
+    def _is_void(self, scored: ScoredModel) -> bool:
+        """Whether a merge was proved false, and the run has left this model's lineage."""
+        state = self._node.state
+        if not any(accusation.proof for accusation in state.named.values()):
+            return False
+        for register in state.registers:
+            chain, version = register.chain, scored.versions[register.index]
+            if chain and version > chain.base and not register.pursuit:
+                record = chain.record(version)
+                if record is None or record.state_digest != scored.digests[register.index]:
+                    return True
+        return False
+
+
+def _digests(states: Sequence[FragmentState]) -> tuple[str, ...]:
+    return tuple(state.digest for state in states)

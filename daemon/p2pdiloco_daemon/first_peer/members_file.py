@@ -1,0 +1,62 @@
+"""What the first peer knows of the run and its members, as a file for the owner's commands.
+
+Times are in seconds since 1970. Tokens are averaged over the fragments, so each counts once.
+"""
+
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
+
+WRITE_PERIOD_S = 2.0
+"""A running first peer rewrites the file this often."""
+
+
+class MemberEntry(BaseModel, frozen=True):
+    """A peer that was admitted, heard, merged or refused."""
+
+    peer: str
+    name: str = ""
+    """What the node calls itself."""
+    invite: str | None = None
+    """The public key of its invite, if it has shown its certificate to the first peer."""
+    invite_name: str = ""
+    admitted_at: float | None = None
+    last_seen: float | None = None
+    is_alive: bool = False
+    tokens_merged: int = 0
+    contributions_refused: int = 0
+    """How many merge records list it as refused."""
+    requests_refused: int = 0
+    """How many of its requests the first peer has turned away."""
+    accusation: str | None = None
+    """Why the swarm takes it to be faulty."""
+    num_orders: int = 0
+    """How many orders it held at its last heartbeat."""
+
+
+class MembersFile(BaseModel, frozen=True):
+    written_at: float = 0.0
+    peer: str = ""
+    """The first peer's id."""
+    addresses: tuple[str, ...] = ()
+    """The first peer's addresses, as an invite carries them."""
+    member_addresses: tuple[str, ...] = ()
+    """Addresses of members that were recently found, each with its peer id."""
+    page_url: str | None = None
+    versions: tuple[int, ...] = ()
+    """The newest version of each fragment; empty if the first peer does not follow the merges."""
+    tokens_merged: int = 0
+    num_orders: int = 0
+    is_finished: bool = False
+    members: tuple[MemberEntry, ...] = ()
+
+
+def read_members(directory: Path) -> MembersFile | None:
+    """Returns None if no first peer has written the file yet, or if it is damaged."""
+    return read_model(directory / FOLDER / "members.json", MembersFile)
+
+
+def write_members(directory: Path, members: MembersFile) -> None:
+    write_model(directory / FOLDER / "members.json", members)

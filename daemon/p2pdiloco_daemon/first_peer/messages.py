@@ -1,0 +1,62 @@
+"""What the first peer tells its owner at the start and at the end."""
+
+import shlex
+from collections.abc import Sequence
+
+from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
+from p2pdiloco_daemon.first_peer.curves import curves_path
+from p2pdiloco_daemon.preflight.report import sharing_of
+from p2pdiloco_daemon.status.whole_run import Evaluation
+
+INVITE_DAYS = 30
+"""How long an invite is good; `bootstrap` prints a new one at each start."""
+
+
+def welcome(
+    options: FirstPeerOptions, invite: str, addresses: Sequence[str], duties: Sequence[str]
+) -> str:
+    """The invite has a line of its own, for copying."""
+    spec = options.signed.spec
+    own = " --data FOLDER" if spec.data.source == "own" else ""
+    lines = [
+        f"run {spec.name}, id {options.signed.run_id}",
+        f"reached at {', '.join(addresses)}",
+        f"data: {sharing_of(spec)}",
+        *duties,
+        f"invite, good for {INVITE_DAYS} days; whoever has it can join:",
+        "",
+        invite,
+        "",
+        f"next: p2pdiloco join INVITE{own}, here in another terminal and on other machines",
+        "Ctrl-C stops this peer; nodes that have joined go on without it",
+    ]
+    return "\n".join(lines)
+
+
+def following(options: FirstPeerOptions, page_url: str, why_unscored: str | None) -> list[str]:
+    return [
+        f"the status page is at {page_url}",
+        f"curves: tensorboard --logdir {shlex.quote(str(curves_path(options.directory)))}",
+        f"this peer keeps the newest model, but no best one: {why_unscored}"
+        if why_unscored
+        else "this peer keeps the newest model, and the best one by held-out loss",
+    ]
+
+
+def not_following(reason: str) -> list[str]:
+    return [
+        f"this peer does not follow the merges: {reason}",
+        "for the status page and the model, use a member",
+    ]
+
+
+def farewell(options: FirstPeerOptions, tokens: int, how: str, scores: Evaluation) -> str:
+    loss = f" (held-out loss {scores.loss:.4f})" if scores.loss and not scores.problem else ""
+    lines = [
+        f"the run is finished after {tokens:,} tokens; {how}",
+        f"the final model{loss}: {options.export_command}",
+    ]
+    if scores.best_loss is not None and scores.best_tokens != tokens:
+        best = f"{scores.best_loss:.4f}, at {scores.best_tokens:,} tokens"
+        lines.append(f"the best model ({best}): {options.export_command} --best")
+    return "\n".join([*lines, "this peer serves late members until you press Ctrl-C"])

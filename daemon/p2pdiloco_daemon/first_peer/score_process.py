@@ -1,0 +1,37 @@
+"""The child that scores one model: its argument is the first peer's directory, its input a file of
+all anchors, and its last line of output the loss in nats per token as JSON."""
+
+import json
+import sys
+from pathlib import Path
+
+from p2pdiloco_daemon.children.background import work_in_background
+
+
+def score(directory: Path) -> float | None:
+    """Returns None if the run's task has no score."""
+    # imported late: this takes seconds, which should be spent at low priority too
+    import numpy as np
+
+    from p2pdiloco.models.run_model import set_weights
+    from p2pdiloco.optim.fragments import fragments_of
+    from p2pdiloco.run_files import RunFiles
+    from p2pdiloco.tasks import open_task
+    from p2pdiloco_daemon.first_peer.best_model import split_anchors
+    from p2pdiloco_daemon.genesis import read_signed_spec
+    from p2pdiloco_daemon.libraries import quiet_libraries
+
+    quiet_libraries()
+    signed = read_signed_spec(directory)
+    assert signed, "the first peer is running"
+    task = open_task(signed.spec, RunFiles.in_directory(directory))
+    model, values = task.model(), np.memmap(sys.stdin.buffer, np.float32, "r")
+    sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+    set_weights(model, task.spec, split_anchors(values, sizes))
+    found = task.score(model)
+    return found.nats_per_token if found else None
+
+
+if __name__ == "__main__":
+    work_in_background()
+    sys.stdout.write(f"\n{json.dumps(score(Path(sys.argv[1])))}\n")

@@ -1,0 +1,61 @@
+"""Measures the held-out loss of a model in a child process."""
+
+import asyncio
+import json
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.children.one_shot import output_of
+from p2pdiloco_daemon.first_peer.room import require_room_to_score
+from p2pdiloco_daemon.storage.replica import Vector
+from p2pdiloco_daemon.storage.scratch import pieces
+
+SCORE_TIMEOUT_S = 3600.0
+"""Enough for billions of parameters on one busy core."""
+
+
+def why_unscored(spec: RunSpec) -> str | None:
+    """Returns why no first peer can score this run's model, if that is so."""
+    if spec.rl:
+        return "an rl run has no held-out data; the members' pages show the reward"
+    if spec.data.source == "own":
+        return "the members keep their data to themselves; their pages show their held-out loss"
+    return None
+
+
+async def held_out_loss(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
+    """Returns nats per token. Raises UserError or OSError with the reason for a failure."""
+    await asyncio.to_thread(require_room_to_score, spec)
+    weights = await asyncio.to_thread(_unnamed_file, directory, anchors)
+    try:
+        async with asyncio.timeout(SCORE_TIMEOUT_S):
+            module = "p2pdiloco_daemon.first_peer.score_process"
+            output = await output_of(module, str(directory), given=weights)
+    except TimeoutError:
+        raise UserError(f"it took more than {SCORE_TIMEOUT_S:.0f} s") from None
+    except ChildProcessError as error:
+        raise UserError(str(error).splitlines()[-1]) from error
+    finally:
+        await asyncio.to_thread(weights.close)
+    loss: float | None = json.loads(output.splitlines()[-1])
+    if loss is None:
+        raise UserError("the run's task has no held-out score")
+    if not math.isfinite(loss):
+        raise UserError(f"its loss is {loss}")
+    return loss
+
+
+def _unnamed_file(directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:
+    file = TemporaryFile(dir=directory)  # noqa: SIM115  # the caller closes it
+    try:
+        file.writelines(piece.data for anchor in anchors for piece in pieces(anchor))
+        file.flush()
+    except OSError:
+        file.close()
+        raise
+    return file

@@ -1,0 +1,142 @@
+"""Builds the parts of the status that concern the whole run: its end, orders and defences."""
+
+from collections.abc import Callable, Mapping, Sequence
+from math import floor
+from typing import assert_never
+
+from p2pdiloco.node import Node
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.orders import Amendment, Finish, Revocation
+from p2pdiloco.protocol.state import Condition, CoreState
+from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.figures import UNITS, plural
+from p2pdiloco_daemon.status.merge_rate import MergeRate
+
+ORDERS_SHOWN = 20
+
+Label = Callable[[PeerId], str]
+"""Identifies a member to people."""
+
+
+def completion(
+    node: Node, rate: MergeRate, now: float, export_command: str
+) -> whole_run.Completion:
+    merged, end, speed = node.strategy.tokens_merged, node.state.end_tokens, rate.tokens_per_s(now)
+    is_finished = node.condition is Condition.FINISHED
+    percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
+    words = f"{merged:,} tokens merged"
+    if end:
+        words = f"{percent:g} %, {merged:,} of {end:,} tokens merged"
+    left_s = None
+    if node.condition is Condition.FETCHING:
+        percent, words = None, "not known until the model is here"
+    elif node.state.is_ending:
+        left_s, speed = (0.0 if is_finished else None), None
+        words += "" if percent == 100 else "; ended by the owner"
+    elif not end:
+        words += "; no end is set"
+    elif speed:
+        left_s = max(0, end - merged) / speed
+        words += f"; about {UNITS['duration'](max(1, round(left_s)))} left"
+    elif rate.is_stalled(now):
+        words += "; time left is unknown, because merges have stalled"
+    else:
+        words += "; time left is unknown until more is merged"
+    return whole_run.Completion(
+        tokens_merged=merged,
+        end_tokens=end,
+        percent=percent,
+        tokens_per_s=speed,
+        left_s=left_s,
+        words=words,
+        export_command=export_command if is_finished else None,
+    )
+
+
+def access(
+    spec: RunSpec, addresses: Sequence[str], refusals: Mapping[str, int]
+) -> whole_run.Access:
+    words = "This run is open to anybody who knows an address: its model and data need no invite."
+    if spec.security.members_only:
+        words = "Members only: peers serve nobody without an invite."
+    return whole_run.Access(
+        members_only=spec.security.members_only,
+        words=words,
+        addresses=addresses,
+        refusals=dict(refusals),
+    )
+
+
+def orders(state: CoreState, label: Label) -> list[whole_run.Order] | None:
+    if state.orders is None:
+        return None
+    return [
+        view.snapshot(whole_run.Order, each, kind=each.body.kind, words=_describe(each.body, label))
+        for each in reversed(state.orders.orders[-ORDERS_SHOWN:])
+    ]
+
+
+def learning_rates(state: CoreState, spec: RunSpec) -> whole_run.LearningRates:
+    amended, newest = state.amendment, state.orders.amendment if state.orders else Amendment()
+    source = "the owner's amendment" if _rates_in(amended) else "the run spec"
+    if _rates_in(newest) != _rates_in(amended):
+        source += f", until version {newest.from_version}"
+    muon = amended.muon_learning_rate or spec.inner.muon_learning_rate
+    return whole_run.LearningRates(
+        inner=amended.inner_learning_rate or spec.inner.learning_rate,
+        muon=muon if spec.inner.optimizer == "muon" else None,
+        outer=amended.outer_learning_rate or spec.outer.learning_rate,
+        source=source,
+    )
+
+
+def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
+    if not state.config.is_robust:
+        return None
+    named = sorted(state.named, key=lambda peer: (peer != state.me, peer))[: view.MEMBERS_MAX]
+    audits = {outcome: state.audits[outcome] for outcome in ("right", "false", "failed")}
+    words = "{right} right, {false} false, {failed} not completed".format_map(audits)
+    return whole_run.Defences(
+        named=[_named(peer, state.named[peer], peer == state.me, label) for peer in named],
+        audits=audits,
+        words=words if state.audits.total() else "none by this node",
+    )
+
+
+def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:
+    who = "This node" if is_self else f"Member {label(peer)}"
+    grounds = f"{why.num_accusers} members accuse it"
+    if why.proof:
+        grounds = f"The proof is merge record {why.proof[:12]}, which it has signed"
+    words = f"{who} is taken to be faulty and is left out: {why.reason}. {grounds}."
+    return view.snapshot(whole_run.NamedMember, why, peer=peer, is_self=is_self, words=words)
+
+
+def _describe(body: Revocation | Amendment | Finish, label: Label) -> str:
+    match body:
+        case Revocation(members, invites, kept):
+            parts = [f"member {label(peer)}" for peer in members]
+            parts += [f"invite {key[:8]}" for key in invites]
+            keeps = f"; keep {plural(len(kept), 'member')} already admitted" if kept else ""
+            return f"Revoke {', '.join(parts)}{keeps}."
+        case Amendment():
+            rates = ", ".join(_rates_in(body)) or "as in the run spec"
+            words = f"Learning rates from version {body.from_version}: {rates}."
+            if body.end_tokens:
+                return f"{words} End after {body.end_tokens:,} tokens."
+            return words if body.end_tokens is None else f"{words} The run has no end."
+        case Finish():
+            return "Finish the run."
+        case _:
+            assert_never(body)
+
+
+def _rates_in(amendment: Amendment) -> list[str]:
+    rates = {
+        "inner": amendment.inner_learning_rate,
+        "Muon": amendment.muon_learning_rate,
+        "outer": amendment.outer_learning_rate,
+    }
+    return [f"{name} {rate:g}" for name, rate in rates.items() if rate]

@@ -1,0 +1,47 @@
+"""The states of a node and of its child processes. Use them through `view`."""
+
+from enum import StrEnum
+
+
+class NodeState(StrEnum):
+    """What the node as a whole is doing; the page shows it as the colour of its sentence."""
+
+    STARTING = "starting"
+    FETCHING = "fetching"
+    """Taking the current state of the fragments from donors."""
+    TRAINING = "training"
+    ISOLATED = "isolated"
+    """Training locally: no other node can be reached."""
+    PAUSED = "paused"
+    SETTLED = "settled"
+    """Asked to stop training; everything merged that can be, anchors at rest."""
+    STOPPING = "stopping"
+    ERROR = "error"
+    FOLLOWING = "following"
+    """Applying and serving the merges without training, as the first peer does."""
+    FINISHING = "finishing"
+    FINISHED = "finished"
+
+
+class LearnerState(StrEnum):
+    """What the learner child process is doing."""
+
+    STARTING = "starting"
+    WAITING = "waiting"
+    """Running, and not stepping until every fragment was installed once."""
+    TRAINING = "training"
+    IDLE = "idle"
+    """The learner has processed all its rollouts and waits for more."""
+    PAUSED = "paused"
+    RESTARTING = "restarting"
+    STOPPED = "stopped"
+
+
+class RolloutState(StrEnum):
+    """What the rollout worker is doing."""
+
+    STARTING = "starting"
+    WAITING = "waiting"
+    """Running, and without weights yet."""
+    SERVING = "serving"
+    RESTARTING = "restarting"

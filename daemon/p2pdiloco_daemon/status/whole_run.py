@@ -1,0 +1,140 @@
+"""The parts of the status that concern the whole run."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from p2pdiloco_daemon.status.figures import Figure, Metric
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Completion:
+    """How far the run is. A token counts once it has gone into every fragment."""
+
+    tokens_merged: Annotated[int, Metric("run_tokens_merged", "Tokens in every fragment.")]
+    end_tokens: Annotated[int | None, Metric("run_end_tokens", "Tokens at which the run ends.")]
+    percent: float | None
+    tokens_per_s: Annotated[
+        float | None, Metric("run_merged_tokens_per_second", "Recent rate of merged tokens.")
+    ]
+    left_s: Annotated[float | None, Metric("run_left_seconds", "Time left at the recent rate.")]
+    words: str
+    """The numbers for people, with the reason for any that is unknown."""
+    export_command: str | None = None
+    """Set once the run is finished."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Access:
+    members_only: Annotated[bool, Metric("members_only", "1 if only members are served.")]
+    words: str
+    addresses: Sequence[str] = ()
+    """What a newcomer can give to `join --via` to come in through this node."""
+    refusals: Annotated[
+        Mapping[str, int],
+        Metric("admission_refusals_total", "Requests refused for lack of membership.", ["reason"]),
+    ] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    number: int
+    issued_at: int
+    """Seconds since 1970, by the owner's clock."""
+    kind: str
+    words: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LearningRates:
+    """The rates in force. The inner ones are peaks, which the run's schedule scales."""
+
+    inner: Annotated[
+        float,
+        Metric("inner_learning_rate", "Peak learning rate of AdamW."),
+        Figure("Inner learning rate", "g", "rates", "(peak)"),
+    ]
+    muon: Annotated[
+        float | None,
+        Metric("muon_learning_rate", "Peak learning rate of Muon."),
+        Figure("Muon learning rate", "g", "rates", "(peak)"),
+    ]
+    outer: Annotated[
+        float,
+        Metric("outer_learning_rate", "Learning rate of the outer step."),
+        Figure("Outer learning rate", "g", "rates"),
+    ]
+    source: Annotated[str, Figure("Set by", "text", "rates")]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NamedMember:
+    """A member that is taken to be faulty, and is left out of the merges."""
+
+    peer: str
+    is_self: bool
+    reason: str
+    num_accusers: int
+    proof: str | None
+    """The digest of a false merge record that it has signed."""
+    words: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Defences:
+    named: Sequence[NamedMember] = ()
+    audits: Annotated[
+        Mapping[str, int], Metric("audits_total", "Merges audited by this node.", ["outcome"])
+    ] = field(default_factory=dict)
+    """By outcome: "right", "false", or "failed" if the merge could not be recomputed."""
+    words: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evaluation:
+    """The held-out loss of the merged model in nats per token, as the first peer measures it."""
+
+    loss: Annotated[
+        float | None,
+        Metric("run_held_out_loss_per_token", "Held-out loss of the merged model."),
+        Figure("Held-out loss", ".3f", "headline", "at {curve:last_step} tokens", "not measured"),
+    ] = None
+    best_loss: Annotated[
+        float | None,
+        Metric("run_best_held_out_loss_per_token", "Held-out loss of the best model kept."),
+        Figure("Best model", ".3f", "headline", "at {best_tokens:count} tokens", "none kept"),
+    ] = None
+    best_tokens: int | None = None
+    curve: Sequence[tuple[int, float]] = ()
+    """(tokens merged, loss)."""
+    problem: str | None = None
+    """Why the model is not being evaluated."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Account:
+    """What one member, present or past, has given to the run."""
+
+    peer: str
+    name: str
+    invite_name: str | None = None
+    tokens_merged: int = 0
+    last_seen_s: float | None = None
+    """Seconds ago."""
+    is_revoked: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Overview:
+    """What the first peer shows in place of a learner."""
+
+    evaluation: Evaluation = field(default_factory=Evaluation)
+    tokens_per_s: Annotated[
+        float | None,
+        Metric("run_tokens_per_second", "Sum of the speeds that the live members report."),
+        Figure("Tokens per second", "count", "headline", "of all members"),
+    ] = None
+    accounts: Sequence[Account] = ()
+    """Those with the most tokens merged come first."""
+    num_accounts: int = 0
+    """Includes those that are not listed."""

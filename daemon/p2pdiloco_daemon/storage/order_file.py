@@ -1,0 +1,57 @@
+"""The owner's orders on disk: a msgpack list of packed orders, replaced atomically.
+
+Every order is verified when it is read, so the file needs no checksum. All calls block.
+"""
+
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgpack
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.orders import ORDERS_MAX, Order, OrderLog, unpack_order
+from p2pdiloco_bootstrap.identity import peer_id_of, verify
+from p2pdiloco_daemon.storage.files import read_small, write_whole
+
+ORDERS_FILE = "orders.log"
+
+logger = logging.getLogger(__name__)
+
+
+def load_orders(directory: Path, run_id: str, owner: str) -> OrderLog:
+    """Returns a peer's saved log. `owner` is a public key in hex. Other peers make up for what is
+    damaged, so that is only a warning."""
+    log, path = empty_log(run_id, owner), directory / ORDERS_FILE
+    try:
+        for order in read_orders(path):
+            log.add(order)
+    except PeerError as error:
+        logger.warning("%s is damaged (%s); the orders are fetched from other peers", path, error)
+    return log
+
+
+def empty_log(run_id: str, owner: str) -> OrderLog:
+    return OrderLog(run_id, PeerId(peer_id_of(bytes.fromhex(owner))), verify)
+
+
+def read_orders(path: Path) -> list[Order]:
+    """Returns the unverified orders, or none if there is no file. Raises PeerError for damage."""
+    content = read_small(path) if path.exists() else None
+    return [] if content is None else unpack_orders(content)
+
+
+def write_orders(path: Path, orders: Iterable[Order]) -> None:
+    """Raises StoreError if the disk fails."""
+    write_whole(path, msgpack.packb([order.pack() for order in orders]), ())
+
+
+def unpack_orders(content: bytes) -> list[Order]:
+    try:
+        packed = msgpack.unpackb(content, max_array_len=ORDERS_MAX)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise PeerError(f"not a list of orders: {type(error).__name__}") from error
+    if not isinstance(packed, list) or not all(isinstance(each, bytes) for each in packed):
+        raise PeerError("not a list of orders")
+    return [unpack_order(each) for each in packed]

@@ -1,0 +1,93 @@
+"""Bounds the length and the claimed work of each contribution by those of the others.
+
+An outer gradient grows at most in proportion to its steps, and about as their square root at least.
+So steps justify length, and length justifies steps. The result is continuous in positive norms.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median_high
+from typing import Protocol
+
+from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.compress.sparse import DENSITY_MIN
+from p2pdiloco.optim.merge import norm_of_parts, token_weight
+
+OTHERS_MIN = 2
+"""Of two contributions, nobody can tell which is wrong."""
+LENGTH_SLACK, STEPS_SLACK = 2.0, 3.0
+DENSITY_EXPONENT = 0.18
+"""With error feedback, 64 times the density about doubles the norm."""
+
+
+class Counters(Protocol):
+    @property
+    def tokens(self) -> int: ...
+    @property
+    def steps(self) -> int: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    norm: float
+    density: float = 1.0
+
+    @property
+    def length(self) -> float:
+        """The norm, made comparable between densities."""
+        return float(self.norm / self.density**DENSITY_EXPONENT)
+
+
+@dataclass(frozen=True, slots=True)
+class Bound:
+    """The factor for a contribution's values, its weight, and the tokens that count."""
+
+    scale: float
+    weight: float
+    tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class Excess:
+    """Ratios to the median other: of length beyond what the steps explain, of steps beyond what
+    the length explains, and of the length as it is."""
+
+    length: float = 1.0
+    steps: float = 1.0
+    plain_length: float = 1.0
+
+
+def size_of(delta: EncodedVector) -> Size:
+    count = sum(each.size for each in delta.sent_values()) if delta.is_sparse else delta.shape[0]
+    return Size(norm_of_parts(delta.sent_values()), max(DENSITY_MIN, count / delta.shape[0]))
+
+
+def bounds_of(counters: Sequence[Counters], sizes: Sequence[Size]) -> list[Bound]:
+    """Leaves a plausible contribution exactly as it is."""
+    bounds = []
+    for part, found in zip(counters, excesses_of(counters, sizes), strict=True):
+        excess = found or Excess()
+        scale = LENGTH_SLACK / max(LENGTH_SLACK, excess.length)
+        share = STEPS_SLACK / max(STEPS_SLACK, excess.steps)
+        weight = share * token_weight(part.tokens, part.steps)
+        bounds.append(Bound(scale, weight, max(1, round(share * part.tokens))))
+    return bounds
+
+
+def excesses_of(counters: Sequence[Counters], sizes: Sequence[Size]) -> list[Excess | None]:
+    """None where there are too few others. A zero gradient is no measure for anybody."""
+    parts = [(max(1, each.steps), size.length) for each, size in zip(counters, sizes, strict=True)]
+    return [
+        _excess(*part, [other for j, other in enumerate(parts) if j != i and other[1] > 0])
+        for i, part in enumerate(parts)
+    ]
+
+
+def _excess(steps: int, length: float, others: Sequence[tuple[int, float]]) -> Excess | None:
+    if len(others) < OTHERS_MIN:
+        return None
+    return Excess(
+        length / median_high(theirs * max(1, steps / num) for num, theirs in others),
+        steps / median_high(num * max(1, length / theirs) ** 2 for num, theirs in others),
+        length / median_high(theirs for _, theirs in others),
+    )

@@ -1,0 +1,78 @@
+"""The merge of a robust run: bound the contributions, merge and cut them, then clip the result."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pdiloco.compress.codec import EncodedVector, encode_parts
+from p2pdiloco.compress.quantize import WireFormat
+from p2pdiloco.errors import PayloadError
+from p2pdiloco.optim.bounds import Counters, bounds_of, size_of
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm_of_parts
+from p2pdiloco.optim.merge_payload import merge_payload
+
+CLIP_TARGETS = (0.999, 0.99, 0.9, 0.5)
+"""Shares of the limit that are tried in turn, because quantizing can lengthen a vector."""
+
+
+@dataclass(frozen=True, slots=True)
+class RobustMerge:
+    """The payload, its norm as decoded, and the claimed tokens that do not count."""
+
+    payload: bytes
+    norm: float
+    discounted: int
+
+
+def robust_merge(
+    deltas: Sequence[EncodedVector],
+    counters: Sequence[Counters],
+    fragment: Fragment,
+    rule: MergeRule,
+    wire: WireFormat,
+    density: float | None = None,
+    norm_limit: float = 0.0,
+) -> RobustMerge:
+    """Gives the bytes of `merge_payload` if all is within bounds. A limit of 0 means none.
+
+    ValueError as `merge`; PayloadError if the codec cannot keep the limit.
+    """
+    bounds = bounds_of(counters, [size_of(delta) for delta in deltas])
+    bounded: list[Sliceable] = [
+        delta if bound.scale == 1 else _Scaled(delta, bound.scale)
+        for delta, bound in zip(deltas, bounds, strict=True)
+    ]
+    payload = merge_payload(bounded, [b.weight for b in bounds], fragment, rule, wire, density)
+    discounted = sum(max(0, c.tokens - b.tokens) for c, b in zip(counters, bounds, strict=True))
+    return RobustMerge(*_clip(payload, fragment.size, wire, density, norm_limit), discounted)
+
+
+@dataclass(frozen=True, slots=True)
+class _Scaled:
+    delta: Sliceable
+    scale: float
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.delta.shape
+
+    def __getitem__(self, span: slice, /) -> Vector:
+        return self.delta[span] * np.float32(self.scale)
+
+
+def _clip(
+    payload: bytes, size: int, wire: WireFormat, density: float | None, limit: float
+) -> tuple[bytes, float]:
+    merged = EncodedVector(payload, size, wire)
+    norm = norm_of_parts(merged.sent_values())
+    if not limit or norm <= limit:
+        return payload, norm
+    for target in CLIP_TARGETS:
+        scale = np.float32(target * limit / norm)
+        clipped = encode_parts((piece * scale for piece in merged.pieces()), size, wire, density)
+        reached = norm_of_parts(EncodedVector(clipped, size, wire).sent_values())
+        if reached <= limit:
+            return clipped, reached
+    raise PayloadError(f"a merge of norm {norm:g} cannot be clipped to {limit:g} in {wire}")

@@ -1,0 +1,100 @@
+"""What anybody can check of a robust run's merge record without a tensor.
+
+These limits also bind a synchronizer that merges nobody's contribution but its own.
+"""
+
+from collections.abc import Sequence
+from statistics import median_low
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.group_record import GROUP_MAX
+from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Signer, describe
+from p2pdiloco.protocol.state import NodeConfig
+
+STEPS_RATIO_MAX = 64
+"""A contributor's steps count up to this multiple of the others' median, or of the spec's H."""
+NORM_HEADROOM = 4.0
+"""The limit on a merge's norm moves towards this multiple of its parent's norm."""
+NORM_HEADROOM_FIRST = 64.0
+"""The first merge may hold a single step of the warm-up."""
+NORM_FALL, NORM_RISE = 0.8, 2.0
+"""From one merge to the next, the limit changes by a factor between these."""
+NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
+
+
+def attest(
+    signer: Signer, run_id: str, parent: str, part: Contributor, digest: str, num_bytes: int
+) -> Attestation:
+    """Signs our counters and payload for the merge that follows `parent`."""
+    signature = signer.sign(_bytes_to_sign(run_id, parent, part, digest, num_bytes))
+    return Attestation(digest, num_bytes, signature)
+
+
+def is_attested(signer: Signer, run_id: str, parent: str, part: Contributor) -> bool:
+    if part.attestation is None:
+        return False
+    digest, num_bytes, signature = part.attestation
+    signed = _bytes_to_sign(run_id, parent, part, digest, num_bytes)
+    return signer.verify(part.peer, signed, signature)
+
+
+def has_possible_tokens(part: Contributor, config: NodeConfig) -> bool:
+    """One more step is allowed for, because the steps that a learner keeps are rounded."""
+    return part.tokens <= (part.steps + 1) * config.step_tokens_max
+
+
+def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> list[int]:
+    """Returns the steps of each part that count. If they are `grouped`, the parts are sums."""
+    steps = [part.steps for part in parts]
+    floor = config.times.inner_steps * (GROUP_MAX if grouped and len(parts) > 2 else 1)
+    usual = max(floor, median_low(sorted(steps)[:-1] or [0]))
+    return [min(num, STEPS_RATIO_MAX * usual) for num in steps]
+
+
+def discount_min(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
+    """Returns how many of the claimed tokens may not count towards the run's total."""
+    counted = zip(parts, counted_steps(parts, config, grouped), strict=True)
+    return sum(max(0, p.tokens - (steps + 1) * config.step_tokens_max) for p, steps in counted)
+
+
+def next_norm_limit(norm: float, limit: float) -> float:
+    """Returns the limit that follows a merge of this norm and limit; 0 is no limit."""
+    if limit:
+        wanted = min(max(NORM_HEADROOM * norm, NORM_FALL * limit), NORM_RISE * limit)
+    else:
+        wanted = NORM_HEADROOM_FIRST * norm
+    return min(max(wanted, NORM_LIMIT_MIN), NORM_LIMIT_MAX) if wanted else 0.0
+
+
+def norm_limit_after(parent: Record | None) -> float:
+    return next_norm_limit(parent.norm, parent.norm_limit) if parent else 0.0
+
+
+def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
+    """Says what makes the record false on its face. Signatures are checked only with a `signer`."""
+    parts = record.contributors
+    if len({part.peer for part in parts}) < len(parts):
+        return "it lists a contributor twice"
+    if record.tokens < 1 or record.discounted < discount_min(parts, config, bool(record.groups)):
+        return "it counts more tokens than its contributors can have"
+    if record.norm > record.norm_limit > 0:
+        return "it is larger than its limit"
+    if signer and not all(is_attested(signer, config.run_id, record.parent, p) for p in parts):
+        return "it lists counters that their contributor has not signed"
+    return None
+
+
+def check_successor(parent: Record | None, record: Record, config: NodeConfig) -> None:
+    """Raises PeerError unless the record keeps the limits that follow from its parent."""
+    if record.norm_limit != norm_limit_after(parent):
+        raise PeerError(f"the norm limit of {describe(record)} does not follow from its parent")
+    steps = counted_steps(record.contributors, config, bool(record.groups))
+    if not 0 <= record.progress - (parent.progress if parent else 0) <= max(steps):
+        raise PeerError(f"the progress of {describe(record)} does not follow from its steps")
+
+
+def _bytes_to_sign(
+    run_id: str, parent: str, part: Contributor, digest: str, num_bytes: int
+) -> bytes:
+    fields = (run_id, parent, part.steps, part.tokens, digest, num_bytes)
+    return "/".join(["p2pdiloco contribution", *map(str, fields)]).encode()

@@ -1,0 +1,188 @@
+"""The owner's orders: a signed, numbered log that every member keeps and passes on.
+
+Each order stands on its own signature, and the log is their sorted set. If an owner restores a
+backup and uses a number twice, both orders therefore count, and the same on every node.
+"""
+
+import hashlib
+from bisect import insort
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Annotated, Literal
+
+import msgpack
+from pydantic import Field, TypeAdapter
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.ids import Count, PeerId, PeerText
+
+ORDERS_MAX = 4096
+ORDER_BYTES_MAX = 60 * 1024
+"""The largest order fits one message."""
+KEPT_MAX = 4096
+REVOKED_MAX = 64
+"""Members, or invites, that one order names."""
+
+_DOMAIN = b"p2pdiloco order\0"
+_FINGERPRINT_BYTES = 10
+
+InviteKey = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+"""The public key of an invite, in hex."""
+Verify = Callable[[PeerId, bytes, bytes], bool]
+
+
+@dataclass(frozen=True, slots=True)
+class Revocation:
+    """Shuts out `members`, and all who show one of `invites` except for those that are `kept`.
+
+    Those who stay are listed because a time of admission could be backdated.
+    """
+
+    members: Annotated[tuple[PeerText, ...], Field(max_length=REVOKED_MAX)] = ()
+    invites: Annotated[tuple[InviteKey, ...], Field(max_length=REVOKED_MAX)] = ()
+    kept: Annotated[
+        tuple[Annotated[bytes, Field(max_length=_FINGERPRINT_BYTES)], ...],
+        Field(max_length=KEPT_MAX),
+    ] = ()
+    """See `fingerprint`."""
+    kind: Literal["revoke"] = "revoke"
+
+
+@dataclass(frozen=True, slots=True)
+class Amendment:
+    """All that differs from the spec, including earlier amendments. None is the spec's value."""
+
+    inner_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
+    muon_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
+    outer_learning_rate: Annotated[float, Field(gt=0, le=10)] | None = None
+    end_tokens: Count | None = None
+    """With 0 the run has no end."""
+    from_version: Count = 0
+    """Merges before this version keep the earlier learning rates."""
+    kind: Literal["amend"] = "amend"
+
+
+@dataclass(frozen=True, slots=True)
+class Finish:
+    """Ends the run."""
+
+    kind: Literal["finish"] = "finish"
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """`issued_at` is in seconds since 1970, and is only displayed."""
+
+    number: Annotated[int, Field(ge=1, le=ORDERS_MAX)]
+    issued_at: Annotated[int, Field(ge=0, lt=2**36)]
+    body: Annotated[Revocation | Amendment | Finish, Field(discriminator="kind")]
+    signature: Annotated[bytes, Field(max_length=64)] = b""
+
+    @property
+    def rank(self) -> tuple[int, bytes]:
+        return self.number, self.signature
+
+    def bytes_to_sign(self, run_id: str) -> bytes:
+        return _DOMAIN + run_id.encode() + b"\0" + replace(self, signature=b"").pack()
+
+    def pack(self) -> bytes:
+        return bytes(msgpack.packb(_ORDER.dump_python(self)))
+
+
+_ORDER = TypeAdapter(Order)
+
+
+def unpack_order(data: bytes) -> Order:
+    """Checks shape and bounds, but not the signature. Raises PeerError."""
+    if len(data) > ORDER_BYTES_MAX:
+        raise PeerError(f"an order of {len(data)} bytes; at most {ORDER_BYTES_MAX} are read")
+    try:
+        return _ORDER.validate_python(msgpack.unpackb(data))
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise PeerError(f"not an order: {type(error).__name__}") from error
+
+
+def fingerprint(peer: str) -> bytes:
+    return hashlib.blake2b(peer.encode(), digest_size=_FINGERPRINT_BYTES).digest()
+
+
+def amendment_of(order: Order | None) -> Amendment:
+    return order.body if order and isinstance(order.body, Amendment) else Amendment()
+
+
+class OrderLog:
+    """The verified orders of one run. `owner` is the peer id of the owner's key."""
+
+    def __init__(self, run_id: str, owner: PeerId, verify: Verify) -> None:
+        self.orders: list[Order] = []
+        self.checksum = 0
+        self.has_finish = False
+        self._run_id, self._owner, self._verify = run_id, owner, verify
+        self._known: set[Order] = set()
+        self._amendments: list[Order] = []
+        self._members: dict[str, Order] = {}
+        self._invites: dict[str, list[tuple[Order, frozenset[bytes]]]] = {}
+
+    def issue(
+        self, body: Revocation | Amendment | Finish, now: float, sign: Callable[[bytes], bytes]
+    ) -> Order:
+        """Numbers, signs and adds an order. Raises PeerError for a wrong key or value."""
+        number = self.orders[-1].number + 1 if self.orders else 1
+        order = unpack_order(Order(number, int(now), body).pack())
+        order = replace(order, signature=sign(order.bytes_to_sign(self._run_id)))
+        self.add(order)
+        return order
+
+    def add(self, order: Order) -> bool:
+        """Returns whether the order is new. Raises PeerError unless the owner has signed it."""
+        if order in self._known:
+            return False
+        if not self._verify(self._owner, order.bytes_to_sign(self._run_id), order.signature):
+            raise PeerError("an order that the owner has not signed for this run")
+        if len(self.orders) >= ORDERS_MAX:
+            raise PeerError(f"a run has at most {ORDERS_MAX} orders")
+        self._known.add(order)
+        insort(self.orders, order, key=lambda each: each.rank)
+        self.checksum ^= _checksum([order])
+        self._apply(order)
+        return True
+
+    def revocation_of(self, peer: str, invite: str | None = None) -> Order | None:
+        """Returns the order that shuts out this peer, if it shows a certificate of `invite`."""
+        if order := self._members.get(peer):
+            return order
+        closings = self._invites.get(invite, ()) if invite else ()
+        return next((order for order, kept in closings if fingerprint(peer) not in kept), None)
+
+    @property
+    def amendment(self) -> Amendment:
+        """The newest, or one that changes nothing."""
+        return amendment_of(self._amendments[-1] if self._amendments else None)
+
+    def amendment_for(self, version: int) -> Order | None:
+        """Returns the newest amendment under which this version may be made."""
+        newest_first = reversed(self._amendments)
+        return next((o for o in newest_first if amendment_of(o).from_version <= version), None)
+
+    def after(self, length: int, checksum: int) -> Sequence[Order] | None:
+        """Returns what such a log lacks, or None if it is not a prefix of this one."""
+        rest = self.orders[length:]
+        return rest if checksum ^ _checksum(rest) == self.checksum else None
+
+    def _apply(self, order: Order) -> None:
+        match order.body:
+            case Revocation(members, invites, kept):
+                self._members |= dict.fromkeys(members, order)
+                for invite in invites:
+                    self._invites.setdefault(invite, []).append((order, frozenset(kept)))
+            case Amendment():
+                insort(self._amendments, order, key=lambda each: each.rank)
+            case Finish():
+                self.has_finish = True
+
+
+def _checksum(orders: Iterable[Order]) -> int:
+    total = 0
+    for order in orders:
+        total ^= int.from_bytes(hashlib.blake2b(order.signature, digest_size=7).digest())
+    return total

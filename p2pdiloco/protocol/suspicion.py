@@ -1,0 +1,101 @@
+"""Turns noisy findings about members into suspicions, and shared suspicions into verdicts.
+
+One finding proves little, so each node adds up its own (a CUSUM test; Page, 1954). Heartbeats carry
+the suspicions. A member is named only if more than a third of the swarm suspects it, so fewer
+faulty members than that cannot frame an honest one.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from p2pdiloco.protocol.ids import PeerId, PeerText
+
+Fault = Literal["harmful", "oversized", "inflated", "withholding", "exclusive"]
+
+DESCRIPTIONS: Mapping[Fault, str] = {
+    "harmful": "its contributions do not help the model",
+    "oversized": "its contributions are far larger than its steps explain",
+    "inflated": "it claims far more steps or tokens than its contributions show",
+    "withholding": "it withholds what is needed to audit its merges",
+    "exclusive": "its merges leave out all other members",
+}
+
+SUSPECT_AT = 1.0
+"""A suspicion begins at this much evidence, and ends when none is left."""
+EVIDENCE_MAX = 2.0
+TRACKED_MAX = 1024
+SUSPICIONS_MAX = 16
+"""A heartbeat carries this many."""
+ACCUSERS_MIN = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """`evidence` speaks for the fault if it is positive, and against it if it is negative."""
+
+    peer: PeerId
+    fault: Fault
+    evidence: float
+
+
+class Suspicion(NamedTuple):
+    peer: PeerText
+    fault: Fault
+
+
+@dataclass(frozen=True, slots=True)
+class Accusation:
+    """Why a member is named. `proof` is the digest of a false merge record that it has signed."""
+
+    reason: str
+    num_accusers: int = 0
+    proof: str | None = None
+
+
+@dataclass
+class Evidence:
+    """What one node has found by itself."""
+
+    _sums: dict[Suspicion, float] = field(default_factory=dict)
+    _held: dict[Suspicion, None] = field(default_factory=dict)
+
+    @property
+    def suspicions(self) -> tuple[Suspicion, ...]:
+        return tuple(self._held)[:SUSPICIONS_MAX]
+
+    def add(self, finding: Finding) -> None:
+        key = Suspicion(finding.peer, finding.fault)
+        total = min(self._sums.get(key, 0.0) + finding.evidence, EVIDENCE_MAX)
+        if not total > 0:
+            self._forget(key)
+            return
+        self._sums[key] = total
+        if total >= SUSPECT_AT:
+            self._held[key] = None
+        if len(self._sums) > TRACKED_MAX:
+            self._forget(min(self._sums, key=self._sums.__getitem__))
+
+    def fade(self, faults: Sequence[Fault], amount: float) -> None:
+        """Lowers all evidence for these faults."""
+        for peer, fault in [key for key in self._sums if key.fault in faults]:
+            self.add(Finding(peer, fault, -amount))
+
+    def _forget(self, key: Suspicion) -> None:
+        self._sums.pop(key, None)
+        self._held.pop(key, None)
+
+
+def accusations(views: Sequence[Iterable[Suspicion]]) -> dict[PeerId, Accusation]:
+    """Names members, given the suspicions of each node that was heard, including those of none."""
+    votes: dict[PeerId, Counter[Fault]] = {}
+    for view in views:
+        for peer, fault in dict(view).items():
+            votes.setdefault(peer, Counter())[fault] += 1
+    needed = max(ACCUSERS_MIN, len(views) // 3 + 1)
+    return {
+        peer: Accusation(DESCRIPTIONS[max(sorted(faults), key=faults.__getitem__)], faults.total())
+        for peer, faults in sorted(votes.items())
+        if faults.total() >= needed
+    }

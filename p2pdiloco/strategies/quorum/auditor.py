@@ -1,0 +1,170 @@
+"""The auditor role: recomputes a sample of the merges, and spreads the proof of a false one.
+
+A record names the signed contributions that it was made from, so a false one proves itself to
+anybody who fetches them. Nobody takes a dispute on trust. Each member draws its own sample, which
+the synchronizer cannot foresee.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import events, verdicts
+from p2pdiloco.protocol.actions import AuditMerge, DropProof
+from p2pdiloco.protocol.backoff import Backoff
+from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.lineage import Record, check_record, describe
+from p2pdiloco.protocol.merge_limits import flaw_of
+from p2pdiloco.protocol.suspicion import Accusation, Finding
+from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+AUDITS_PER_MERGE = 1 / 8
+"""The expected number, of all members together. Each makes every contributor upload once more."""
+AUDITS_PER_ODD_MERGE = 2.0
+"""The same for a merge that is final, stands out, or comes from an untried synchronizer."""
+UNTRIED_MEMBERS_MAX = 8
+"""In a larger swarm most synchronizers are untried by most members."""
+TOKENS_LEAP = 4
+AUDITS_MAX, DISPUTES_MAX = 2, 4
+"""Audits at once, without and with those that others ask for."""
+WITHHELD, ALONE = 1 / 4, 1 / 12
+"""The evidence of one audit that got no input, and of one merge that left everybody out."""
+FADE = 1 / 1000
+"""That evidence fades with each merge, since a named member gets no turn to refute it."""
+REPEAT_S, REPEAT_MAX_S = 2.0, 120.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Audit:
+    record: Record
+    accuser: PeerId | None
+
+
+class Auditor:
+    """`on_conviction` is called whenever another member is proven faulty."""
+
+    def __init__(self, node: QuorumState, on_conviction: Callable[[], None]) -> None:
+        self.node = node
+        self._on_conviction = on_conviction
+        self._running: dict[str, _Audit] = {}
+        self._tried: set[PeerId] = set()
+        self._told = Backoff(REPEAT_S, REPEAT_MAX_S)
+        self._unproven = Backoff(REPEAT_S, REPEAT_MAX_S)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._running)
+
+    def merge_applied(self, register: QuorumRegister, record: Record) -> None:
+        """Takes note of another member's newest merge, and may audit it."""
+        node, maker = self.node, record.synchronizer
+        if not node.config.is_robust or not node.ready or maker == node.me:
+            return
+        others = [part.peer for part in record.contributors if part.peer != maker]
+        self._judge_company(register, record, is_alone=not others)
+        if others and node.me not in others:
+            return
+        wanted = AUDITS_PER_ODD_MERGE if self._is_odd(register, record) else AUDITS_PER_MERGE
+        if node.rng.random() * (len(others) or len(node.membership.members)) < wanted:
+            self.audit(record)
+
+    def audit(self, record: Record) -> None:
+        if self.node.config.is_robust and len(self._running) < AUDITS_MAX:
+            self._start(record, None)
+
+    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Sends one of the proofs that the sender lacks."""
+        node = self.node
+        news = [r for peer, r in node.proofs.items() if tag_of_peer(peer) not in heartbeat.proofs]
+        if not news:
+            self._told.forgive(sender)
+        elif self._told.over(sender, node.now):
+            self._told.begin(sender, node.now)
+            node.send(sender, Disputed(node.rng.choice(news)))
+
+    def disputed(self, sender: PeerId, record: Record) -> None:
+        node = self.node
+        if not node.config.is_robust:
+            raise PeerError("it disputes a merge, this run has no audits")
+        is_heard = node.cooled_down(sender) and self._unproven.over(sender, node.now)
+        if record.synchronizer in node.proofs or not is_heard:
+            return
+        check_record(record, node.config.run_id, node.signer)
+        has_turn = all(audit.accuser != sender for audit in self._running.values())
+        if flaw := flaw_of(record, node.config, node.signer):
+            self.convict(record, flaw)
+        elif has_turn and len(self._running) < DISPUTES_MAX:
+            self._start(record, sender)
+
+    def audited(self, event: events.MergeAudited) -> None:
+        node, record = self.node, event.record
+        accuser = self._running.pop(record.digest).accuser
+        node.audits["false" if event.flaw else "right"] += 1
+        if event.flaw:
+            self.convict(record, event.flaw)
+            return
+        self._tried = {*self._tried, record.synchronizer} & node.membership.members.keys()
+        node.evidence.add(Finding(record.synchronizer, "withholding", -2 * WITHHELD))
+        if accuser:
+            node.refuse("it disputed a merge that is right", accuser)
+
+    def failed(self, event: events.AuditFailed) -> None:
+        node, maker = self.node, event.record.synchronizer
+        accuser = self._running.pop(event.record.digest).accuser
+        node.audits["failed"] += 1
+        node.note(f"{describe(event.record)} could not be audited: {sentence(event.reason)}")
+        if accuser:
+            self._unproven.begin(accuser, node.now)
+        elif event.withheld and node.is_alive(maker):
+            self._tried.discard(maker)
+            node.evidence.add(Finding(maker, "withholding", WITHHELD))
+
+    def convict(self, record: Record, flaw: str) -> None:
+        """Names the record's synchronizer for good. One proof of each member is kept."""
+        node, maker = self.node, record.synchronizer
+        if kept := node.proofs.get(maker):
+            if kept.digest != record.digest:
+                node.do(DropProof(record.digest))
+            return
+        if len(node.proofs) >= PROOFS_MAX:
+            oldest = node.proofs.pop(next(iter(node.proofs)))
+            node.named.pop(oldest.synchronizer, None)
+            node.do(DropProof(oldest.digest))
+        node.proofs[maker] = record
+        verdicts.name(node, maker, accusation_of(record, flaw))
+        for peer in node.membership.audience(node.now, node.rng):
+            node.send(peer, Disputed(record))
+        self._on_conviction()
+
+    def _start(self, record: Record, accuser: PeerId | None) -> None:
+        node, maker = self.node, record.synchronizer
+        if record.digest not in self._running and maker not in node.proofs:
+            self._running[record.digest] = _Audit(record, accuser)
+            donors = dict.fromkeys(peer for peer in (accuser, maker) if peer and peer != node.me)
+            node.do(AuditMerge(record, tuple(donors)))
+
+    def _is_odd(self, register: QuorumRegister, record: Record) -> bool:
+        is_few = len(self.node.membership.members) <= UNTRIED_MEMBERS_MAX
+        if record.is_final or (is_few and record.synchronizer not in self._tried):
+            return True
+        parent = register.chain.record(record.version - 1) if register.chain else None
+        leaps = parent is not None and record.tokens > TOKENS_LEAP * parent.tokens
+        return leaps or 2 * record.norm > record.norm_limit > 0
+
+    def _judge_company(self, register: QuorumRegister, record: Record, is_alone: bool) -> None:
+        """A synchronizer that merges only itself escapes every bound against the others. Without
+        adaptive rounds that also happens to honest ones, whenever the grace window is short."""
+        node = self.node
+        node.evidence.fade(("withholding", "exclusive"), FADE)
+        was_invited = register.invited_to[0] == record.version
+        had_work = register.offered_for == record.version if was_invited else register.steps > 0
+        if not is_alone:
+            node.evidence.add(Finding(record.synchronizer, "exclusive", -3 * ALONE))
+        elif had_work and node.config.adaptive and node.me not in node.named:
+            node.evidence.add(Finding(record.synchronizer, "exclusive", ALONE))
+
+
+def accusation_of(record: Record, flaw: str) -> Accusation:
+    reason = f"it signed a false merge, {describe(record)}: {flaw}"
+    return Accusation(sentence(reason), proof=record.digest)

@@ -1,0 +1,129 @@
+"""Decides when a lineage must give way to a lighter one.
+
+That is so if a member that is proven faulty made one of its newest merges, if a named member made
+most of it alone, or if the first peer has sealed another. The register is then *void*: it takes no
+part in rounds, and loads the first sound lineage that its own disk or a peer can supply.
+
+Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
+that window, the heavier lineage wins again, and the swarm does not stay split.
+"""
+
+from collections.abc import Callable, Sequence
+from itertools import takewhile
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
+from p2pdiloco.protocol.wire import Heartbeat
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+VOID_S = 20.0
+"""A fragment goes on as it is if nobody offers a sound lineage for this long."""
+USURPED_WINDOW = 64
+
+
+class Rollbacks:
+    """`replace` is called for a register that has become void."""
+
+    def __init__(self, node: QuorumState, replace: Callable[[QuorumRegister], None]) -> None:
+        self.node, self._replace = node, replace
+        self._unreviewed: dict[int, QuorumRegister] = {}
+        self._usurped: set[int] = set()
+        """The fragments that were voided for that reason, and have stayed usurped."""
+
+    def review_all(self) -> None:
+        """Has the newest merges of every fragment judged, once no catch-up is changing them."""
+        self._unreviewed = dict(enumerate(self.node.registers))
+
+    def resume(self) -> None:
+        """Takes up a rollback that a restart has interrupted."""
+        for record in self.node.proofs.values():
+            chain = self.node.registers[record.fragment].chain
+            if chain and record in chain.records[-ROLLBACK_MAX:]:
+                self.review_all()
+
+    def poll(self, beats: bool) -> None:
+        node = self.node
+        for register in [r for r in self._unreviewed.values() if not r.pursuit]:
+            del self._unreviewed[register.index]
+            version = first_false(node, register.chain.records) if register.chain else None
+            if version and not node.sealed_by:
+                self._void(register, version, f"a faulty member made v{version}")
+        for register in node.registers if beats else ():
+            if register.chain and not register.pursuit:
+                self._check_timeout(register)
+                self._check_usurped(register, register.chain)
+
+    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Yields to the final model of the first peer, which an invite names first."""
+        node = self.node
+        if not node.is_ending or sender not in node.config.genesis_donors[:1]:
+            return
+        node.sealed_by = sender if heartbeat.is_sealed else None
+        for register, head in zip(node.registers, heartbeat.heads, strict=True):
+            is_heavier = register.chain and register.chain.weight > head.weight
+            if node.sealed_by and is_heavier and not (register.pursuit or register.void_from):
+                self._void(register, 1, "the run has ended with another model")
+
+    def _void(self, register: QuorumRegister, version: int, why: str) -> None:
+        node = self.node
+        node.note(f"fragment {register.index} is being rolled back: {why}")
+        register.void_from = version
+        register.void_until = node.now + VOID_S * node.membership.slowness
+        self._replace(register)
+
+    def _check_timeout(self, register: QuorumRegister) -> None:
+        """The register stays distrusted, so it is reloaded like a damaged one."""
+        node = self.node
+        if register.void_from and any(r.pursuit and r.void_from for r in node.registers):
+            register.void_until = max(register.void_until, node.now + VOID_S)  # it waits its turn
+        if register.void_from and node.now > register.void_until:
+            register.void_from = None
+            node.note(f"fragment {register.index} goes on as it is: nobody has an earlier state")
+
+    def _check_usurped(self, register: QuorumRegister, chain: Chain) -> None:
+        if self.node.sealed_by or not is_usurped(self.node, chain.records):
+            self._usurped.discard(register.index)
+        elif register.index not in self._usurped:
+            self._usurped.add(register.index)
+            self._void(register, chain.version + 1, "faulty members made most of it alone")
+
+
+def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
+    """Returns the first of the newest versions that a convicted member made. One false merge
+    discredits its neighbours, whose inputs that member could withhold."""
+    newest = records[-ROLLBACK_MAX:]
+    return next((r.version for r in newest if r.synchronizer in node.proofs), None)
+
+
+def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
+    """Whether named members made most of the recent tokens among themselves. Such a branch reaches
+    the swarm through a newcomer that followed it before it heard the others."""
+    recent = records[-USURPED_WINDOW:] if node.named else ()
+    own = [r for r in recent if all(part.peer in node.named for part in r.contributors)]
+    return len(own) >= ROLLBACK_MAX and 2 * _tokens(own) > _tokens(recent)
+
+
+def sound_part(
+    node: QuorumState, register: QuorumRegister, donor: PeerId, records: tuple[Record, ...]
+) -> tuple[Record, ...] | None:
+    """Cuts a donor's records before the first that is discredited; None if they are of no use."""
+    chain = register.chain
+    if node.sealed_by:
+        return records if donor == node.sealed_by else None
+    if donor != node.me and donor in node.named:
+        return None
+    if not node.named or chain is None:
+        return records
+    void_from = register.void_from
+    if is_usurped(node, records) and (void_from or not is_usurped(node, chain.records)):
+        return None
+    new = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
+    start = void_from or first_false(node, new)
+    if start is None:
+        return records
+    sound = takewhile(lambda r: r.version < start or r.synchronizer not in node.proofs, records)
+    return tuple(sound) or (None if records and records[0].version > 1 else ())
+
+
+def _tokens(records: Sequence[Record]) -> int:
+    return sum(record.tokens for record in records)

@@ -1,0 +1,52 @@
+"""Checks the merge records that peers send, before any of them is followed."""
+
+from collections.abc import Sequence
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import order_gossip
+from p2pdiloco.protocol.lineage import Chain, Record, describe
+from p2pdiloco.protocol.merge_limits import check_successor, flaw_of
+from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.strategies.quorum.auditor import Auditor
+from p2pdiloco.strategies.quorum.state import QuorumState
+
+SIGNATURES_MAX = 512
+"""Of a long page of records, only the heaviest have their contributors' signatures checked. This
+many take 60 ms."""
+
+
+def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) -> None:
+    """Raises PeerError unless the signed, contiguous `records` keep the run's limits and orders.
+    A record that is false on its face convicts its synchronizer."""
+    node = auditor.node
+    new = [r for r in records if not chain or chain.digest_at(r.version) != r.digest]
+    if node.config.is_robust:
+        _check_faces(auditor, new)
+    before = chain.record(new[0].version - 1) if chain and new else None
+    for record in new:
+        parent = before if before and before.digest == record.parent else None
+        _check_amendment(node, parent, record)
+        if node.config.is_robust and (parent or record.version == 1):
+            check_successor(parent, record, node.config)
+        elif not node.config.is_robust and record.discounted:
+            raise PeerError(f"{describe(record)} discounts tokens in a run that is not robust")
+        before = record
+
+
+def _check_faces(auditor: Auditor, records: Sequence[Record]) -> None:
+    node, budget = auditor.node, SIGNATURES_MAX
+    for record in sorted(records, key=lambda r: -r.tokens):
+        budget -= len(record.contributors)
+        if flaw := flaw_of(record, node.config, node.signer if budget >= 0 else None):
+            auditor.convict(record, flaw)
+            raise PeerError(f"a false merge record: {flaw}")
+
+
+def _check_amendment(node: QuorumState, parent: Record | None, record: Record) -> None:
+    order, earlier = record.amendment, parent.amendment if parent else None
+    if earlier and (not order or order.rank < earlier.rank):
+        raise PeerError(f"{describe(record)} goes back behind an amendment")
+    if order and order != earlier:
+        order_gossip.take(node, [order])
+        if not isinstance(order.body, Amendment) or record.version < order.body.from_version:
+            raise PeerError(f"{describe(record)} names an order that does not apply to it")

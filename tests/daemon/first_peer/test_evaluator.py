@@ -1,0 +1,153 @@
+"""The first peer scores sparingly, always scores the final model, and never loses the best."""
+
+import asyncio
+import errno
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from virtual_clock import run_virtual
+
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.protocol.lineage import Chain
+from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
+from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
+from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
+from p2pdiloco_daemon.storage.replica import NO_MOMENTUM, Vector, make_state
+
+SCORE_S = 10.0
+
+
+class InlineDisk:
+    async def run(self, call: Callable[..., None], *args: object) -> None:
+        call(*args)
+
+    def save(self, what: str, call: Callable[..., None], *args: object) -> None:
+        call(*args)
+
+
+class Run:
+    """A model of one value, which is its loss."""
+
+    def __init__(self, directory: Path, curves: CurveWriter) -> None:
+        self.directory, self.curves = directory, curves
+        self.node: Any = SimpleNamespace(
+            condition=Condition.FOLLOWING,
+            strategy=SimpleNamespace(tokens_merged=0),
+            state=SimpleNamespace(named={}, registers=[Register(0, Chain(0, ""))]),
+        )
+        self.state = make_state(0, 0, np.full(1, 9, np.float32), NO_MOMENTUM)
+        self.num_scores = 0
+
+    def merge(self, loss: float) -> None:
+        version = self.state.version + 1
+        self.state = make_state(0, version, np.full(1, loss, np.float32), NO_MOMENTUM)
+        self.node.strategy.tokens_merged += 100
+
+    def follow(self, losses: Sequence[float | None], every_s: float = 300) -> Evaluator:
+        """Starts an evaluator as after a restart, and makes a merge for each loss."""
+        replica = SimpleNamespace(fragments=[SimpleNamespace(index=0)], state=lambda _: self.state)
+        storage: Any = SimpleNamespace(replica=replica, disk=InlineDisk())
+        evaluator = Evaluator(self.directory, self.node, storage, self.curves)
+
+        async def main() -> None:
+            async with asyncio.TaskGroup() as tasks:
+                running = tasks.create_task(evaluator.run(self._score))
+                for loss in losses:
+                    if loss is not None:
+                        self.merge(loss)
+                    await asyncio.sleep(every_s)
+                running.cancel()
+
+        run_virtual(main())
+        return evaluator
+
+    async def _score(self, anchors: Sequence[Vector]) -> float:
+        self.num_scores += 1
+        await asyncio.sleep(SCORE_S)
+        if anchors[0][0] < 0:
+            raise UserError("no memory")
+        return float(anchors[0][0])
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Iterator[Run]:
+    best_path(tmp_path).parent.mkdir()
+    with closing(CurveWriter(tmp_path)) as curves:
+        yield Run(tmp_path, curves)
+
+
+def test_nothing_is_scored_before_a_merge_or_in_the_first_minute(run: Run) -> None:
+    run.follow([None])
+    run.follow([3], every_s=PAUSE_MIN_S - 2)
+    assert run.num_scores == 0
+
+
+def test_scoring_keeps_to_its_duty_cycle(run: Run) -> None:
+    run.follow([3] * 200, every_s=10)
+    assert run.num_scores * SCORE_S == DUTY_CYCLE * 2000
+
+
+def test_the_final_model_is_scored_at_once_and_only_once(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    assert run.follow([3], every_s=SCORE_S + 2).status().loss == 3
+    assert run.follow([None]).is_up_to_date and run.num_scores == 1
+
+
+def test_the_best_model_and_the_curve_outlive_worse_models_and_restarts(run: Run) -> None:
+    run.follow([3, 2])
+    assert run.follow([4]).status().curve == ((100, 3), (200, 2), (300, 4))
+    scored, [anchor] = read_best(run.directory, [1])
+    assert (scored.versions, scored.tokens, scored.loss, anchor[0]) == ((2,), 200, 2, 2)
+
+
+def test_a_full_disk_keeps_the_earlier_best(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left")
+
+    run.follow([3])
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", refuse)
+        assert run.follow([2]).problem
+    assert read_best(run.directory, [1])[0].loss == 3
+    assert run.follow([None]).status().best_loss == 2
+
+
+def test_a_failure_is_shown_and_does_not_hold_up_the_end(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    evaluator = run.follow([-1], every_s=PAUSE_MIN_S)
+    assert evaluator.problem == "the evaluation failed: no memory"
+    assert evaluator.is_up_to_date and run.num_scores == 1
+
+
+def test_a_best_model_with_a_false_merge_is_dropped(run: Run) -> None:
+    run.follow([3])
+    run.node.state.named["liar"] = Accusation("a false merge", proof="ab")
+    assert run.follow([None], every_s=2).best is None
+    assert not best_path(run.directory).exists()
+
+
+def test_a_damaged_best_model_is_not_exported(run: Run) -> None:
+    run.follow([3])
+    best_path(run.directory).write_bytes(best_path(run.directory).read_bytes()[:-1] + b"x")
+    with pytest.raises(StoreError, match="is damaged"):
+        read_best(run.directory, [1])
+
+
+def test_tensorboard_reads_one_curve_across_restarts(run: Run) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    run.follow([3, 2])
+    with closing(CurveWriter(run.directory)) as run.curves:
+        run.follow([1])
+        events = EventAccumulator(str(curves_path(run.directory))).Reload()
+    points = [(event.step, event.value) for event in events.Scalars("loss/held_out")]
+    assert points == [(100, 3), (200, 2), (300, 1)]

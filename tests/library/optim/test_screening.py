@@ -1,0 +1,71 @@
+"""Bounds and findings single out a faulty contribution, and spare honest ones."""
+
+import asyncio
+from random import Random
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from p2pdiloco.compress.codec import EncodedVector, encode
+from p2pdiloco.optim.bounds import Bound, Size, bounds_of, size_of
+from p2pdiloco.optim.screening import direction_findings, size_findings
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco_daemon.strategies.quorum.screening import Screener
+
+
+def parts_of(*steps: int) -> list[Contributor]:
+    return [Contributor(PeerId(str(m)), 10 * num, num) for m, num in enumerate(steps)]
+
+
+def deltas_of(signal: float, scale: float) -> list[EncodedVector]:
+    common, *own = np.random.default_rng(0).standard_normal((5, 150_000), np.float32)
+    vectors = [scale * (signal * common + 2 * own[0]), *(common + 2 * each for each in own[1:])]
+    return [EncodedVector(encode(each, "sparse"), each.size, "sparse") for each in vectors]
+
+
+@pytest.mark.parametrize(("steps", "norm"), [(10, 2.8), (10, 16), (100, 11), (100, 33), (1, 0)])
+@pytest.mark.parametrize("num", [0, 1, 2, 63])
+def test_an_honest_member_of_any_speed_is_untouched(steps: int, norm: float, num: int) -> None:
+    parts = parts_of(steps, *[1] * num)
+    bounds = bounds_of(parts, [Size(norm), *[Size(1)] * num])
+    assert bounds == [Bound(1, 100 * part.steps, part.tokens) for part in parts]
+
+
+def test_length_and_counts_are_bounded_by_the_others() -> None:
+    assert bounds_of(parts_of(1, 1, 1), [Size(10), Size(1), Size(1)])[0].scale == 0.2
+    assert bounds_of(parts_of(1000, 1, 1), [Size(1)] * 3)[0].tokens == 30
+
+
+@pytest.mark.parametrize(
+    ("signal", "scale", "steps", "faults"),
+    [
+        (1, 1, 6, []),
+        (1, 0, 6, []),
+        (0, 1, 6, ["harmful"]),
+        (1, -1, 6, ["harmful"]),
+        (1, 10, 6, ["oversized"]),
+        (1, 1, 60, ["inflated"]),
+    ],
+)
+def test_only_the_fault_is_found(signal: int, scale: int, steps: int, faults: list[str]) -> None:
+    parts, deltas = parts_of(steps, 6, 6, 6), deltas_of(signal, scale)
+    sizes = [size_of(delta) for delta in deltas]
+    found = size_findings(parts, sizes) + direction_findings(parts, sizes, deltas, Random(0))
+    assert [(f.peer, f.fault) for f in found if f.evidence > 0] == [("0", f) for f in faults]
+
+
+@pytest.mark.parametrize(("source", "blamed"), [("kjv", ["0"]), ("own", [])])
+def test_the_daemon_compares_directions_only_on_shared_data(source: str, blamed: list[str]) -> None:
+    shell, parts = mock.Mock(start=lambda work, _: asyncio.run(work)), parts_of(6, 6, 6, 6)
+    shell.storage.compute = asyncio.to_thread
+    pulled = dict(zip([part.peer for part in parts], deltas_of(1, -1), strict=True))
+    spec = mock.Mock(rl=None, data=mock.Mock(source=source))
+    Screener(shell, spec).start(mock.Mock(parts=parts), pulled)
+    assert [f.peer for f in shell.post.call_args.args[0].findings if f.evidence > 0] == blamed
+
+
+def test_a_fast_member_is_not_blamed_for_its_lead_in_the_warm_up() -> None:
+    found = size_findings(parts_of(10, 1, 1), [Size(80), Size(1), Size(1)])
+    assert all(finding.evidence < 0 for finding in found)
