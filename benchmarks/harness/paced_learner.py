@@ -41,6 +41,7 @@ class PacedTrainer:
 
     def __init__(self, fragments: Sequence[Fragment], step_s: float = STEP_S) -> None:
         self.num_steps = 0
+        self.learning_rate = 0.0
         self.steps = [0] * len(fragments)
         self.tokens = [0] * len(fragments)
         self.values: list[Vector] = [np.zeros(f.size, np.float32) for f in fragments]
@@ -61,6 +62,9 @@ class PacedTrainer:
         return StepResult(loss=1.0, tokens=TOKENS_PER_STEP)
 
     def follow(self, step: int) -> None:
+        pass
+
+    def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
         pass
 
     def read_fragment(self, p: int, out: Vector) -> None:

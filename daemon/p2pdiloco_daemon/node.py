@@ -138,8 +138,21 @@ class NodeShell:
                 self._save_orders()
             case actions.InstallFragment():
                 self.strategy.install(action)
+            case actions.PauseLearner() | actions.AmendLearner():
+                self._command_learner(action)
             case _:
                 self.strategy.carry_out(action)
+
+    def _command_learner(self, action: actions.PauseLearner | actions.AmendLearner) -> None:
+        """The core repeats both for each learner that starts."""
+        if self.learner is None:
+            return
+        if isinstance(action, actions.AmendLearner):
+            self.learner.amend(action.amendment)
+        elif action.is_paused:
+            self.learner.pause()
+        elif not self.node.state.settling:
+            self.learner.resume()
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = self._tasks.create_task(work, name=name)

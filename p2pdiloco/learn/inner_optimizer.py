@@ -17,7 +17,8 @@ class InnerOptimizer:
     """Steps all trained tensors of a model that is already on `device`."""
 
     def __init__(self, model: torch.nn.Module, spec: InnerSpec, device: torch.device) -> None:
-        self._spec = spec
+        self.spec = spec
+        """Its peaks may be replaced between steps."""
         self._device = device
         self._fused = device.type in ("cpu", "cuda")
         self._parameters = trained_parameters(model)
@@ -31,7 +32,7 @@ class InnerOptimizer:
 
     def step(self, learning_rate: float) -> None:
         """Applies the gradients. The rate is AdamW's; Muon's is at the same share of its peak."""
-        muon_rate = self._spec.muon_learning_rate * learning_rate / self._spec.learning_rate
+        muon_rate = self.spec.muon_learning_rate * learning_rate / self.spec.learning_rate
         for optimizer, rate in ((self._adam, learning_rate), (self._muon, muon_rate)):
             if optimizer is not None:
                 for group in optimizer.param_groups:

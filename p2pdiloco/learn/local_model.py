@@ -55,6 +55,8 @@ class LocalModel:
         self.steps = [0] * len(fragments)
         self.tokens = [0] * len(fragments)
         self.fragments = tuple(fragments)
+        self.learning_rate = 0.0
+        """AdamW's rate in the last step."""
         self._spec = spec
         self._device = torch.device(device)
         self._steps_behind = 0
@@ -71,9 +73,14 @@ class LocalModel:
         """Sets the learning-rate schedule to this step of the run; local steps go on from there."""
         self._steps_behind = max(0, step) - self.num_steps
 
+    def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
+        """Replaces the peak rates of AdamW and Muon. The schedule and the moments go on."""
+        peaks = {"learning_rate": learning_rate, "muon_learning_rate": muon_learning_rate}
+        self._spec = self._optimizer.spec = self._spec.model_copy(update=peaks)
+
     def _begin_step(self) -> None:
         """Sets the learning rate and clears the gradients."""
-        self._learning_rate = learning_rate_at(self._spec, self.num_steps + self._steps_behind)
+        self.learning_rate = learning_rate_at(self._spec, self.num_steps + self._steps_behind)
         self.num_steps += 1
         self._optimizer.zero_grad()
 
@@ -83,7 +90,7 @@ class LocalModel:
         norm = torch.nn.utils.clip_grad_norm_(self._parameters.values(), self._spec.clip_norm)
         if not math.isfinite(norm.item()):
             return 0
-        self._optimizer.step(self._learning_rate)
+        self._optimizer.step(self.learning_rate)
         self._optimizer.zero_grad()  # leaves their memory to snapshots
         self._count(num_tokens)
         return num_tokens

@@ -22,6 +22,7 @@ from p2pdiloco.optim.mixing import Continuation, part_of
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import MixId, PeerId
+from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_bootstrap.peer_api import Contribution, GossipSource, MixVector, RecordsPage
@@ -235,6 +236,7 @@ class FakeLearner:
     rng: np.random.Generator = field(default_factory=lambda: np.random.default_rng(1))
 
     progress: int = 0
+    amendment: Amendment | None = None
 
     def install(self, fragment: int, version: int, values: Vector) -> bool:
         self.arrivals[fragment] = (version, values)
@@ -242,6 +244,15 @@ class FakeLearner:
 
     def follow(self, step: int) -> None:
         self.progress = step
+
+    def amend(self, amendment: Amendment) -> None:
+        self.amendment = amendment
+
+    def pause(self) -> None:
+        self.paused = True
+
+    def resume(self) -> None:
+        self.paused = False
 
     def last_snapshot(self, fragment: int, base_version: int) -> learners.Snapshot | None:
         if self.versions.get(fragment) != base_version or not (steps := self.steps[fragment]):

@@ -94,4 +94,5 @@ def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:
         loss=later.loss,
         step_queued_s=earlier.step_queued_s + later.step_queued_s,
         stall_queued_s=earlier.stall_queued_s + later.stall_queued_s,
+        learning_rate=later.learning_rate,
     )

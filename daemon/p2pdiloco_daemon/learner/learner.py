@@ -18,6 +18,7 @@ import numpy as np
 
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.child import Child
 from p2pdiloco_daemon.children.forkserver import Forkserver
@@ -45,6 +46,7 @@ from p2pdiloco_daemon.learner.messages import (
     Saving,
     SetEager,
     SetPaused,
+    SetPeaks,
     SetProgress,
     ShardOpened,
     ShareProcessed,
@@ -243,6 +245,14 @@ class Learner(ChildKeeper[Command, Message]):
         """Moves the learning-rate schedule to this step of the run."""
         if child := self._ready_child():
             child.send(SetProgress(step))
+
+    def amend(self, amendment: Amendment) -> None:
+        """Sets the peak learning rates of this process. The next one starts with the spec's."""
+        inner = self._options.spec.inner
+        if child := self._ready_child():
+            adamw = amendment.inner_learning_rate or inner.learning_rate
+            muon = amendment.muon_learning_rate or inner.muon_learning_rate
+            child.send(SetPeaks(float(adamw), float(muon)))
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
         """Has the learner go on from base + share * local at its next boundary after a step;

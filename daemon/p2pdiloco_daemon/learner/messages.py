@@ -77,6 +77,14 @@ class SetProgress:
 
 
 @dataclass(frozen=True, slots=True)
+class SetPeaks:
+    """The peak learning rates of AdamW and Muon from the next step on."""
+
+    learning_rate: float
+    muon_learning_rate: float
+
+
+@dataclass(frozen=True, slots=True)
 class EndRound:
     """`incoming[fragment]` holds the base from which the next round starts: at the first boundary
     after a step, `outgoing` takes the local values, which become base + share * local, this
@@ -120,6 +128,8 @@ class ReleaseSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class SetPaused:
+    """A paused learner refuses a snapshot that would have to wait for a step."""
+
     paused: bool
 
 
@@ -149,6 +159,7 @@ Command = (
     | ExpectInstall
     | SetEager
     | SetProgress
+    | SetPeaks
     | EndRound
     | Blend
     | TakeSnapshot
@@ -191,6 +202,8 @@ class StepsDone:
     """The part of `step_s` in which the learner could have run and other programs had the cores."""
     stall_queued_s: float = 0.0
     """The same part of `stall_s`, which a busy machine causes and the swarm does not."""
+    learning_rate: float = 0.0
+    """AdamW's rate in the last step."""
 
 
 @dataclass(frozen=True, slots=True)

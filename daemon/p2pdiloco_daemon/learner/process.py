@@ -10,16 +10,16 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Protocol, assert_never
+from typing import assert_never
 
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
-from p2pdiloco.learn.local_model import LocalModel, StepResult
+from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
@@ -34,10 +34,11 @@ from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError
-from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
+from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.fitting import choose_fit
+from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.messages import Start, TakeSnapshot
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch, queued_clock
 from p2pdiloco_daemon.libraries import quiet_libraries
@@ -59,44 +60,6 @@ EVALUATION_SHARE_MAX = 0.05
 
 EXPECTED_INSTALL_S = 2.0
 """The longest wait for an announced install, which is a copy within this machine."""
-
-
-class Trainer(Protocol):
-    """What the process needs of `p2pdiloco.learn.inner_loop.InnerLoop`."""
-
-    @property
-    def num_steps(self) -> int: ...
-
-    @property
-    def steps(self) -> Sequence[int]: ...
-
-    @property
-    def tokens(self) -> Sequence[int]: ...
-
-    def step(self) -> StepResult: ...
-
-    def read_fragment(self, p: int, out: Vector) -> None: ...
-
-    def overwrite_fragment(self, p: int, values: Vector) -> None: ...
-
-    def rebase_fragment(
-        self, p: int, base: Vector, share: float, steps: int, tokens: int
-    ) -> None: ...
-
-    def follow(self, step: int) -> None: ...
-
-    def add_to_fragment(self, p: int, values: Vector) -> None: ...
-
-    def save(self, path: Path) -> None: ...
-
-
-class Evaluator(Protocol):
-    """Evaluates the model between steps."""
-
-    def score(self) -> Score | None:
-        """None if nothing is held out."""
-
-    def predictions(self) -> bytes: ...
 
 
 class LearnerProcess:
@@ -221,6 +184,8 @@ class LearnerProcess:
                 self._is_eager = command.eager
             case messages.SetProgress():
                 self._trainer.follow(command.step)
+            case messages.SetPeaks():
+                self._trainer.set_peaks(command.learning_rate, command.muon_learning_rate)
             case messages.EndRound():
                 self._endings[command.fragment] = command
             case messages.Blend():
@@ -309,7 +274,7 @@ class LearnerProcess:
                 self._refuse(
                     request, f"the learner has version {version}, not {request.base_version}"
                 )
-            elif self._trainer.steps[p] and p not in self._unreleased:
+            elif (self._trainer.steps[p] or self._paused) and p not in self._unreleased:
                 del self._requests[p]
                 if self._trainer.tokens[p]:
                     self._send_snapshot(request)
@@ -395,6 +360,7 @@ class LearnerProcess:
                 loss=result.loss,
                 step_queued_s=step_queued_s,
                 stall_queued_s=stall_queued_s,
+                learning_rate=self._trainer.learning_rate,
             )
         )
         self._after_step()

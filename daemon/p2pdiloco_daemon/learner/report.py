@@ -52,6 +52,7 @@ class LearnerReport(view.Learner):
 
     def _take_steps(self, event: learners.StepsDone, now: float) -> None:
         self.state, self.step, self.stepped_at = view.LearnerState.TRAINING, event.step, now
+        self.learning_rate = event.learning_rate
         self.compute_s += event.step_s
         self.compute_queued_s += event.step_queued_s
         self.stall_s += event.stall_s

@@ -123,6 +123,9 @@ class Learner:
         float | None, Metric("training_loss", "Nats per token."), Figure("Training loss", ".3f")
     ] = None
     held_out_loss: Annotated[float | None, Metric("held_out_loss", "Nats per byte.")] = None
+    learning_rate: Annotated[
+        float | None, Metric("step_learning_rate", "AdamW's rate in the last inner step.")
+    ] = None
     fit: Fit | None = None
     device: str | None = None
     num_parameters: Annotated[int | None, Figure("Parameters")] = None

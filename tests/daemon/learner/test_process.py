@@ -39,6 +39,7 @@ from p2pdiloco_daemon.learner.messages import (
     RoundEnded,
     Saving,
     SetPaused,
+    SetPeaks,
     ShareProcessed,
     SnapshotRefused,
     SnapshotTaken,
@@ -67,6 +68,7 @@ class FakeTrainer:
     values: list[npt.NDArray[np.float32]] = field(
         default_factory=lambda: [np.zeros(size, np.float32) for size in SIZES]
     )
+    learning_rate: float = 0.0
     saved: int = 0
     disk_full: bool = False
 
@@ -83,6 +85,9 @@ class FakeTrainer:
             self.values[p] += 1
         self.after_step(self.num_steps)
         return StepResult(loss=2.5, tokens=tokens)
+
+    def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
+        self.learning_rate = learning_rate
 
     def read_fragment(self, p: int, out: npt.NDArray[np.float32]) -> None:
         out[:] = self.values[p]
@@ -316,6 +321,20 @@ def test_paused_it_serves_but_does_not_step(scene: Scene) -> None:
     heard = scene.run({0: BOTH, 1: paused})
     assert heard[-1] == Installed(0, 1, 1, STEP_TOKENS)
     assert scene.trainer.num_steps == 1
+
+
+def test_paused_it_hands_out_its_last_steps_and_refuses_to_wait_for_more(scene: Scene) -> None:
+    asked = [SetPaused(True), Install(1, 1, 2), TakeSnapshot(1, 0, 0, 1), TakeSnapshot(2, 1, 1, 2)]
+    heard = scene.run({0: BOTH, 2: [*asked, Stop()]})
+    assert heard[-2:] == [
+        SnapshotTaken(1, 0, 0, 1, steps=2, tokens=2 * STEP_TOKENS),
+        SnapshotRefused(2, 1, "the learner had nothing to learn from"),
+    ]
+
+
+def test_new_peaks_apply_from_the_next_step(scene: Scene) -> None:
+    heard = scene.run({0: BOTH, 1: [SetPeaks(0.5, 0.25)], 2: [Stop()]})
+    assert [each.learning_rate for each in heard if isinstance(each, StepsDone)] == [0.0, 0.5]
 
 
 def test_an_evaluation_comes_between_steps(scene: Scene) -> None:

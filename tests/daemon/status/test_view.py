@@ -33,6 +33,7 @@ learning.drift learning.dropped learning.episodes learning.learnt_from learning.
 learning.step
 learner.compute_queued_s learner.compute_s
 learner.device learner.evaluation_s learner.held_out_loss learner.last_error learner.loss
+learner.learning_rate
 learner.fit.gradient_checkpointing learner.fit.micro_batch_size learner.fit.precision
 learner.fit.reason learner.fit.words learner.held_out_loss_per_token learner.num_parameters
 learner.restarts learner.stall_queued_s learner.stall_s learner.stall_share

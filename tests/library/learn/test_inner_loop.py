@@ -186,6 +186,22 @@ def test_a_plan_of_another_model_is_refused(text: Text) -> None:
         )
 
 
+@pytest.mark.parametrize(
+    ("spec", "peaks"), [(SPEC, (1e-3, 0.01)), (MUON, (1e-3, 0.01)), (MUON, (3e-3, 0.02))]
+)
+def test_new_peaks_train_as_a_spec_with_those_peaks(
+    text: Text, spec: InnerSpec, peaks: tuple[float, float]
+) -> None:
+    keys = dict(zip(("learning_rate", "muon_learning_rate"), peaks, strict=True))
+    amended, expected = make_loop(text, spec), make_loop(text, spec.model_copy(update=keys))
+    amended.set_peaks(*peaks)
+    for _ in range(2):
+        amended.step()
+        expected.step()
+    assert amended.learning_rate == peaks[0] / 2  # half of the warm-up
+    assert all(map(np.array_equal, read_all(amended), read_all(expected)))
+
+
 def test_the_learning_rate_warms_up_and_stays() -> None:
     spec = InnerSpec(learning_rate=1.0, warmup_steps=4)
     assert [learning_rate_at(spec, step) for step in (0, 1, 3, 4, 9999)] == [0.25, 0.5, 1, 1, 1]

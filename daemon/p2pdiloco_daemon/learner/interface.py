@@ -1,0 +1,52 @@
+"""What the learner process needs of a task's trainer and evaluator."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Protocol
+
+from p2pdiloco.learn.local_model import StepResult
+from p2pdiloco.tasks.base import Score
+from p2pdiloco_daemon.children.shared_memory import Vector
+
+
+class Trainer(Protocol):
+    """What the process needs of `p2pdiloco.learn.inner_loop.InnerLoop`."""
+
+    @property
+    def num_steps(self) -> int: ...
+
+    @property
+    def steps(self) -> Sequence[int]: ...
+
+    @property
+    def tokens(self) -> Sequence[int]: ...
+
+    @property
+    def learning_rate(self) -> float: ...
+
+    def step(self) -> StepResult: ...
+
+    def read_fragment(self, p: int, out: Vector) -> None: ...
+
+    def overwrite_fragment(self, p: int, values: Vector) -> None: ...
+
+    def rebase_fragment(
+        self, p: int, base: Vector, share: float, steps: int, tokens: int
+    ) -> None: ...
+
+    def follow(self, step: int) -> None: ...
+
+    def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None: ...
+
+    def add_to_fragment(self, p: int, values: Vector) -> None: ...
+
+    def save(self, path: Path) -> None: ...
+
+
+class Evaluator(Protocol):
+    """Evaluates the model between steps."""
+
+    def score(self) -> Score | None:
+        """None if nothing is held out."""
+
+    def predictions(self) -> bytes: ...
