@@ -19,7 +19,8 @@ from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.simulation.disk import State, digest
 from p2pdiloco.simulation.faults import OneShot
 from p2pdiloco.simulation.machine import KeyedSigner, Machine
-from p2pdiloco.simulation.world import RUN_ID, World
+from p2pdiloco.simulation.runtime import RUN_ID
+from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.election import term_of
 
 TIMES = 4
@@ -36,6 +37,7 @@ class InvalidSender:
     def begin(self, world: World) -> None:
         machine = world.machines[self.name]
         machine.lying += 1
+        machine.is_faulty = True
         _repeat(world, self.duration_s, lambda: _send_invalid(world, machine))
 
     def end(self, world: World) -> None:
@@ -50,6 +52,7 @@ class InvalidRecordSender(OneShot):
     duration_s: float
 
     def begin(self, world: World) -> None:
+        world.machines[self.name].is_faulty = True
         _repeat(world, self.duration_s, lambda: _forge(world, world.machines[self.name]))
 
 

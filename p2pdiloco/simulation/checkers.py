@@ -184,7 +184,7 @@ class Checkers:
         self._committed_at[record.digest] = self.world.now
         known = self._children.setdefault((record.fragment, record.parent), record.digest)
         self.forks += known != record.digest
-        if record.num_members < self.world.swarm.quorum:
+        if record.num_members < self.world.swarm.quorum and not record.is_final:
             raise self.broken(machine.name, f"{record} has fewer contributors than the quorum")
         names = [contributor.peer for contributor in record.contributors]
         if len(names) != len(set(names)):
@@ -203,6 +203,7 @@ class Checkers:
         if not node or node.state.gone:
             return
         self._check_not_blocked(machine)
+        self._check_named(machine, node)
         if self._samples and not self._is_sampled(event):
             return
         for p in range(len(machine.replica)):
@@ -212,6 +213,11 @@ class Checkers:
         # Heartbeats are frequent, and a bound that one exceeds still shows at the next event.
         if not (isinstance(event, events.MessageArrived) and isinstance(event.message, Heartbeat)):
             self.hold(machine.name, out_of_bounds(self.world, machine, node.state))
+
+    def _check_named(self, machine: Machine, node: Node) -> None:
+        for peer, accusation in () if machine.is_faulty else node.state.named.items():
+            if not self.world.machines[peer].is_faulty:
+                raise self.broken(machine.name, f"it names the honest {peer}: {accusation.reason}")
 
     def _is_sampled(self, event: events.Event) -> bool:
         """Selects every event that changes a lineage, and one in `SAMPLED` of the others."""
@@ -335,7 +341,7 @@ class Checkers:
         """All nodes train at full speed on one lineage, and every fragment was merged again."""
         self.one_lineage()
         self.merged_since(since)
-        for machine in self.world.up:
+        for machine in self.world.learners:
             learner = machine.learner
             if not learner.stepping or learner.next_boundary > self.world.now + 2 * learner.step_s:
                 raise self.broken(machine.name, "its learner does not train at its pace")
@@ -346,10 +352,10 @@ class Checkers:
         """
         world = self.world
         for p in range(world.swarm.num_fragments):
-            rounds = [state.version if (state := m.replica[p]) else -1 for m in world.up]
+            rounds = [state.version if (state := m.replica[p]) else -1 for m in world.learners]
             if max(rounds) - min(rounds) > 1:
                 raise self.broken("swarm", f"fragment {p}: members are in rounds {rounds}")
-            for machine in world.up:
+            for machine in world.learners:
                 if any(not m.node.state.cooled_down(machine.name) for m in world.up if m.node):
                     continue
                 if world.mixings.last_mixed.get((machine.name, p), 0.0) <= since:
@@ -379,6 +385,8 @@ class Checkers:
         """No learner waited for anything since `before`."""
         for earlier in before:
             machine = self.world.machines[PeerId(earlier.name)]
+            if machine.is_observer:
+                continue
             step_s = machine.learner.step_s * machine.learner.slowdown
             due = PACE * (self.world.now - earlier.at) / step_s - 1
             now = sight_of(machine, self.world.now)

@@ -1,9 +1,10 @@
 """The runtime plus the handlers that move data. Learners and checkers build on this layer."""
 
-from p2pdiloco.simulation.handlers import GENESIS_DONOR, ActionHandlers
+from p2pdiloco.simulation.audits import Audits
+from p2pdiloco.simulation.handlers import ActionHandlers
 from p2pdiloco.simulation.mixing import Mixings
 from p2pdiloco.simulation.network import RELAY_LINK
-from p2pdiloco.simulation.runtime import Runtime, Swarm, Trace
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, Runtime, Swarm, Trace
 
 
 class DataPlane(Runtime):
@@ -12,3 +13,4 @@ class DataPlane(Runtime):
         self.network.attach(GENESIS_DONOR, RELAY_LINK)
         self.errands = ActionHandlers(self)
         self.mixings = Mixings(self)
+        self.audits = Audits(self)

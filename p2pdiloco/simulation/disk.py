@@ -7,6 +7,7 @@ from typing import Any
 
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import RECORDS_KEPT, Chain, Record
+from p2pdiloco.protocol.orders import Order, amendment_of
 
 SNAPSHOT_EVERY = 4
 SNAPSHOTS_KEPT = 2
@@ -30,8 +31,13 @@ class State:
     version: int
     digest: str
 
-    def apply(self, payload_digest: str) -> "State":
-        return State(self.version + 1, digest("state", self.digest, payload_digest))
+    def apply(self, payload_digest: str, rate: float | None = None) -> "State":
+        """`rate` is an amended outer learning rate."""
+        step = (payload_digest, rate) if rate else payload_digest
+        return State(self.version + 1, digest("state", self.digest, step))
+
+    def follow(self, record: Record) -> "State":
+        return self.apply(record.payload_digest, amendment_of(record.amendment).outer_learning_rate)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +111,7 @@ class FragmentLog:
         state, chain = newest.state, self._chain_to(newest)
         while following := self.merges.get(chain.version + 1):
             chain.append(following)
-            state = state.apply(following.payload_digest)
+            state = state.follow(following)
         return chain, state
 
     def _chain_to(self, snapshot: Snapshot) -> Chain:
@@ -134,6 +140,9 @@ class Disk:
     write_s: float = 0.0
     waiting: int = 0
     free_at: float = 0.0
+    orders: list[Order] = field(default_factory=list)
+    proofs: dict[str, list[str]] = field(default_factory=dict)
+    """By the digest of a false record, those of its inputs."""
 
     @classmethod
     def empty(cls, num_fragments: int, incarnation: int = 0) -> "Disk":

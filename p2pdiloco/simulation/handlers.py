@@ -3,15 +3,16 @@
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf, sqrt
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.lineage import Record, period_of
+from p2pdiloco.simulation.audits import keep_input, merged_digest
 from p2pdiloco.simulation.disk import State, digest, genesis_digest
 from p2pdiloco.simulation.machine import Contribution, Machine
-from p2pdiloco.simulation.runtime import STALL_S, Runtime
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, STALL_S, Runtime
 
-GENESIS_DONOR = PeerId("genesis-donor")
 MERGE_S = 0.05
 APPLY_S = 0.02
 CHUNK_BYTES = 1 << 20
@@ -94,10 +95,16 @@ class ActionHandlers:
             self.world.handle(machine, failed)
             return
         num_bytes = self.world.swarm.bytes_at(machine.learner.density)
+        steps, tokens = steps * machine.conduct.steps_factor, tokens * machine.conduct.tokens_factor
         made = Contribution(round_id, machine.name, base, steps, tokens, num_bytes)
         machine.shelf[round_id.fragment] = made
-        answer = events.ContributionPrepared(round_id, steps, tokens, num_bytes)
+        answer = events.ContributionPrepared(round_id, steps, tokens, num_bytes, made.digest)
+        self._keep(machine, made)
         self.world.handle(machine, answer)
+
+    def _keep(self, machine: Machine, contribution: Contribution) -> None:
+        if self.world.swarm.is_robust:
+            keep_input(machine, contribution)
 
     def pull(self, machine: Machine, round_id: RoundId, peer: PeerId) -> None:
         machine.pulled.setdefault(round_id, {})
@@ -121,20 +128,14 @@ class ActionHandlers:
         else:
             if round_id in machine.pulled:
                 machine.pulled[round_id][peer] = found
-            answer = events.ContributionPulled(round_id, peer, found.steps, found.tokens)
+            self._keep(machine, found)
+            answer = events.ContributionPulled(
+                round_id, peer, found.steps, found.tokens, found.digest, found.num_bytes
+            )
         self.world.handle(machine, answer)
 
-    def merge(
-        self,
-        machine: Machine,
-        round_id: RoundId,
-        parts: tuple[Contributor, ...],
-        density: float | None = None,
-    ) -> None:
-        num_bytes = self.world.swarm.bytes_at(density)
-        self.world.compute(
-            machine, MERGE_S, partial(self._merged, machine, round_id, parts, num_bytes)
-        )
+    def merge(self, machine: Machine, action: actions.MergeRound) -> None:
+        self.world.compute(machine, MERGE_S, partial(self._merged, machine, action))
 
     def merge_group(self, machine: Machine, action: actions.MergeGroup) -> None:
         world, round_id, parts = self.world, action.round, action.parts
@@ -147,14 +148,13 @@ class ActionHandlers:
         def merged() -> None:
             if machine.pulled.get(round_id) is pulled:
                 machine.aggregated[round_id] = made
-                world.handle(machine, events.GroupMerged(round_id, num_bytes))
+                self._keep(machine, made)
+                world.handle(machine, events.GroupMerged(round_id, num_bytes, made.digest))
 
         world.compute(machine, MERGE_S, merged)
 
-    def _merged(
-        self, machine: Machine, round_id: RoundId, parts: tuple[Contributor, ...], num_bytes: int
-    ) -> None:
-        world = self.world
+    def _merged(self, machine: Machine, action: actions.MergeRound) -> None:
+        world, round_id, parts = self.world, action.round, action.parts
         pulled, state = machine.pulled.get(round_id), machine.replica[round_id.fragment]
         if pulled is None:
             return
@@ -165,9 +165,13 @@ class ActionHandlers:
             world.handle(machine, events.MergeFailed(round_id, "the anchor is damaged"))
             return
         world.check_merge(machine, round_id, parts)
-        payload = digest("payload", [pulled[part.peer].digest for part in parts])
-        machine.merged[round_id] = after = state.apply(payload)
-        world.handle(machine, events.RoundMerged(round_id, payload, num_bytes, after.digest))
+        payload = merged_digest(pulled[part.peer].digest for part in parts)
+        if machine.conduct.merges_falsely:
+            payload = digest("false", payload)
+        machine.merged[round_id] = after = state.apply(payload, action.outer_learning_rate)
+        norm = min(sqrt(period_of(parts)), action.norm_limit or inf)
+        num_bytes = world.swarm.bytes_at(action.density)
+        world.handle(machine, events.RoundMerged(round_id, payload, num_bytes, after.digest, norm))
 
     def _detect_corruption(self, machine: Machine, fragment: int) -> bool:
         """Checks a state before it is used, and reports corruption to the node."""
@@ -193,7 +197,7 @@ class ActionHandlers:
 
     def fetch_records(self, machine: Machine, action: actions.FetchRecords) -> None:
         peer = action.peer
-        known = peer == GENESIS_DONOR or self.reaches(machine, peer)
+        known = self._is_file_server(peer) or self.reaches(machine, peer)
         network = self.world.network
         delay_s = network.round_trip_s(machine.name, peer) if known else STALL_S
         self.world.soon(machine, delay_s, lambda: self._records_arrive(machine, action))
@@ -202,7 +206,7 @@ class ActionHandlers:
         peer, fragment = action.peer, action.fragment
         other = self.reaches(machine, peer)
         answer: events.Event
-        if peer == GENESIS_DONOR:
+        if self._is_file_server(peer):
             snapshot = events.SnapshotInfo(0, genesis_digest(fragment))
             answer = events.RecordsFetched(peer, fragment, (), (snapshot,))
         elif not other or not other.node:
@@ -273,15 +277,20 @@ class ActionHandlers:
 
     def _donor_has_item(self, machine: Machine, donor: PeerId, transfer: Transfer) -> bool | None:
         """Whether the donor has the current item; None when it cannot be reached."""
-        if donor == GENESIS_DONOR:
-            snapshot = transfer.catch_up.snapshot
-            return transfer.record() is None and snapshot is not None and snapshot.version == 0
+        snapshot = transfer.catch_up.snapshot
+        is_genesis = transfer.record() is None and snapshot is not None and snapshot.version == 0
+        if self._is_file_server(donor):
+            return is_genesis
         other = self.reaches(machine, donor)
-        return _has_item(other, transfer) if other else None
+        return (is_genesis and other.is_observer) or _has_item(other, transfer) if other else None
+
+    def _is_file_server(self, peer: PeerId) -> bool:
+        """Whether this is a first peer that runs no node. It never fails, and has version 0."""
+        return peer == GENESIS_DONOR and not self.world.swarm.has_observer
 
     def _chunk_ends(self, machine: Machine, transfer: Transfer, donor: PeerId) -> None:
         """Keeps a chunk from any donor. Invalid bytes show only when the item is complete."""
-        if donor != GENESIS_DONOR and not self.reaches(machine, donor):
+        if not (self._is_file_server(donor) or self.reaches(machine, donor)):
             self._donor_fails(machine, transfer, donor)
             return
         if donor != GENESIS_DONOR and self.world.machines[donor].lying:
@@ -331,7 +340,7 @@ class ActionHandlers:
     def _apply(machine: Machine, record: Record) -> State:
         before = machine.replica[record.fragment]
         assert before and before.version == record.version - 1, (machine.name, before, record)
-        return before.apply(record.payload_digest)
+        return before.follow(record)
 
     def _load(self, machine: Machine, catch_up: actions.CatchUp) -> State:
         p, snapshot = catch_up.fragment, catch_up.snapshot

@@ -79,8 +79,16 @@ class Training:
             self._soon(machine, HANDOVER_S, lambda: self._boundary_if_idle(machine))
         self.cut_short(machine)
 
+    def pause(self, machine: Machine, is_paused: bool) -> None:
+        machine.learner.is_paused = is_paused
+        self._soon(machine, HANDOVER_S, lambda: self._boundary_if_idle(machine))
+        self.cut_short(machine)
+
     def cut_short(self, machine: Machine) -> None:
+        """Brings the next boundary forward, for a request that waits for it."""
         learner = machine.learner
+        if learner.alive and learner.rests:
+            self._soon(machine, HANDOVER_S, lambda: self._boundary_if_idle(machine))
         if learner.num_ahead > 1 and learner.cut_short(self.world.now):
             self._await_boundary(machine)
 
@@ -130,7 +138,7 @@ class Training:
 
     def _begin_steps(self, machine: Machine) -> None:
         world, learner = self.world, machine.learner
-        learner.stepping = learner.alive and learner.complete and not learner.cut
+        learner.stepping = learner.alive and learner.complete and not (learner.cut or learner.rests)
         if learner.stepping:
             learner.pace_s = learner.step_s * learner.slowdown * world.rng.uniform(0.9, 1.1)
             has_requests = learner.asked or learner.ending or learner.visits

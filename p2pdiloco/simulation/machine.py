@@ -14,6 +14,8 @@ from p2pdiloco.protocol import actions
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.disk import Disk, State, digest
 
 ENCODE_S = 0.05
@@ -84,6 +86,25 @@ class Offer:
     value: float
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Conduct:
+    """How a member of a robust run departs from the protocol. The default is honest."""
+
+    is_harmful: bool = False
+    steps_factor: int = 1
+    tokens_factor: int = 1
+    """It claims these multiples of its counters."""
+    merges_falsely: bool = False
+    """As synchronizer, it signs a payload that is not the merge of the contributions."""
+    withholds: bool = False
+    """It serves nothing to auditors."""
+    rewrite: Callable[[Message], Message] | None = None
+    """It sends what this makes of each message."""
+
+
+HONEST = Conduct()
+
+
 @dataclass
 class LearnerModel:
     """The state of a learner, which steps at its own pace once it has every fragment.
@@ -127,6 +148,10 @@ class LearnerModel:
     keeps: dict[int, tuple[float, int, int]] = field(default_factory=dict)
     """For `waiting`: the share to keep of what came after so many steps and tokens."""
     density: float | None = None
+    is_paused: bool = False
+    amendment: Amendment = field(default_factory=Amendment)
+    steps_max: int | None = None
+    """In an rl run, it waits for the merge after this many steps."""
 
     def start(self) -> None:
         self.alive, self.stepping, self.life = True, False, self.life + 1
@@ -135,6 +160,7 @@ class LearnerModel:
         self.tokens, self.offered, self.keeps = [0] * self.num_fragments, {}, {}
         self.waiting, self.asked, self.ending = {}, {}, {}
         self.visits, self.held_for, self.cut = [], set(), set()
+        self.is_paused, self.amendment = False, Amendment()
 
     def stop(self) -> None:
         self.alive, self.stepping, self.resume = False, False, None
@@ -170,6 +196,11 @@ class LearnerModel:
     @property
     def complete(self) -> bool:
         return all(self.held)
+
+    @property
+    def rests(self) -> bool:
+        """Whether it begins no further step, but answers requests."""
+        return self.is_paused or (self.steps_max is not None and min(self.steps) >= self.steps_max)
 
 
 @dataclass
@@ -211,12 +242,20 @@ class Machine:
     received: dict[tuple[MixId, PeerId], float] = field(default_factory=dict)
     """Vectors fetched from gossip partners."""
     aggregated: dict[RoundId, Contribution] = field(default_factory=dict)
+    inputs: dict[str, RoundId] = field(default_factory=dict)
+    """By digest, the contributions that auditors may fetch."""
+    is_observer: bool = False
+    invite: str | None = None
+    """The key of the invite that its certificate shows."""
+    conduct: Conduct = HONEST
+    is_faulty: bool = False
+    """Whether it has ever misbehaved, so that it may be named."""
 
     def forget(self) -> None:
         """Clears the state that is lost when the process ends."""
         self.shelf, self.pulled, self.merged, self.catching_up = {}, {}, {}, {}
         self.backlog.clear()
-        self.offers, self.received, self.aggregated = {}, {}, {}
+        self.offers, self.received, self.aggregated, self.inputs = {}, {}, {}, {}
         self.rotten.clear()
         self.stalled = self.learner.stalled = self.messages_waiting = 0
 
@@ -227,6 +266,11 @@ class Machine:
     def answers(self) -> bool:
         """Whether the machine answers requests."""
         return self.node is not None and not self.stalled
+
+    def admits(self, other: "Machine") -> bool:
+        """Whether its shell talks to the other one, by the orders that it has heard of."""
+        orders = self.node.state.orders if self.node and other is not self else None
+        return orders is None or orders.revocation_of(other.name, other.invite) is None
 
     def has_merge(self, record: Record) -> bool:
         """Whether the merge's payload is in memory or on disk."""

@@ -170,7 +170,7 @@ class Mixings:
 
     def spread(self, fragment: int) -> float:
         """Mean squared distance of the living members' starts to their mean."""
-        values = [self.value(s) for m in self.world.up if (s := m.replica[fragment])]
+        values = [self.value(s) for m in self.world.learners if (s := m.replica[fragment])]
         mean = sum(values) / len(values)
         return sum((value - mean) ** 2 for value in values) / len(values)
 

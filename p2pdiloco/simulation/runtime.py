@@ -22,6 +22,10 @@ from p2pdiloco.spec import RunSpec
 
 Trace = Callable[[float, str, str], None]
 """Receives every note, fault and commit as (virtual time, source, text)."""
+RUN_ID = "simulation"
+GENESIS_DONOR = PeerId("genesis-donor")
+"""The first peer. It is one of the machines only if it observes."""
+TOKENS_PER_STEP = (128, 256, 512)
 STALL_S = 1.0
 """Timeout of a request to a peer that does not answer."""
 DRIFT = 0.03
@@ -63,6 +67,14 @@ class Swarm:
     """If set, rounds adapt, nodes know their uplinks, and sparse payloads vary in size."""
     keep_in_flight: float = 0.0
     contributors_max: int = CONTRIBUTORS_MAX
+    rolls_out: bool = False
+    """Learners wait for the merge after H steps, as in an rl run."""
+    takes_orders: bool = False
+    """Protocol 4, which the settings below need. Members leave once they are finished."""
+    is_robust: bool = False
+    end_tokens: int | None = None
+    has_observer: bool = False
+    """Whether the first peer runs a node, beside `num_machines`."""
 
     def with_defaults(self, num_parameters: int) -> "Swarm":
         """Returns the same machines with the settings that a new run gets."""
@@ -75,6 +87,8 @@ class Swarm:
             quorum=sync.quorum,
             adaptive=Payloads(num_values=num_parameters, density=sync.density),
             keep_in_flight=sync.keep_in_flight,
+            takes_orders=True,
+            is_robust=True,
         )
 
     def bytes_at(self, density: float | None) -> int:
@@ -102,7 +116,10 @@ class Runtime(ABC):
         self.now = 0.0
         self.trace = trace
         self.network = Network(self.rng, swarm.network)
-        self.machines = {m.name: m for m in map(self._new_machine, range(swarm.num_machines))}
+        names = (PeerId(f"machine-{index:03d}") for index in range(swarm.num_machines))
+        self.machines = {name: self._new_machine(name) for name in names}
+        if swarm.has_observer:
+            self.machines[GENESIS_DONOR] = self._new_machine(GENESIS_DONOR)
         self.records: dict[str, Record] = {}
         self.num_events = 0
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
@@ -122,18 +139,19 @@ class Runtime(ABC):
     def resume_learner(self, machine: Machine) -> None:
         """Lets a blocked learner continue if it has all its fragments again."""
 
-    def _new_machine(self, index: int) -> Machine:
-        rng, swarm = self.rng, self.swarm
-        name, num = PeerId(f"machine-{index:03d}"), swarm.num_fragments
+    def _new_machine(self, name: PeerId) -> Machine:
+        rng, swarm, num = self.rng, self.swarm, self.swarm.num_fragments
+        steps_max = swarm.inner_steps if swarm.rolls_out else None
         self.network.attach(name, swarm.links.draw(rng))
         step_s = swarm.step_s * (1 + swarm.step_spread * rng.uniform(-1, 1))
         return Machine(
             name=name,
             disk=Disk.empty(num),
-            learner=LearnerModel(num, step_s, tokens_per_step=rng.choice((128, 256, 512))),
+            learner=LearnerModel(num, step_s, rng.choice(TOKENS_PER_STEP), steps_max=steps_max),
             clock=Clock(rate=1 + rng.uniform(-DRIFT, DRIFT), offset=rng.uniform(0, 1e4)),
             replica=[None] * num,
             newest=[None] * num,
+            is_observer=name == GENESIS_DONOR,
         )
 
     def at(self, when: float, happen: Callable[[], None]) -> None:
@@ -173,6 +191,11 @@ class Runtime(ABC):
     def up(self) -> list[Machine]:
         return [m for m in self.machines.values() if m.node]
 
+    @property
+    def learners(self) -> list[Machine]:
+        """The machines that are up, except for the observer."""
+        return [m for m in self.up if not m.is_observer]
+
     def node(self, name: PeerId) -> Node:
         node = self.machines[name].node
         assert node, f"{name} is down"
@@ -181,8 +204,9 @@ class Runtime(ABC):
     def reaches(self, machine: Machine, peer: PeerId) -> Machine | None:
         """Returns the peer's machine if it would answer a request from `machine`."""
         other = self.machines.get(peer)
-        usable = other and other.answers and self.network.connected(machine.name, peer)
-        return other if usable else None
+        if not (other and other.answers and self.network.connected(machine.name, peer)):
+            return None
+        return other if machine.admits(other) and other.admits(machine) else None
 
     def download(
         self, machine: Machine, peer: PeerId, done: Callable[[], None], num_bytes: int = 0

@@ -14,17 +14,17 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco.protocol.state import NodeConfig
-from p2pdiloco.protocol.wire import Message
+from p2pdiloco.protocol.state import Condition, NodeConfig
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION, Message
 from p2pdiloco.simulation.checkers import Checkers
 from p2pdiloco.simulation.data_plane import DataPlane
-from p2pdiloco.simulation.disk import genesis_digest
-from p2pdiloco.simulation.handlers import GENESIS_DONOR
+from p2pdiloco.simulation.disk import State, genesis_digest
 from p2pdiloco.simulation.learner import LEARNER_START_S, Training
 from p2pdiloco.simulation.machine import INBOX_MAX, KeyedSigner, Machine
-from p2pdiloco.simulation.runtime import Swarm, Trace
+from p2pdiloco.simulation.owner import Owner, order_log
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, TOKENS_PER_STEP, Swarm, Trace
+from p2pdiloco.spec import ORDERS_PROTOCOL_VERSION
 
-RUN_ID = "simulation"
 ANNOUNCED_S = 60.0
 """How long discovery still lists a machine after it went down."""
 
@@ -34,6 +34,9 @@ class World(DataPlane):
         super().__init__(seed, swarm, trace)
         self.training = Training(self)
         self.checkers = Checkers(self)
+        self.owner = Owner(self)
+        self.final_models: dict[PeerId, list[State | None]] = {}
+        """What each member held when it last left because it was finished."""
         self.last_seen: dict[PeerId, float] = {}
         self._names = sorted(self.machines)
         self._history = hashlib.blake2b(digest_size=16)
@@ -51,6 +54,9 @@ class World(DataPlane):
         disk = machine.disk
         machine.life += 1
         disk.incarnation += 1
+        for p, log in enumerate(disk.fragments):
+            if machine.is_observer and not log.snapshots:
+                log.put_snapshot(State(0, genesis_digest(p)), ())
         loaded = [log.load() for log in disk.fragments]
         machine.replica = [part[1] if part else None for part in loaded]
         machine.newest = [None] * len(loaded)
@@ -62,6 +68,7 @@ class World(DataPlane):
             machine.local(self.now),
             [part[0] if part else None for part in loaded],
             json.loads(json.dumps(disk.saved)) if disk.saved else None,
+            order_log(disk.orders) if self.swarm.takes_orders else None,
         )
         if self.swarm.adaptive:
             machine.node.state.uplink_mb_s = self.network.link(machine.name).up_mbit_s / 8
@@ -73,7 +80,8 @@ class World(DataPlane):
         self.checkers.started(machine)
         self._discover(machine, machine.life)
         self._persist(machine)
-        self.soon(machine, LEARNER_START_S, lambda: self.training.start(machine))
+        if not machine.is_observer:
+            self.soon(machine, LEARNER_START_S, lambda: self.training.start(machine))
 
     def start_all(self, spread_s: float = 1.0) -> None:
         for machine in self.machines.values():
@@ -138,13 +146,14 @@ class World(DataPlane):
         self.last_seen[machine.name] = self.now
 
     def _config(self, machine: Machine) -> NodeConfig:
+        version = ORDERS_PROTOCOL_VERSION if self.swarm.takes_orders else PROTOCOL_VERSION
         return NodeConfig(
             run_id=RUN_ID,
             me=machine.name,
             name=machine.name,
             incarnation=machine.disk.incarnation,
             genesis_digests=tuple(map(genesis_digest, range(self.swarm.num_fragments))),
-            genesis_donors=(GENESIS_DONOR,),
+            genesis_donors=() if machine.is_observer else (GENESIS_DONOR,),
             times=self.swarm.times,
             term_merges=self.swarm.term_merges,
             gossip=self.swarm.gossip,
@@ -154,6 +163,12 @@ class World(DataPlane):
             keep_in_flight=self.swarm.keep_in_flight,
             follows_progress=self.swarm.adaptive is not None,
             contributors_max=self.swarm.contributors_max,
+            rolls_out=self.swarm.rolls_out,
+            protocol_version=version,
+            is_robust=self.swarm.is_robust,
+            step_tokens_max=max(TOKENS_PER_STEP),
+            end_tokens=self.swarm.end_tokens,
+            is_observer=machine.is_observer,
         )
 
     def _discover(self, machine: Machine, life: int) -> None:
@@ -197,6 +212,13 @@ class World(DataPlane):
             self._carry_out(machine, action)
         self.checkers.after(machine, event)
         self._schedule_wake(machine, node)
+        if node.ending.is_finished and not machine.is_observer:
+            self.soon(machine, 0.0, partial(self._leave_if_finished, machine))
+
+    def _leave_if_finished(self, machine: Machine) -> None:
+        if machine.node and machine.node.condition is Condition.FINISHED:
+            self.final_models[machine.name] = list(machine.replica)
+            self.leave(machine)
 
     def check_merge(
         self, machine: Machine, round_id: RoundId, parts: Sequence[Contributor]
@@ -243,8 +265,20 @@ class World(DataPlane):
                 machine.learner.asked.pop(fragment, None)
             case actions.PullContribution(round_id, peer):
                 handlers.pull(machine, round_id, peer)
-            case actions.MergeRound(round_id, parts, density):
-                handlers.merge(machine, round_id, parts, density)
+            case actions.MergeRound():
+                handlers.merge(machine, action)
+            case actions.ScreenContributions():
+                self.audits.screen(machine, action)
+            case actions.AuditMerge():
+                self.audits.audit(machine, action)
+            case actions.DropProof(digest):
+                machine.disk.proofs.pop(digest, None)
+            case actions.SaveOrders():
+                self._save_orders(machine)
+            case actions.PauseLearner(is_paused):
+                self.training.pause(machine, is_paused)
+            case actions.AmendLearner(amendment):
+                machine.learner.amendment = amendment
             case actions.MergeGroup():
                 handlers.merge_group(machine, action)
             case actions.DropRound(round_id):
@@ -274,15 +308,22 @@ class World(DataPlane):
             case _:
                 assert_never(action)
 
+    def _save_orders(self, machine: Machine) -> None:
+        assert machine.node and machine.node.state.orders
+        orders = list(machine.node.state.orders.orders)
+        self.write(machine, partial(setattr, machine.disk, "orders", orders))
+
     def send(self, machine: Machine, peer: PeerId, message: Message) -> None:
-        receiver = self.machines.get(peer)
-        if receiver:
-            event = events.MessageArrived(machine.name, message)
+        receiver, rewrite = self.machines.get(peer), machine.conduct.rewrite
+        if receiver and machine.admits(receiver):
+            event = events.MessageArrived(machine.name, rewrite(message) if rewrite else message)
             for delay_s in self.network.arrivals(machine.name, peer):
                 self.at(self.now + delay_s, lambda: self._arrives(receiver, event))
 
     def _arrives(self, machine: Machine, event: events.MessageArrived) -> None:
         """Delivers a message. A stalled daemon queues it, or refuses it if its inbox is full."""
+        if not machine.admits(self.machines[event.sender]):
+            return
         if machine.stalled and machine.node:
             if machine.messages_waiting >= INBOX_MAX:
                 machine.messages_refused += 1

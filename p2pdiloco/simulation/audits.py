@@ -1,0 +1,89 @@
+"""Simulates the screening of contributions and the audits of merges.
+
+Screening is statistical, so it is modelled as the truth with errors. An audit downloads what the
+daemon would, and recomputes the payload's digest from those of its inputs.
+"""
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Attestation, Record
+from p2pdiloco.protocol.suspicion import Finding
+from p2pdiloco.simulation.disk import digest
+from p2pdiloco.simulation.machine import Contribution, Machine
+from p2pdiloco.simulation.runtime import STALL_S, Runtime
+
+SCREEN_S = AUDIT_S = 0.05
+EVIDENCE, PARTS_MIN = 0.35, 3
+"""As in `optim.screening`: the weight of a finding, and how many parts a comparison needs."""
+ERROR_RATE = 0.02
+"""The share of findings that are wrong."""
+VERSIONS_KEPT = 2
+"""Inputs stay in memory until their fragment is this many versions further."""
+
+
+def merged_digest(inputs: Iterable[str]) -> str:
+    """The digest of the payload that an honest merge of these contributions gives."""
+    return digest("payload", list(inputs))
+
+
+def keep_input(machine: Machine, contribution: Contribution) -> None:
+    """Keeps a contribution for auditors, and drops those of the fragment's older versions."""
+    p, oldest = contribution.round.fragment, contribution.round.version - VERSIONS_KEPT
+    kept = machine.inputs.items()
+    machine.inputs = {key: r for key, r in kept if r.fragment != p or r.version > oldest}
+    machine.inputs[contribution.digest] = contribution.round
+
+
+class Audits:
+    def __init__(self, world: Runtime):
+        self.world = world
+
+    def screen(self, machine: Machine, action: actions.ScreenContributions) -> None:
+        if len(action.parts) < PARTS_MIN:
+            return
+        world, pulled = self.world, machine.pulled[action.round]
+        findings = tuple(self._finding(pulled[part.peer]) for part in action.parts)
+        screened = events.ContributionsScreened(findings)
+        world.compute(machine, SCREEN_S, partial(world.handle, machine, screened))
+
+    def _finding(self, contribution: Contribution) -> Finding:
+        conduct = self.world.machines[contribution.peer].conduct
+        is_inflated = conduct.steps_factor > 1
+        is_bad = (is_inflated or conduct.is_harmful) != (self.world.rng.random() < ERROR_RATE)
+        evidence = EVIDENCE if is_bad else -EVIDENCE
+        return Finding(contribution.peer, "inflated" if is_inflated else "harmful", evidence)
+
+    def audit(self, machine: Machine, action: actions.AuditMerge) -> None:
+        """Fetches all inputs at once, each from the first peer that serves it."""
+        world, record, done_at = self.world, action.record, self.world.now
+        for author, (wanted, num_bytes, _) in _inputs_of(record):
+            peers = (machine.name, author, *action.donors)
+            source = next((p for p in peers if self._serves(machine, p, wanted)), None)
+            if source is None:
+                withheld = record.synchronizer in action.donors
+                failed = events.AuditFailed(record, "nobody serves one of its inputs", withheld)
+                world.soon(machine, STALL_S, partial(world.handle, machine, failed))
+                return
+            done_at = max(done_at, world.network.carry(source, machine.name, num_bytes, world.now))
+        world.soon(machine, done_at - world.now + AUDIT_S, partial(self._judge, machine, record))
+
+    def _serves(self, machine: Machine, peer: PeerId, wanted: str) -> bool:
+        other = self.world.reaches(machine, peer)
+        if not other or (other is not machine and (other.lying or other.conduct.withholds)):
+            return False
+        return wanted in other.inputs or any(wanted in kept for kept in other.disk.proofs.values())
+
+    def _judge(self, machine: Machine, record: Record) -> None:
+        inputs = [attestation.payload_digest for _, attestation in _inputs_of(record)]
+        flaw = None
+        if merged_digest(inputs) != record.payload_digest:
+            flaw = "its payload is not the merge of its contributions"
+            machine.disk.proofs[record.digest] = inputs
+        self.world.handle(machine, events.MergeAudited(record, flaw))
+
+
+def _inputs_of(record: Record) -> Sequence[tuple[PeerId, Attestation]]:
+    return [(part.peer, part.attestation) for part in record.contributors if part.attestation]
