@@ -40,6 +40,7 @@ from p2pdiloco_daemon.background_tasks import (
 )
 from p2pdiloco_daemon.board import StatusBoard
 from p2pdiloco_daemon.exchange import Exchange, ExchangeError, Unreachable
+from p2pdiloco_daemon.finish import export_command, leave_when_finished
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_learner
@@ -120,7 +121,7 @@ class RunContext:
 
 
 async def run_node(options: NodeOptions) -> None:
-    """Runs a node until one of `stop_signals`. UserError for what a person has to mend."""
+    """Runs a node until the run is finished, or one of `stop_signals`. Raises UserError."""
     configure_logging()
     with stop_signals(options.supervisor_fd) as stop:
         async with _node_context(options, stop) as context:
@@ -371,6 +372,7 @@ def _reporter(context: NodeContext, run: RunContext, lag: LagMonitor) -> Reporte
         network=context.network,
         dispatched=run.rl.status if run.rl else None,
         page_url=context.board.page_url,
+        export_command=export_command(context.node_dir.directory),
     )
 
 
@@ -388,6 +390,9 @@ def _background_tasks(
         ),
         "settling": settle_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),
+        "the end": leave_when_finished(
+            run.shell, context.options.say, None if context.options.stays else context.stop.set
+        ),
         "first fetch": show_first_fetch(
             run.storage.replica, context.exchange, context.board.provision
         ),

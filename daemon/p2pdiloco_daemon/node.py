@@ -54,6 +54,8 @@ class NodeShell:
         self.dropped_sends: Counter[str] = Counter()
         self.first_merge_at: float | None = None
         self.learner: LearnerCommands | None = None
+        self.finished = asyncio.Event()
+        """Set while the run is finished."""
         self.storage = storage
         self.exchange = exchange
         self._tasks = tasks
@@ -81,6 +83,10 @@ class NodeShell:
                 self._carry_out(action)
             if isinstance(event, events.StateReached) and event.record is None:
                 self.save()  # a lineage was adopted: an older ledger would not fit it
+            if self.node.ending.is_finished:
+                self.finished.set()
+            else:
+                self.finished.clear()
             await asyncio.sleep(0)  # a full inbox must not keep the loop from its transfers
         self._gone.set()
 

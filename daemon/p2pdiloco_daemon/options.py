@@ -1,5 +1,6 @@
 """The options of a node, and which of them a run allows."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -32,6 +33,10 @@ class NodeOptions:
     """The member's own data, as absolute paths or patterns."""
     base: Path | None = None
     """A folder with the checkpoint that the run adapts."""
+    stays: bool = False
+    """Whether to go on serving once the run is finished."""
+    say: Callable[[str], None] = lambda _lines: None
+    """Shows lines to the person."""
 
     def require_suitable(self, spec: RunSpec) -> None:
         """UserError for an option that this run cannot honour."""

@@ -161,6 +161,8 @@ class Reporter:
     # ---------------------------------------------------------------- state and sentence
 
     def _state(self) -> view.NodeState:
+        if self.node.ending.is_finished:  # also while leaving: a page keeps what it heard last
+            return view.NodeState.FINISHED
         if self.stopping:
             return view.NodeState.STOPPING
         if self.node.is_settled and not self.node.state.is_ending:
@@ -184,8 +186,8 @@ class Reporter:
         if problem:
             what += f" {problem[0].upper()}{problem[1:]}."
         if self.storage.disk.error:
-            what += " Training goes on, but the checkpoint cannot be written: "
-            what += f"{self.storage.disk.error}"
+            but = "The" if self.node.state.is_ending else "Training goes on, but the"
+            what += f" {but} checkpoint cannot be written: {self.storage.disk.error}"
         if self.rollouts and self.rollouts.state is view.RolloutState.RESTARTING:
             what += " The rollout worker ended and is started again."
         return what

@@ -24,7 +24,7 @@ def completion(
     node: Node, rate: MergeRate, now: float, export_command: str
 ) -> whole_run.Completion:
     merged, end, speed = node.strategy.tokens_merged, node.state.end_tokens, rate.tokens_per_s(now)
-    is_finished = node.condition is Condition.FINISHED
+    is_finished = node.ending.is_finished
     percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
     words = f"{merged:,} tokens merged"
     if end:

@@ -1,10 +1,11 @@
-"""`p2pdiloco join [INVITE]`: a node, in the foreground, until Ctrl-C."""
+"""`p2pdiloco join [INVITE]`: a node, in the foreground, until the run ends or Ctrl-C."""
 
 import argparse
 import asyncio
 import glob
 import os
 import time
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -22,10 +23,10 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "join",
         help="take part in a run",
-        description="Runs a node that trains in the run of the INVITE until you press Ctrl-C "
-        "(twice: stop at once). Without INVITE it goes on with the run joined last. It needs no "
-        "account and no open port, and writes only into its directory. Its status page says what "
-        "it is doing.",
+        description="Runs a node that trains in the run of the INVITE until the run is finished "
+        "or you press Ctrl-C (twice: stop at once). Without INVITE it goes on with the run joined "
+        "last. It needs no account and no open port, and writes only into its directory. Its "
+        "status page says what it is doing.",
     )
     parser.add_argument(
         "invite",
@@ -76,6 +77,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         default=("0.0.0.0", 0),
         metavar="HOST:PORT",
         help="address for the other nodes (default: any address, any free port)",
+    )
+    parser.add_argument(
+        "--stay",
+        action="store_true",
+        help="when the run is finished, go on serving the final model and the page until Ctrl-C",
     )
     _add_file_options(parser)
     _add_fit_options(parser)
@@ -160,6 +166,8 @@ def run(arguments: argparse.Namespace) -> int:
             preferences=preferences,
             data=data,
             base=base,
+            stays=arguments.stay,
+            say=partial(print, flush=True),
         )
         asyncio.run(run_node(options))
     return 0

@@ -16,6 +16,8 @@ from p2pdiloco_daemon.status.view import JsonObject
 _STATE_STYLES = {
     "training": "green",
     "settled": "cyan",
+    "finishing": "cyan",
+    "finished": "cyan",
     "isolated": "yellow",
     "paused": "yellow",
     "error": "bold red",

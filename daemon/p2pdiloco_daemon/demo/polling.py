@@ -12,6 +12,7 @@ from p2pdiloco_daemon.status.view import JsonObject
 
 _READ_TIMEOUT = aiohttp.ClientTimeout(total=2)
 """A page answers from memory; a node that takes longer is shown with its last status."""
+_AT_REST = ("settled", "finished")
 
 
 class StatusReader:
@@ -31,9 +32,16 @@ class StatusReader:
 
     def settled(self) -> bool:
         """Whether all living nodes rest on the same, newest version of every fragment."""
-        living = [self.latest.get(node.name) for node in self._nodes if node.end is None]
-        heads = [_heads(status) for status in living if status and status["state"] == "settled"]
+        living = self._living()
+        heads = [_heads(status) for status in living if status and status["state"] in _AT_REST]
         return len(heads) == len(living) and all(head == heads[0] for head in heads)
+
+    def finished(self) -> bool:
+        """Whether the run has ended for all living nodes."""
+        return all(status and status["state"] == "finished" for status in self._living())
+
+    def _living(self) -> list[JsonObject | None]:
+        return [self.latest.get(node.name) for node in self._nodes if node.end is None]
 
     async def _for_each_living(
         self, request: Callable[[NodeProcess], Coroutine[None, None, None]]

@@ -21,6 +21,9 @@ from p2pdiloco_daemon.status.view import JsonObject
 SETTLE_TIMEOUT_S = 60.0
 """The time for open rounds to end and reach every node after training, even on a busy machine."""
 
+_STAY = ("--stay",)
+"""The verdict needs each node's last status, also if the run ends by itself."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoOptions:
@@ -138,7 +141,7 @@ async def _nodes(options: DemoOptions, invite: str) -> AsyncIterator[list[NodePr
         for index in range(options.num_nodes):
             directory = options.directory / f"node-{index + 1}"
             port = options.first_port + index
-            nodes.append(await start_node(directory, port, invite, options.home))
+            nodes.append(await start_node(directory, port, invite, options.home, _STAY))
         yield nodes
     finally:
         await end(nodes)
@@ -151,7 +154,8 @@ async def _watch(
     minutes: float | None,
     display: Display,
 ) -> None:
-    """Shows the nodes once a second until the time is up, somebody asks to stop, or all ended."""
+    """Shows the nodes once a second until the time is up, somebody asks to stop, the run is
+    finished, or all ended."""
     started = time.monotonic()
     with display.watching():
         while not requests.stop.is_set() and any(node.end is None for node in nodes):
@@ -160,6 +164,8 @@ async def _watch(
                 return
             await reader.refresh()
             display.show(nodes, reader.latest, _headline(elapsed_s, minutes))
+            if reader.finished():
+                return
             await _wait(requests.stop, 1)
 
 

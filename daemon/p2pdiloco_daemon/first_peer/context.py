@@ -1,6 +1,5 @@
 """The options of a first peer, and the parts that it has whether or not it follows the merges."""
 
-import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,6 +10,7 @@ from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.board import StatusBoard
 from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_daemon.finish import export_command
 from p2pdiloco_daemon.first_peer.member_book import MemberBook
 from p2pdiloco_daemon.network import Network
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
@@ -38,7 +38,7 @@ class FirstPeerOptions:
 
     @property
     def export_command(self) -> str:
-        return f"p2pdiloco export model --from {shlex.quote(str(self.directory.absolute()))}"
+        return export_command(self.directory)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,6 @@ from aiohttp import web
 from p2pdiloco.errors import PayloadError, StoreError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.protocol.state import Condition
 from p2pdiloco_bootstrap.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.host import Host
 from p2pdiloco_bootstrap.peer_api import exchange_application
@@ -24,6 +23,7 @@ from p2pdiloco_daemon.background_tasks import (
     save_periodically,
     tell_of_sleep,
 )
+from p2pdiloco_daemon.finish import final_model_saved
 from p2pdiloco_daemon.first_peer.content import ObserverContent
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
@@ -141,9 +141,10 @@ class Observer:
         while True:
             await asyncio.sleep(LOOK_S)
             tokens, is_scored = node.strategy.tokens_merged, evaluator.is_up_to_date
-            is_over = node.condition is Condition.FINISHED and (is_scored or self.why_unscored)
+            is_over = self.shell.finished.is_set() and (is_scored or self.why_unscored)
             if is_over and tokens != told_at_tokens:
-                told_at_tokens = tokens
+                await final_model_saved(self.shell)
+                told_at_tokens = tokens = node.strategy.tokens_merged
                 words = farewell(options, tokens, node.ending.explanation, evaluator.status())
                 with suppress(OSError):  # the terminal is gone, but the page says it too
                     options.say(words)

@@ -29,6 +29,14 @@ def test_who_holds_another_state_of_the_same_version_is_not_asked() -> None:
     assert set(view.learners()) == {A, B}
 
 
+def test_at_the_end_of_the_run_nobody_dispatches_and_no_share_is_awaited() -> None:
+    script = training(B, version=2)
+    view = view_of(script)
+    assert view.dispatcher and A in view.learners()
+    script.node.state.ending_since = script.now
+    assert view.dispatcher is None and A not in view.learners()
+
+
 def test_a_state_is_named_as_in_heartbeats() -> None:
     head, _ = heads_at([make_records(2, fragment=p) for p in (0, 1)])
     assert view_of(training(B, C, version=2)).head == head.digest
