@@ -39,6 +39,9 @@ class GenesisContent:
     async def merge(self, fragment: int, version: int, digest: str) -> None:
         return None
 
+    async def audit_input(self, fragment: int, version: int, digest: str) -> None:
+        return None
+
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:

@@ -8,6 +8,7 @@
     GET  /v1/merge/{p}/{v}/{digest}                   a merge payload
     GET  /v1/state/{p}/{v}/{digest}                   a packed fragment state
     GET  /v1/contribution/{p}/{v}/{term}/{attempt}    an outer gradient; counters in headers
+    GET  /v1/audit/{p}/{v}/{digest}                   a payload that a robust run's record names
     GET  /v1/mix/{part}/{p}/{round}?held=R            a vector, for a partner in gossip; a header
                                                       says if it is the difference to round R's
     GET  /v1/predictions                              of the learner of a node that gossips
@@ -29,7 +30,7 @@ from aiohttp import web
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
-from p2pdiloco.protocol.lineage import RECORDS_KEPT
+from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
 from p2pdiloco_bootstrap.serving import Body, Traffic, new_application, send_body, sender
 
 MESSAGE_BYTES_MAX = 64 * 1024
@@ -38,8 +39,8 @@ MESSAGE_BYTES_MAX = 64 * 1024
 MESSAGE_TIMEOUT_S = 10.0
 """The time limit for receiving a whole message."""
 
-RECORDS_BYTES_MAX = 8 << 20
-"""The largest page of records. A donor keeps some tens of a few KB each per fragment."""
+RECORDS_BYTES_MAX = RECORDS_KEPT * (RECORD_BYTES_MAX + 1024)
+"""A full page of the largest records fits, with its framing and snapshots: 12 MiB."""
 
 HELD_HEADER = "X-Held"
 STEPS_HEADER = "X-Steps"
@@ -116,6 +117,7 @@ class ContentSource(Protocol):
     async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
     async def merge(self, fragment: int, version: int, digest: str) -> Body | None: ...
     async def state(self, fragment: int, version: int, digest: str) -> Body | None: ...
+    async def audit_input(self, fragment: int, version: int, digest: str) -> Body | None: ...
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None: ...
@@ -136,6 +138,7 @@ def exchange_application(
     app.router.add_get(f"/v1/records/{_FRAGMENT}", server.records)
     app.router.add_get(f"/v1/merge/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.merge)
     app.router.add_get(f"/v1/state/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.state)
+    app.router.add_get(f"/v1/audit/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.audit_input)
     app.router.add_get(
         rf"/v1/contribution/{_FRAGMENT}/{_VERSION}/{{term:\d{{1,16}}}}/{{attempt:\d{{1,16}}}}",
         server.contribution,
@@ -172,6 +175,10 @@ def merge_path(fragment: int, version: int, digest: str) -> str:
 
 def state_path(fragment: int, version: int, digest: str) -> str:
     return f"/v1/state/{fragment}/{version}/{digest}"
+
+
+def audit_path(fragment: int, version: int, digest: str) -> str:
+    return f"/v1/audit/{fragment}/{version}/{digest}"
 
 
 def contribution_path(fragment: int, version: int, term: int, attempt: int) -> str:
@@ -217,6 +224,10 @@ class _Server:
     async def state(self, request: web.Request) -> web.StreamResponse:
         body = await self.content.state(*_content_key(request))
         return await send_body(request, cast(Body, _or_404(body)), "state", self.traffic)
+
+    async def audit_input(self, request: web.Request) -> web.StreamResponse:
+        body = await self.content.audit_input(*_content_key(request))
+        return await send_body(request, cast(Body, _or_404(body)), "audit", self.traffic)
 
     async def contribution(self, request: web.Request) -> web.StreamResponse:
         path = request.match_info

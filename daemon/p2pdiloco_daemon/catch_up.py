@@ -18,7 +18,7 @@ from p2pdiloco_daemon.storage.replica import (
 )
 
 SNAPSHOTS_MAX = 8
-"""A donor may offer this many snapshots of a fragment; ours offer at most four."""
+"""A donor may offer this many snapshots of a fragment; ours offer at most five."""
 
 
 class DivergedError(P2PDilocoError):
@@ -69,7 +69,7 @@ class CatchUpHandlers:
             state = await self._fetch_state(p, info, action.donors)
         chain = self._shell.node.state.registers[p].chain
         before = chain.weight if chain else None
-        self._storage.load(state, action.vouching, action.records, before)
+        self._storage.load(state, action.vouching, action.records, before, action.rolls_back)
         self._shell.post(events.StateReached(p, info.version, info.state_digest, None))
 
     async def _fetch_state(
@@ -91,7 +91,8 @@ class CatchUpHandlers:
             checked.append(state)
 
         try:
-            await self._fetch(
+            await fetch_checked(
+                self._shell,
                 donors,
                 state_path(fragment, info.version, info.state_digest),
                 part.num_bytes,
@@ -105,39 +106,14 @@ class CatchUpHandlers:
             raise
         return checked[-1]
 
-    async def _fetch(
-        self,
-        donors: Sequence[str],
-        path: str,
-        num_bytes: int,
-        digest: str,
-        check: Check,
-        body: Gathering | None = None,
-    ) -> bytearray | memoryview:
-        """Downloads from several donors, and reports those that sent invalid bytes."""
-        try:
-            fetched = await self._shell.exchange.fetch(
-                donors, path, num_bytes, digest, check=check, body=body
-            )
-        except FetchFailed as error:
-            self._accuse(error.invalid_senders)
-            raise
-        self._accuse(fetched.invalid_senders)
-        return fetched.data
-
-    def _accuse(self, invalid_senders: Sequence[str]) -> None:
-        for invalid_sender in invalid_senders:
-            self._shell.post(
-                events.WrongBytes(PeerId(invalid_sender), "it sent bytes of another digest")
-            )
-
     async def _apply(self, action: actions.CatchUp, record: Record) -> None:
         p, version, digest = record.fragment, record.version, record.payload_digest
         if record.payload_bytes > self._storage.replica.payload_bytes_max(p):
             raise PeerError(f"a merge payload of {record.payload_bytes} bytes is too large")
         payload: Buffer | None = await self._storage.merge_payload(p, version, digest)
         if payload is None:
-            payload = await self._fetch(
+            payload = await fetch_checked(
+                self._shell,
                 action.donors,
                 merge_path(p, version, digest),
                 record.payload_bytes,
@@ -152,6 +128,32 @@ class CatchUpHandlers:
             )
         self._shell.merged()
         self._shell.post(events.StateReached(p, version, state.digest, record))
+
+
+async def fetch_checked(
+    shell: Shell,
+    donors: Sequence[str],
+    path: str,
+    num_bytes: int,
+    digest: str,
+    check: Check,
+    body: Gathering | None = None,
+) -> bytearray | memoryview:
+    """Downloads from several donors, and reports those that sent invalid bytes."""
+    try:
+        fetched = await shell.exchange.fetch(
+            donors, path, num_bytes, digest, check=check, body=body
+        )
+    except FetchFailed as error:
+        _accuse(shell, error.invalid_senders)
+        raise
+    _accuse(shell, fetched.invalid_senders)
+    return fetched.data
+
+
+def _accuse(shell: Shell, invalid_senders: Sequence[str]) -> None:
+    for sender in invalid_senders:
+        shell.post(events.WrongBytes(PeerId(sender), "it sent bytes of another digest"))
 
 
 def unpack_page(

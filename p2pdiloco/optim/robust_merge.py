@@ -1,5 +1,6 @@
 """The merge of a robust run: bound the contributions, merge and cut them, then clip the result."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -15,6 +16,9 @@ from p2pdiloco.optim.merge_payload import merge_payload
 
 CLIP_TARGETS = (0.999, 0.99, 0.9, 0.5)
 """Shares of the limit that are tried in turn, because quantizing can lengthen a vector."""
+RMS_MAX = 0.39
+"""Replicas accept a merge with this root mean square whatever their anchor, so no merge is longer.
+Honest ones stay far below it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +39,7 @@ def robust_merge(
     density: float | None = None,
     norm_limit: float = 0.0,
 ) -> RobustMerge:
-    """Gives the bytes of `merge_payload` if all is within bounds. A limit of 0 means none.
+    """Gives the bytes of `merge_payload` if all is within bounds. A `norm_limit` of 0 is none.
 
     ValueError as `merge`; PayloadError if the codec cannot keep the limit.
     """
@@ -46,7 +50,13 @@ def robust_merge(
     ]
     payload = merge_payload(bounded, [b.weight for b in bounds], fragment, rule, wire, density)
     discounted = sum(max(0, c.tokens - b.tokens) for c, b in zip(counters, bounds, strict=True))
-    return RobustMerge(*_clip(payload, fragment.size, wire, density, norm_limit), discounted)
+    limit = min(norm_limit or math.inf, RMS_MAX * math.sqrt(fragment.size))
+    return RobustMerge(*_clip(payload, fragment.size, wire, density, limit), discounted)
+
+
+def is_declared_norm(measured: float, declared: float) -> bool:
+    """Allows for another order of summation on the machine that declared it."""
+    return math.isclose(measured, declared, rel_tol=1e-5)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +77,7 @@ def _clip(
 ) -> tuple[bytes, float]:
     merged = EncodedVector(payload, size, wire)
     norm = norm_of_parts(merged.sent_values())
-    if not limit or norm <= limit:
+    if norm <= limit:
         return payload, norm
     for target in CLIP_TARGETS:
         scale = np.float32(target * limit / norm)

@@ -39,6 +39,14 @@ class NodeContent:
         known = self._knows(fragment)
         return await self._storage.state_body(fragment, version, digest) if known else None
 
+    async def audit_input(self, fragment: int, version: int, digest: str) -> Body | None:
+        """Serves a payload that a merge record names: a contribution, or the merge itself."""
+        storage = self._storage
+        if not (self._knows(fragment) and storage.replica.is_robust):
+            return None
+        kept = await storage.disk.run(storage.audit_files.find, digest)
+        return kept or await storage.read_merge(fragment, version, digest)
+
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:

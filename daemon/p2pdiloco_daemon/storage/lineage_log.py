@@ -9,6 +9,7 @@ from typing import TypeAlias
 from p2pdiloco.errors import PeerError, StoreError
 from p2pdiloco.protocol.lineage import (
     RECORDS_KEPT,
+    ROLLBACK_MAX,
     Chain,
     Record,
     Signer,
@@ -44,8 +45,10 @@ class Adopting:
 class LineageLog:
     """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
-    def __init__(self, store: Store, num_fragments: int) -> None:
+    def __init__(self, store: Store, num_fragments: int, may_roll_back: bool = False) -> None:
+        """If it `may_roll_back`, the log reaches back `ROLLBACK_MAX` merges."""
         self._store = store
+        self._depth = ROLLBACK_MAX if may_roll_back else 0
         self._adopting: dict[int, Adopting] = {}
         self._missed: list[dict[int, bytes]] = [{} for _ in range(num_fragments)]
         """Records of merges that the disk refused."""
@@ -66,6 +69,14 @@ class LineageLog:
             self._restart(state, records, following)
         else:
             self._adopting[p] = Adopting(before, records)
+
+    def roll_back(
+        self, state: FragmentState, vouching: Sequence[Record], following: Sequence[Record]
+    ) -> None:
+        """Switches to a lighter lineage at once. If the disk refuses, each merge tries again."""
+        records = {record.version: record for record in vouching}
+        self._adopting[state.fragment] = Adopting((0, 0), records)
+        self._restart(state, records, following)
 
     def extend(self, state: FragmentState, record: Record, payload: Buffer) -> None:
         """Logs the merge that led to `state`."""
@@ -93,7 +104,7 @@ class LineageLog:
         made = earlier.pop(state.version, None)
         wanted = {record.version: record.pack() for record in following}
         missed = self._missed[state.fragment]
-        self._store.restart_log(state, made, earlier, wanted, missed)
+        self._store.restart_log(state, made, earlier, wanted, missed, keeps_past=self._depth > 0)
         missed.clear()
         self._adopting.pop(state.fragment, None)
 
@@ -106,7 +117,7 @@ class LineageLog:
             return
         if self._store.wants_snapshot(state.fragment, state.version, period):
             missed, num_kept = self._missed[state.fragment], PERIODS_PER_STATE * (period or 0)
-            self._store.save_snapshot(state, record, leased, missed, num_kept)
+            self._store.save_snapshot(state, record, leased, missed, num_kept, self._depth)
             missed.clear()
 
 

@@ -17,18 +17,18 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer, period_of
+from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer
 from p2pdiloco_bootstrap.serving import Body
 from p2pdiloco_daemon.storage.arriving import Arrivals
+from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
 from p2pdiloco_daemon.storage.lineage_log import LineageLog, Weight, replay, snapshot_period
@@ -42,6 +42,14 @@ from p2pdiloco_daemon.storage.replica import (
     pack_state,
     payload_digest,
     verify_digest,
+)
+from p2pdiloco_daemon.storage.rounds import (
+    Merge,
+    OurRound,
+    Prepared,
+    Pulled,
+    make_aggregate,
+    make_merge,
 )
 from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.store import Store
@@ -62,39 +70,6 @@ LEASE_MERGES_MAX = 128
 parameter each at 4 bits), and the 256 newest records must still lead from there to the head."""
 
 logger = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Prepared:
-    """An encoded outer gradient for one round: ours, or that of a group that we aggregate."""
-
-    round: RoundId
-    payload: bytes
-    steps: int
-    tokens: int
-
-
-@dataclass(frozen=True, slots=True)
-class Merge:
-    """A merge made here and not committed yet."""
-
-    payload: bytes
-    digest: str
-    state: FragmentState
-    norm: float = 0.0
-    discounted: int = 0
-
-
-@dataclass(slots=True)
-class OurRound:
-    """A round that this node runs: what was pulled for it, then the merge."""
-
-    pulled: dict[PeerId, EncodedVector] = field(default_factory=dict)
-    merge: Merge | None = None
-    aggregate: Prepared | None = None
-
-    def weighted(self, parts: Sequence[Contributor]) -> list[tuple[EncodedVector, float]]:
-        return [(self.pulled[p.peer], token_weight(p.tokens, p.steps)) for p in parts]
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +98,8 @@ class NodeStorage:
         self.num_computed = 0
         self.disk = DiskQueue(disk)
         self.arrivals = Arrivals(store.parts, self.disk, store.scratch, worker)
-        self._log = LineageLog(store, num)
+        self.audit_files = AuditFiles(store.directory / "fragments" / "audit")
+        self._log = LineageLog(store, num, replica.is_robust)
         self._contributions: dict[int, Prepared] = {}
         self._errors = [ErrorBuffer() for _ in range(num)]
         self._rounds: dict[RoundId, OurRound] = {}
@@ -200,28 +176,27 @@ class NodeStorage:
         """Starts collecting contributions for a round, until it is committed or dropped."""
         self._rounds.setdefault(round_id, OurRound())
 
-    async def take_in(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> None:
-        """Checks a pulled contribution; PayloadError if it is not what it should be."""
+    async def take_in(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> str:
+        """Checks a pulled contribution; PayloadError if it is not what it should be. Returns its
+        digest in a robust run."""
+        digest = await self._digest(payload)
         delta = await self.compute(self.replica.check_contribution, round_id.fragment, payload)
         if round_ := self._rounds.get(round_id):  # else it ended meanwhile
-            round_.pulled[peer] = delta
+            round_.pulled[peer, digest] = Pulled(payload, delta)
+        return digest
 
-    def pulled(self, round_id: RoundId) -> Mapping[PeerId, EncodedVector]:
-        return self._rounds[round_id].pulled
+    def pulled(self, round_id: RoundId, parts: Sequence[Contributor]) -> list[EncodedVector]:
+        return self._rounds[round_id].deltas(parts)
 
     async def aggregate(
         self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None
     ) -> Prepared:
         """Merges what was taken in from `parts` into one contribution with their summed counters.
         It is kept until the round is dropped."""
-        round_, p = self._rounds[round_id], round_id.fragment
-        if self.replica.is_robust:
-            deltas, merge = [round_.pulled[x.peer] for x in parts], self.replica.merge_robustly
-            payload = (await self.compute(merge, p, deltas, parts, density)).payload
-        else:
-            payload = await self.compute(self.replica.aggregate, p, round_.weighted(parts), density)
-        steps, tokens = sum(part.steps for part in parts), sum(part.tokens for part in parts)
-        round_.aggregate = Prepared(round_id, payload, steps, tokens)
+        round_ = self._round(round_id)
+        round_.aggregate = await self.compute(
+            make_aggregate, self.replica, round_id, round_.deltas(parts), parts, density
+        )
         return round_.aggregate
 
     def aggregated(self, round_id: RoundId) -> Prepared | None:
@@ -238,31 +213,23 @@ class NodeStorage:
     ) -> Merge:
         """Merges what was taken in from `parts`, weighted by their counters, and applies it.
         A sparse result is cut to `density`, by default the `merge_density` of the spec's."""
-        round_ = self._rounds[round_id]
-        weighted = round_.weighted(parts)
+        round_ = self._round(round_id)
         round_.merge = await self.compute(
-            self._merge, round_id, weighted, parts, density, norm_limit, rate
+            make_merge,
+            self.replica,
+            round_id,
+            round_.deltas(parts),
+            parts,
+            density,
+            norm_limit,
+            rate,
         )
         return round_.merge
 
-    def _merge(
-        self,
-        round_id: RoundId,
-        weighted: Sequence[tuple[EncodedVector, float]],
-        parts: Sequence[Contributor],
-        density: float | None,
-        norm_limit: float,
-        rate: float | None,
-    ) -> Merge:
-        p, version = round_id.fragment, round_id.version
-        if self.replica.is_robust:
-            deltas = [delta for delta, _ in weighted]
-            merged = self.replica.merge_robustly(p, deltas, parts, density, norm_limit)
-            payload, norm, discounted = merged.payload, merged.norm, merged.discounted
-        else:
-            payload, norm, discounted = self.replica.merge(p, weighted, density), 0.0, 0
-        state = self.replica.apply(p, version, payload, period_of(parts), rate)
-        return Merge(payload, payload_digest(payload), state, norm, discounted)
+    def _round(self, round_id: RoundId) -> OurRound:
+        if round_id not in self._rounds:
+            raise P2PDilocoError(f"{round_id} was given up before its merge began")
+        return self._rounds[round_id]
 
     def drop_round(self, round_id: RoundId) -> None:
         self._rounds.pop(round_id, None)
@@ -270,9 +237,27 @@ class NodeStorage:
     def commit(self, record: Record) -> None:
         """Makes the result of our own merge the current state."""
         round_id = _round_of(record)
-        merge = self._rounds.pop(round_id).merge
-        assert merge, f"{round_id} is committed before it was merged"
-        self._hold(merge.state, record, merge.payload)
+        round_ = self._rounds.pop(round_id)
+        assert round_.merge, f"{round_id} is committed before it was merged"
+        self._hold(round_.merge.state, record, round_.merge.payload)
+        if self.replica.is_robust:
+            self._keep_for_audits(round_id, round_.payloads(record.contributors))
+
+    # ---------------------------------------------------------------- audits
+
+    async def publish(self, own: Prepared) -> str:
+        """In a robust run, serves a contribution of ours to auditors and returns its digest."""
+        if digest := await self._digest(own.payload):
+            self._keep_for_audits(own.round, {digest: own.payload})
+        return digest
+
+    async def _digest(self, payload: Buffer) -> str:
+        return await self.compute(payload_digest, payload) if self.replica.is_robust else ""
+
+    def _keep_for_audits(self, round_id: RoundId, payloads: Mapping[str, Buffer]) -> None:
+        if not self.disk.is_busy:
+            keep = self.audit_files.keep
+            self.disk.save("audit files", keep, round_id.fragment, round_id.version, payloads)
 
     # ---------------------------------------------------------------- merges and states of others
 
@@ -292,16 +277,21 @@ class NodeStorage:
         vouching: Sequence[Record],
         following: Sequence[Record],
         before: Weight | None,
+        rolls_back: bool = False,
     ) -> None:
         """Holds a state that was fetched, or read from disk to replace a damaged one.
 
         `vouching` are the records that lead to it, `following` those that will be applied to it,
-        `before` the weight of the lineage that was held, if any.
+        `before` the weight of the lineage that was held, if any. That lineage stays on disk until
+        it is outweighed, unless this `rolls_back`.
         """
         self.replica.put(state)
         self._errors[state.fragment] = ErrorBuffer()  # the state may contain an offer of ours
-        begin, name = self._log.begin, _log_name(state.fragment)
-        self._newest_write = self.disk.save(name, begin, state, vouching, following, before)
+        save, log, name = self.disk.save, self._log, _log_name(state.fragment)
+        if rolls_back:
+            self._newest_write = save(name, log.roll_back, state, vouching, following)
+        else:
+            self._newest_write = save(name, log.begin, state, vouching, following, before)
         self.arrivals.drop(state.fragment)
 
     def _hold(self, state: FragmentState, record: Record, payload: Buffer) -> None:

@@ -9,7 +9,7 @@ momentum: large ones live in scratch files and are processed piece by piece.
 import hashlib
 import math
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import TypeAlias
@@ -17,20 +17,27 @@ from typing import TypeAlias
 import numpy as np
 
 from p2pdiloco.compress.codec import EncodedVector, encode_parts, max_encoded_bytes
-from p2pdiloco.compress.error_feedback import candidate_of
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, DENSITY_MAX, DENSITY_MIN
 from p2pdiloco.errors import P2PDilocoError, PayloadError
+from p2pdiloco.optim.audit import flaw_of_merge
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, norm, norm_of_parts
 from p2pdiloco.optim.merge import Vector as Vector
 from p2pdiloco.optim.merge_payload import merge_density, merge_payload
 from p2pdiloco.optim.outer import OuterStep, outer_step
-from p2pdiloco.optim.robust_merge import RobustMerge, robust_merge
+from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.storage.scratch import Scratch, pieces
+from p2pdiloco_daemon.storage.vector_pieces import (
+    candidates,
+    check_finite,
+    descended,
+    differences,
+    measured,
+)
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
@@ -161,11 +168,11 @@ class Replica:
         """
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
-        length = norm_of_parts(_differences(base.anchor, local))
+        length = norm_of_parts(differences(base.anchor, local))
         if length == 0 and not self._allows_zero:
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         factor = self._clip_factor(length, base)
-        clipped = (delta * factor for delta in _differences(base.anchor, local))
+        clipped = (delta * factor for delta in differences(base.anchor, local))
         return encode_parts(clipped, local.size, self._wire, self._density)
 
     def encode_with_error(
@@ -180,11 +187,11 @@ class Replica:
         clipped, so that the next error is bounded too."""
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
-        if not self._allows_zero and not any(d.any() for d in _differences(base.anchor, local)):
+        if not self._allows_zero and not any(d.any() for d in differences(base.anchor, local)):
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         lengths: list[float] = []
-        parts = _candidates(_differences(base.anchor, local), error, self._error_decay)
-        candidate = self.scratch.collect(_measured(parts, lengths), local.size)
+        parts = candidates(differences(base.anchor, local), error, self._error_decay)
+        candidate = self.scratch.collect(measured(parts, lengths), local.size)
         if (factor := self._clip_factor(math.hypot(*lengths), base)) != 1:
             candidate = self.scratch.collect((p * factor for p in pieces(candidate)), local.size)
         density = _clamped(density or self._density)
@@ -238,11 +245,28 @@ class Replica:
         density: float | None,
         norm_limit: float = 0.0,
     ) -> RobustMerge:
-        """Like `aggregate`, but bounds the parts and also keeps `norm_limit`, unless that is 0."""
-        limit, base = norm_limit or math.inf, self._newest(fragment)
-        limit = min(limit, OFFERED_SHARE_MAX * self._norm_limit(base, limit / OFFERED_SHARE_MAX))
+        """Like `merge`, but bounds the parts and keeps `norm_limit`, unless that is 0. It reads no
+        state, so that an audit can repeat it later."""
         layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
-        return robust_merge(deltas, parts, layout, self._merge_rule, self._wire, density, limit)
+        rule = self._merge_rule
+        return robust_merge(deltas, parts, layout, rule, self._wire, density, norm_limit)
+
+    def aggregate_robustly(
+        self,
+        fragment: int,
+        deltas: Sequence[EncodedVector],
+        parts: Sequence[Contributor],
+        density: float | None,
+    ) -> bytes:
+        """Like `aggregate`, but bounds the parts."""
+        limit = OFFERED_SHARE_MAX * self._norm_limit(self._newest(fragment), math.inf)
+        return self.merge_robustly(fragment, deltas, parts, density, limit).payload
+
+    def audit(self, record: Record, payload: Buffer, inputs: Sequence[Buffer]) -> str | None:
+        """Says how the merge is false, if it is; see `flaw_of_merge`."""
+        layout, density = self.fragments[record.fragment], record.density or None
+        cut_to = self._merge_density(density, len(inputs))
+        return flaw_of_merge(record, payload, inputs, layout, self._merge_rule, self._wire, cut_to)
 
     def _merged(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float
@@ -293,11 +317,11 @@ class Replica:
         delta = EncodedVector(payload, base.anchor.size, self._wire)
         length = norm_of_parts(delta.sent_values())
         self._check_norm(length / 2, base)  # quantizing twice may lengthen it
-        if declared_norm is not None and not math.isclose(length, declared_norm, rel_tol=1e-5):
+        if declared_norm is not None and not is_declared_norm(length, declared_norm):
             raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
         rate = self._outer_learning_rate if rate is None else rate
         if not self.stores_momentum:
-            parts = _descended(base.anchor, delta, np.float32(rate))
+            parts = descended(base.anchor, delta, np.float32(rate))
             anchor = self.scratch.collect(parts, base.anchor.size)
             return make_state(fragment, version, anchor, NO_MOMENTUM)
         step = self._outer_step(period_steps, rate)
@@ -307,7 +331,7 @@ class Replica:
         outputs = zip(pieces(anchor), pieces(momentum), strict=True)
         for before, (new_anchor, new_momentum) in zip(inputs, outputs, strict=True):
             stepped = outer_step(*before, step)
-            _check_finite(*stepped)
+            check_finite(*stepped)
             new_anchor[:], new_momentum[:] = stepped
         return make_state(fragment, version, anchor, momentum)
 
@@ -410,7 +434,7 @@ def make_finite_state(
     fragment: int, version: int, anchor: Vector, momentum: Vector
 ) -> FragmentState:
     """Like `make_state`, but raises PayloadError for values that are not finite."""
-    _check_finite(anchor, momentum)
+    check_finite(anchor, momentum)
     return make_state(fragment, version, anchor, momentum)
 
 
@@ -480,7 +504,7 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
     state = make_state(fragment, version, anchor, momentum)
     if state.digest != digest:
         raise PayloadError(f"a packed state with digest {state.digest}; expected {digest}")
-    _check_finite(anchor, momentum)
+    check_finite(anchor, momentum)
     return state
 
 
@@ -490,49 +514,3 @@ def _has_momentum(packed: Buffer) -> bool:
 
 def _clamped(density: float) -> float:
     return min(DENSITY_MAX, max(DENSITY_MIN, density))
-
-
-def _candidates(
-    deltas: Iterator[Vector], error: Iterable[Vector] | None, decay: float
-) -> Iterator[Vector]:
-    if error is None:
-        yield from deltas
-        return
-    for rest, delta in zip(error, deltas, strict=True):
-        # No digest guards the buffer, and a damaged piece must not block every later contribution.
-        yield candidate_of(rest, delta, decay) if np.isfinite(rest).all() else delta
-
-
-def _measured(parts: Iterable[Vector], lengths: list[float]) -> Iterator[Vector]:
-    """Passes the parts on, and appends their norms to `lengths` while they are in the cache."""
-    for part in parts:
-        quick = math.sqrt(np.einsum("i,i", part, part))
-        lengths.append(quick if math.isfinite(quick) else norm(part))
-        yield part
-
-
-def _descended(anchor: Vector, delta: EncodedVector, rate: np.float32) -> Iterator[Vector]:
-    """The pieces of anchor - rate * delta: two IEEE operations, so the same bits everywhere."""
-    start = 0
-    for index, piece in enumerate(pieces(anchor)):
-        if delta.is_sparse:
-            positions, values = delta.entries(index)
-            stepped = piece.copy()
-            stepped[positions] = changed = stepped.take(positions) - values * rate
-        else:
-            stepped = changed = piece - delta[start : start + piece.size] * rate
-        _check_finite(changed, NO_MOMENTUM)
-        start += piece.size
-        yield stepped
-
-
-def _differences(anchor: Vector, local: Vector) -> Iterator[Vector]:
-    for start, end in zip(pieces(anchor), pieces(local), strict=True):
-        with np.errstate(over="ignore"):  # the codec refuses what overflows
-            delta = start - end
-        yield delta
-
-
-def _check_finite(anchor: Vector, momentum: Vector) -> None:
-    if not all(np.isfinite(piece).all() for piece in chain(pieces(anchor), pieces(momentum))):
-        raise PayloadError("a state whose values are not finite; expected numbers")

@@ -6,11 +6,12 @@
     DIR/fragments/P/VERSION.merge      a merge payload and its record
     DIR/fragments/P/records            the newest records whose merges are gone
     DIR/fragments/P/VERSION.part, VERSION.chunks   a state that is arriving, see `part_files`
+    DIR/fragments/audit                what auditors may fetch, see `audit_files`
 
 Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
 atomic. A damaged file fails its digests and is skipped with a warning: an older snapshot and a
-longer replay give the same state. Disk use is bounded by 2 snapshots and the merges since the older
-one (sparse ones: about a state's worth), plus what readers have leased.
+longer replay give the same state. Disk use is bounded by 2 snapshots (3 in a robust run) and the
+merges since the oldest (sparse ones: about a state's worth), plus what readers have leased.
 
 All calls block; the shell makes them in a thread. Records are opaque bytes here.
 """
@@ -118,7 +119,7 @@ class Store:
         self._lock: BinaryIO | None = None
         if read_only:
             return
-        kept = max_snapshots + LEASED_MAX
+        kept = max_snapshots + 1 + LEASED_MAX
         self._verified: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
         """The digests of the states that were verified most recently."""
         self._verified_merges: deque[str] = deque(maxlen=kept * num_fragments)
@@ -157,17 +158,20 @@ class Store:
         leased: Sequence[int] = (),
         missed: Mapping[int, bytes] = MappingProxyType({}),
         num_merges_kept: int = 0,
+        depth: int = 0,
     ) -> None:
         """Saves a state with its record, then prunes older files.
 
         Merges after `leased` versions are kept, as are the snapshots of the first `LEASED_MAX`.
         `missed` are the records of merges that could not be written, by version. The newest
-        `num_merges_kept` merges stay even if no snapshot precedes them.
+        `num_merges_kept` merges stay even if no snapshot precedes them. One more snapshot stays if
+        the others reach back fewer than `depth` versions.
         """
         self._write_snapshot(state, record)
         if missed:
             self._save_records(state.fragment, self._records(state.fragment) | dict(missed))
-        self._drop_old(state.fragment, leased, state.version - num_merges_kept)
+        p, version = state.fragment, state.version
+        self._drop_old(p, leased, version - num_merges_kept, version - depth if depth else None)
 
     def restart_log(
         self,
@@ -176,11 +180,13 @@ class Store:
         earlier: Mapping[int, bytes],
         following: Mapping[int, bytes],
         missed: Mapping[int, bytes] = MappingProxyType({}),
+        keeps_past: bool = False,
     ) -> None:
         """Restarts the log at this state, after another lineage won or our state was damaged.
 
         Saved and `missed` records older than `earlier` are kept, as are merges whose records are in
-        `following`. A crash leaves either the old log or this state.
+        `following`. With `keeps_past`, so are the snapshots and merges that led to this state. A
+        crash leaves either the old log or this state.
         """
         p = state.fragment
         known = self._records(p) | dict(missed)
@@ -189,15 +195,20 @@ class Store:
         kept = self._entry(p, state.version, "snapshot")
         if kept is None or kept.digest != state.digest or kept.record != (record or b""):
             self._write_snapshot(state, record)
+        past = {0: b"", **earlier, state.version: record or b""} if keeps_past else {}
         with disk_access(self._fragments[p]):
             for version in reversed(self._versions(p, "snapshot")):
-                if version != state.version:
+                if version != state.version and not self._has(p, version, "snapshot", past):
                     self._path(p, version, "snapshot").unlink()
+            wanted = {v: r for v, r in following.items() if v > state.version} | past
             for version in self._versions(p, "merge"):
-                merge = self._entry(p, version, "merge")
-                wanted = following.get(version)
-                if merge is None or version <= state.version or merge.record != wanted:
+                if not self._has(p, version, "merge", wanted):
                     self._path(p, version, "merge").unlink()
+
+    def _has(self, fragment: int, version: int, kind: str, records: Mapping[int, bytes]) -> bool:
+        """Whether that file was made by the record of its version in `records`."""
+        entry = self._entry(fragment, version, kind) if version in records else None
+        return entry is not None and entry.record == records[version]
 
     def _write_snapshot(self, state: FragmentState, record: bytes | None) -> None:
         path, parts = self._path(state.fragment, state.version, "snapshot"), state_parts(state)
@@ -303,9 +314,13 @@ class Store:
     def _versions(self, fragment: int, kind: str) -> list[int]:
         return versions_in(self._fragments[fragment], kind)
 
-    def _drop_old(self, fragment: int, leased: Sequence[int], kept_after: int) -> None:
+    def _drop_old(
+        self, fragment: int, leased: Sequence[int], kept_after: int, reach: int | None
+    ) -> None:
         snapshots = self._versions(fragment, "snapshot")
         older, newest = snapshots[: -self._max_snapshots], snapshots[-self._max_snapshots :]
+        if reach is not None and newest[0] > reach:
+            newest = [*older[-1:], *newest]
         kept = [*[v for v in leased if v in older][:LEASED_MAX], *newest]
         oldest = min([*kept, *leased, kept_after])
         gone = [v for v in self._versions(fragment, "merge") if v <= oldest]

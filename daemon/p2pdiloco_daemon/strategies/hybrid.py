@@ -14,8 +14,8 @@ from p2pdiloco_daemon.strategies.quorum.handlers import QuorumHandlers
 
 
 class HybridHandlers(QuorumHandlers):
-    def __init__(self, shell: Shell, settings: MixSettings) -> None:
-        super().__init__(shell)
+    def __init__(self, shell: Shell, settings: MixSettings, shares_data: bool = True) -> None:
+        super().__init__(shell, shares_data)
         self.served = self._vectors = Vectors(shell.storage, settings)
         self._takes: dict[int, actions.TakeValues] = {}
         self._blends: dict[int, actions.BlendValues] = {}

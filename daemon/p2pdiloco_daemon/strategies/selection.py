@@ -12,10 +12,11 @@ from p2pdiloco_daemon.strategies.quorum.handlers import QuorumHandlers
 
 
 def handlers_of(spec: RunSpec, shell: Shell) -> StrategyHandlers:
+    shares_data = spec.data.source != "own"
     match shell.node.strategy:
         case GossipStrategy():
             return GossipHandlers(shell, MixSettings.of(spec, shell.node.state.me))
         case HybridStrategy():
-            return HybridHandlers(shell, MixSettings.of(spec, shell.node.state.me))
+            return HybridHandlers(shell, MixSettings.of(spec, shell.node.state.me), shares_data)
         case _:
-            return QuorumHandlers(shell)
+            return QuorumHandlers(shell, shares_data)

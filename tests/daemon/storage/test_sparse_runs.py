@@ -23,7 +23,7 @@ from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import OuterSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.export import newest_states
 from p2pdiloco_daemon.storage.lineage_log import snapshot_period
-from p2pdiloco_daemon.storage.node_storage import NodeStorage, Prepared
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import (
     FragmentState,
     StaleBaseError,
@@ -34,6 +34,7 @@ from p2pdiloco_daemon.storage.replica import (
     replica_of,
     unpack_state,
 )
+from p2pdiloco_daemon.storage.rounds import Prepared
 from p2pdiloco_daemon.storage.store import Store
 
 SIZE, DECAY = 9000, 0.9

@@ -1,8 +1,6 @@
 """Bounds and findings single out a faulty contribution, and spare honest ones."""
 
-import asyncio
 from random import Random
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,7 +10,6 @@ from p2pdiloco.optim.bounds import Bound, Size, bounds_of, size_of
 from p2pdiloco.optim.screening import direction_findings, size_findings
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco_daemon.strategies.quorum.screening import Screener
 
 
 def parts_of(*steps: int) -> list[Contributor]:
@@ -54,16 +51,6 @@ def test_only_the_fault_is_found(signal: int, scale: int, steps: int, faults: li
     sizes = [size_of(delta) for delta in deltas]
     found = size_findings(parts, sizes) + direction_findings(parts, sizes, deltas, Random(0))
     assert [(f.peer, f.fault) for f in found if f.evidence > 0] == [("0", f) for f in faults]
-
-
-@pytest.mark.parametrize(("source", "blamed"), [("kjv", ["0"]), ("own", [])])
-def test_the_daemon_compares_directions_only_on_shared_data(source: str, blamed: list[str]) -> None:
-    shell, parts = mock.Mock(start=lambda work, _: asyncio.run(work)), parts_of(6, 6, 6, 6)
-    shell.storage.compute = asyncio.to_thread
-    pulled = dict(zip([part.peer for part in parts], deltas_of(1, -1), strict=True))
-    spec = mock.Mock(rl=None, data=mock.Mock(source=source))
-    Screener(shell, spec).start(mock.Mock(parts=parts), pulled)
-    assert [f.peer for f in shell.post.call_args.args[0].findings if f.evidence > 0] == blamed
 
 
 def test_a_fast_member_is_not_blamed_for_its_lead_in_the_warm_up() -> None:

@@ -5,23 +5,26 @@ from collections import Counter
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.lineage import describe
 from p2pdiloco.strategies.quorum.contributor import NO_NEW_STEP
 from p2pdiloco_bootstrap.peer_api import Contribution
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.shell import Expected, Shell, reason_of
-from p2pdiloco_daemon.storage.replica import Buffer, payload_digest
 from p2pdiloco_daemon.strategies.base import StrategyHandlers
+from p2pdiloco_daemon.strategies.quorum.audits import Audits
 from p2pdiloco_daemon.strategies.quorum.screening import Screener
 
 
 class QuorumHandlers(StrategyHandlers):
-    def __init__(self, shell: Shell, screener: Screener | None = None) -> None:
+    def __init__(self, shell: Shell, shares_data: bool = True) -> None:
+        """`shares_data`: all members train on the same data."""
         super().__init__(shell)
-        self._screener = screener
+        self._screener = Screener(shell, shares_data)
+        self._audits = Audits(shell)
         self._snapshots: dict[int, actions.PrepareContribution] = {}
         self._num_installs: Counter[int] = Counter()
 
-    def carry_out(self, action: actions.Action) -> None:
+    def carry_out(self, action: actions.Action) -> None:  # noqa: C901 (one case for each action)
         match action:
             case actions.PrepareContribution():
                 self._ask_for_snapshot(action)
@@ -34,9 +37,12 @@ class QuorumHandlers(StrategyHandlers):
                 self._shell.start(self._merge(action), f"merge {action.round}")
             case actions.MergeGroup():
                 self._shell.start(self._merge_group(action), f"merge a group of {action.round}")
-            case actions.ScreenContributions():
-                assert self._screener, "a robust run needs a screener"
-                self._screener.start(action, self._storage.pulled(action.round))
+            case actions.ScreenContributions(round_id, parts):
+                self._screener.start(action, self._storage.pulled(round_id, parts))
+            case actions.AuditMerge(record):
+                self._shell.start(self._audits.audit(action), f"audit {describe(record)}")
+            case actions.DropProof(digest):
+                self._audits.drop_proof(digest)
             case actions.DropRound(round_id):
                 self._storage.drop_round(round_id)
             case actions.CommitRecord(record):
@@ -88,7 +94,7 @@ class QuorumHandlers(StrategyHandlers):
             )
             own = self._storage.contribution(round_id)
             assert own
-            digest = await self._digest(own.payload)
+            digest = await self._storage.publish(own)
             if self._shell.node.state.config.keep_in_flight:
                 if num_installs != self._num_installs[taken.fragment]:
                     raise P2PDilocoError("the fragment was installed anew in the meantime")
@@ -99,23 +105,16 @@ class QuorumHandlers(StrategyHandlers):
         else:
             self._shell.post(events.ContributionPrepared(round_id, *counters, num_bytes, digest))
 
-    async def _digest(self, payload: Buffer) -> str:
-        """Only robust runs attest to their contributions."""
-        if not self._storage.replica.is_robust:
-            return ""
-        return await self._storage.compute(payload_digest, payload)
-
     async def _pull(self, round_id: RoundId, peer: PeerId) -> None:
         try:
             got = await self._contribution(round_id, peer)
-            await self._storage.take_in(round_id, peer, got.payload)
+            digest = await self._storage.take_in(round_id, peer, got.payload)
         except PeerError as error:
             self._shell.post(events.PullFailed(round_id, peer, str(error), hostile=True))
         except Expected as error:
             self._shell.report_damage(error)
             self._shell.post(events.PullFailed(round_id, peer, reason_of(error)))
         else:
-            digest = await self._digest(got.payload)
             size = len(got.payload) if digest else 0
             self._shell.post(
                 events.ContributionPulled(round_id, peer, got.steps, got.tokens, digest, size)
@@ -143,7 +142,7 @@ class QuorumHandlers(StrategyHandlers):
         except P2PDilocoError as error:
             self._shell.post(events.MergeFailed(action.round, str(error)))
         else:
-            digest = await self._digest(merged.payload)
+            digest = await self._storage.publish(merged)
             self._shell.post(events.GroupMerged(action.round, len(merged.payload), digest))
 
     async def _merge(self, action: actions.MergeRound) -> None:

@@ -1,33 +1,29 @@
 """Screens the contributions that this node has pulled, beside the round."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from random import SystemRandom
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.optim.bounds import OTHERS_MIN, size_of
 from p2pdiloco.optim.screening import direction_findings, size_findings
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.shell import Shell
 
 
 class Screener:
     """It screens one round at a time and skips the rest, so it holds one round's payloads."""
 
-    def __init__(self, shell: Shell, spec: RunSpec) -> None:
+    def __init__(self, shell: Shell, shares_data: bool) -> None:
         self._shell = shell
-        self._spec = spec
+        self._shares_data = shares_data
         self._is_busy = False
 
-    def start(
-        self, action: actions.ScreenContributions, pulled: Mapping[PeerId, EncodedVector]
-    ) -> None:
+    def start(self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]) -> None:
         """Returns at once. It abstains in rl, where an honest step may have no gradient."""
-        if self._is_busy or self._spec.rl or len(action.parts) <= OTHERS_MIN:
+        rolls_out = self._shell.node.state.config.rolls_out
+        if self._is_busy or rolls_out or len(action.parts) <= OTHERS_MIN:
             return
-        deltas = [pulled[part.peer] for part in action.parts]
         self._is_busy = True
         self._shell.start(self._screen(action.parts, deltas), f"screen {action.round}")
 
@@ -37,7 +33,7 @@ class Screener:
         try:
             sizes = [await compute(size_of, delta) for delta in deltas]
             findings = await compute(size_findings, parts, sizes)
-            if self._spec.data.source != "own":
+            if self._shares_data:
                 findings += await compute(direction_findings, parts, sizes, deltas, SystemRandom())
         finally:
             self._is_busy = False

@@ -1,0 +1,58 @@
+"""Arithmetic on a replica's vectors, one piece at a time, so that large ones stay out of memory."""
+
+import math
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+
+from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.compress.error_feedback import candidate_of
+from p2pdiloco.errors import PayloadError
+from p2pdiloco.optim.merge import Vector, norm
+from p2pdiloco_daemon.storage.scratch import pieces
+
+
+def candidates(
+    deltas: Iterator[Vector], error: Iterable[Vector] | None, decay: float
+) -> Iterator[Vector]:
+    if error is None:
+        yield from deltas
+        return
+    for rest, delta in zip(error, deltas, strict=True):
+        # No digest guards the buffer, and a damaged piece must not block every later contribution.
+        yield candidate_of(rest, delta, decay) if np.isfinite(rest).all() else delta
+
+
+def measured(parts: Iterable[Vector], lengths: list[float]) -> Iterator[Vector]:
+    """Passes the parts on, and appends their norms to `lengths` while they are in the cache."""
+    for part in parts:
+        quick = math.sqrt(np.einsum("i,i", part, part))
+        lengths.append(quick if math.isfinite(quick) else norm(part))
+        yield part
+
+
+def descended(anchor: Vector, delta: EncodedVector, rate: np.float32) -> Iterator[Vector]:
+    """The pieces of anchor - rate * delta: two IEEE operations, so the same bits everywhere."""
+    start = 0
+    for index, piece in enumerate(pieces(anchor)):
+        if delta.is_sparse:
+            positions, values = delta.entries(index)
+            stepped = piece.copy()
+            stepped[positions] = changed = stepped.take(positions) - values * rate
+        else:
+            stepped = changed = piece - delta[start : start + piece.size] * rate
+        check_finite(changed)
+        start += piece.size
+        yield stepped
+
+
+def differences(anchor: Vector, local: Vector) -> Iterator[Vector]:
+    for start, end in zip(pieces(anchor), pieces(local), strict=True):
+        with np.errstate(over="ignore"):  # the codec refuses what overflows
+            delta = start - end
+        yield delta
+
+
+def check_finite(*vectors: Vector) -> None:
+    if not all(np.isfinite(piece).all() for vector in vectors for piece in pieces(vector)):
+        raise PayloadError("a state whose values are not finite; expected numbers")

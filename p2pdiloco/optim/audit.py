@@ -1,0 +1,62 @@
+"""Recomputes a robust merge from its signed contributions, and says whether it is false.
+
+A merge is numpy alone. Its vectors take elementwise IEEE operations in a fixed order, so only its
+float64 norms can differ between machines, in their last bits. Those reach the vectors as float32
+factors, which hides all but about one difference in 10^8. Values are compared as decoded, since
+versions of zstd pack them differently.
+"""
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.compress.quantize import WireFormat
+from p2pdiloco.errors import PayloadError
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.merge import MergeRule, norm_of_parts
+from p2pdiloco.optim.robust_merge import is_declared_norm, robust_merge
+from p2pdiloco.protocol.lineage import Record
+
+DISTANCE_MAX = 0.02
+"""How far a merge may lie from the recomputed one, as a share of its norm. A factor that differs
+in its last bit can round a few values the other way, or choose the next of `CLIP_TARGETS`."""
+
+
+def flaw_of_merge(
+    record: Record,
+    payload: bytes | bytearray | memoryview,
+    inputs: Sequence[bytes | bytearray | memoryview],
+    fragment: Fragment,
+    rule: MergeRule,
+    wire: WireFormat,
+    density: float,
+) -> str | None:
+    """`inputs` are the payloads of the record's contributors, in its order. The caller has checked
+    all digests. The result does not depend on the state, so any node can audit any version."""
+    parts = record.contributors
+    try:
+        with np.errstate(over="ignore", invalid="ignore"):
+            deltas = [EncodedVector(each, fragment.size, wire) for each in inputs]
+            right = robust_merge(deltas, parts, fragment, rule, wire, density, record.norm_limit)
+    except PayloadError:
+        return "it lists a contribution that cannot be merged"
+    try:
+        claimed = EncodedVector(payload, fragment.size, wire)
+        if not is_declared_norm(norm_of_parts(claimed.sent_values()), record.norm):
+            return "its payload has another norm than it declares"
+    except PayloadError:
+        return "its payload is malformed"
+    if _distance(claimed, EncodedVector(right.payload, fragment.size, wire)) > (
+        DISTANCE_MAX * right.norm
+    ):
+        return "its payload is not the merge of its contributions"
+    if record.discounted < right.discounted - len(parts):  # each part's count is rounded
+        return "it counts tokens that its contributions do not show"
+    return None
+
+
+def _distance(one: EncodedVector, other: EncodedVector) -> float:
+    pairs = zip(one.pieces(), other.pieces(), strict=True)
+    return math.sqrt(sum(np.square(a.astype(np.float64) - b).sum() for a, b in pairs))
