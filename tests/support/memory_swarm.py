@@ -195,8 +195,10 @@ class MemoryExchange(Exchange):
         await self._network.reach(self._me, donor)
         _, _, kind, fragment, version, digest = chunk.path.split("/")
         content = self._network.shelves[donor]
-        read = content.merge if kind == "merge" else content.state
+        read = getattr(content, "audit_input" if kind == "audit" else kind)
         body = await read(int(fragment), int(version), digest)
+        if isinstance(body, Path):
+            body = body.read_bytes()
         if isinstance(body, FilePart):
             body = body.path.read_bytes()[body.offset :][: body.num_bytes]
         if not isinstance(body, bytes | bytearray) or len(body) != chunk.total_bytes:
@@ -402,14 +404,15 @@ def saved_state(node: Node) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def open_storage(directory: Path) -> AsyncIterator[NodeStorage]:
-    loop = asyncio.get_running_loop()
+async def open_storage(directory: Path, is_robust: bool = False) -> AsyncIterator[NodeStorage]:
+    loop, replica = asyncio.get_running_loop(), new_replica()
+    replica.is_robust = is_robust
     with (
         Store(directory, len(FRAGMENTS)) as store,
         CountedExecutor(loop) as worker,
         CountedExecutor(loop) as disk,
     ):
-        yield NodeStorage(new_replica(), store, worker, disk)
+        yield NodeStorage(replica, store, worker, disk)
 
 
 @asynccontextmanager
@@ -422,7 +425,8 @@ async def open_node(
 ) -> AsyncIterator[Living]:
     """A node whose owner runs; its learner is not started yet."""
     async with AsyncExitStack() as stack:
-        storage = await stack.enter_async_context(open_storage(directory))
+        is_robust = changes.get("is_robust", False)
+        storage = await stack.enter_async_context(open_storage(directory, is_robust))
         now = asyncio.get_running_loop().time()
         node = await storage.disk.run(lambda: new_node(storage, now, me, kind, **changes))
         async with asyncio.TaskGroup() as tasks:

@@ -30,7 +30,7 @@ WORK = [Work(1000, 10)] * 4
 
 def deltas_of(wire: str, scales: tuple[float, ...] = (1, 1, 1, 1)) -> list[EncodedVector]:
     rng = np.random.default_rng(0)
-    vectors = (rng.standard_normal(SIZE, np.float32) * np.float32(each) for each in scales)
+    vectors = (rng.standard_normal(SIZE, np.float32) * np.float32(each / 10) for each in scales)
     return [EncodedVector(encode(each, wire), SIZE, wire) for each in vectors]
 
 
@@ -42,7 +42,7 @@ def test_honest_merges_keep_their_bytes(rule: str, wire: str, scales: tuple[int,
     assert merged.discounted == 0
 
 
-@pytest.mark.parametrize("limit", [1e-3, 0.37, 5.0])
+@pytest.mark.parametrize("limit", [1e-3, 0.037, 0.5])
 def test_the_limit_holds_after_quantizing(rule: str, wire: str, limit: float) -> None:
     merged = robust_merge(deltas_of(wire), WORK, FRAGMENT, rule, wire, 1 / 16, limit)
     assert 0.85 * limit < merged.norm <= limit
