@@ -523,6 +523,13 @@ class RunSpec(_Section):
             )
         return self
 
+    @model_validator(mode="after")
+    def _epochs_are_known(self) -> Self:
+        if self.end.epochs and (self.rl or self.data.source == "own"):
+            why = "an rl run has no data" if self.rl else "the size of the members' data is unknown"
+            raise ValueError(f"end.epochs cannot be counted, because {why}; set end.tokens instead")
+        return self
+
     @property
     def architecture(self) -> ModelSpec:
         """What a node builds to train or export: never a checkpoint, whose weights are genesis."""

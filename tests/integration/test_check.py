@@ -23,7 +23,7 @@ from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.rollout.lean import lean_pass
 from p2pdiloco.rollout.policy import overwrite
 from p2pdiloco.run_files import RunFiles, listed
-from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, InnerSpec, ModelSpec, RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
@@ -255,6 +255,28 @@ def test_a_sample_of_own_data_is_neither_listed_nor_kept(paths: tuple[str, ...])
     task = start(LORA.model_copy(update={"data": DataSpec(source="own", paths=paths)}))
     assert task.spec.task_name == "chat"
     assert not listed(task.spec, "data/") and not task.files.data.exists()
+
+
+@pytest.mark.parametrize("task", ["chat", "text"])
+def test_an_epoch_has_the_tokens_that_a_learner_counts_in_one_pass(task: str) -> None:
+    Path("text.txt").write_text("".join(f"{n} and one make {n + 1}.\n" for n in range(100)))
+    data = CHATS if task == "chat" else DataSpec(source="files", paths=("text.txt",))
+    changes = {"inner": InnerSpec(batch_size=1), "end": EndSpec(epochs=2)}
+    draft = fine_tuning("a", "base", data, AdapterSpec(), 128).model_copy(update=changes)
+    checked = check(draft)
+    spec = draft.with_genesis(checked.genesis)
+    learner = learner_of(open_task(spec, RunFiles.in_directory(FIRST)))
+    tokens = sum(learner.step().tokens for _ in range(checked.report.data.num_examples))
+    assert (spec.task_name, spec.end_tokens) == (task, 2 * tokens)
+    said = f"end      after {2 * tokens:,} merged tokens: 2 epochs of {tokens:,}"
+    assert said in checked.report.lines()
+
+
+def test_only_a_run_that_takes_orders_states_the_epoch_of_the_built_in_text() -> None:
+    model = ModelSpec(config=SIZES | {"model_type": "llama"})
+    assert check(RunSpec(name="a", model=model)).genesis.epoch_tokens is None
+    ending = check(RunSpec(name="a", model=model, end=EndSpec(epochs=1)))
+    assert 4_000_000 < ending.genesis.epoch_tokens == ending.report.end.tokens < 4_400_000
 
 
 def test_the_commands_work_from_any_directory(

@@ -1,9 +1,14 @@
 """argparse types for numeric options."""
 
+import re
 import sys
 from argparse import ArgumentTypeError
 from collections.abc import Callable
 from contextlib import suppress
+from decimal import Decimal
+
+_TOKEN_COUNT = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?(?:e[0-9]{1,2})?)([kmbgt]?)")
+_SCALES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
 
 def count_of(unit: str, most: int | None = None) -> Callable[[str], int]:
@@ -24,3 +29,12 @@ def positive_number_of(unit: str) -> Callable[[str], float]:
         raise ArgumentTypeError(f"expected a number of {unit} above 0, got {text!r}")
 
     return number
+
+
+def token_count(text: str) -> int:
+    """Accepts 50000000, 50,000,000, 50M and 5e7."""
+    if found := _TOKEN_COUNT.fullmatch(re.sub(r"[,_](?=[0-9]{3}\b|[0-9]{3}_)", "", text.lower())):
+        count = Decimal(found[1]) * _SCALES[found[2]]
+        if 1 <= count < 1 << 62 and count == int(count):
+            return int(count)
+    raise ArgumentTypeError(f"expected a number of tokens such as 500k, 50M or 1.5B, got {text!r}")

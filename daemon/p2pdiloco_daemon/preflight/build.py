@@ -18,6 +18,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError
+from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import (
@@ -61,7 +62,7 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
         add_adapter(model, draft.adapter, draft.seed)
     genesis = _write_states(draft, model, directory)
     if not draft.needs_manifest:
-        return Built(draft.with_genesis(genesis), logits, precision, None)
+        return Built(_completed(draft, genesis, None), logits, precision, None)
     task, data, example_tokens_max = _write_data(inputs, files, model)
     if TASKS[task].data_format == "chat" and draft.adapter:
         _warn_of_untrained_ends(inputs, model)
@@ -75,8 +76,21 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
         hub=hub,
         versions={name: version(name) for name in ("p2pdiloco", "transformers", "peft")},
     )
-    spec = draft.with_genesis(genesis.model_copy(update={"manifest": manifest}))
+    spec = _completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
     return Built(spec, logits, precision, data)
+
+
+def _completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
+    """Only a run that takes orders states its epoch, since older nodes refuse unknown keys."""
+    if not draft.takes_orders or draft.rl or draft.data.source == "own":
+        return draft.with_genesis(genesis)
+    epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
+    return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))
+
+
+def _built_in_epoch_tokens(draft: RunSpec) -> int:
+    length = draft.data.sequence_length
+    return length * TextStream(open_text(draft.data), length, draft.seed, "").windows_per_epoch
 
 
 def _precision_that_fits(inputs: Inputs) -> Precision:

@@ -59,6 +59,15 @@ class Method(BaseModel):
     keep_in_flight: float
 
 
+class EndFacts(BaseModel):
+    """When the run ends."""
+
+    tokens: int | None
+    epoch_tokens: int | None
+    """The target tokens in the training data, where that is known."""
+    takes_orders: bool
+
+
 class Report(BaseModel):
     """What `check --json` prints."""
 
@@ -72,6 +81,7 @@ class Report(BaseModel):
     inner_steps: int
     merges: list[MergeCost]
     method: Method
+    end: EndFacts
     warnings: list[str]
 
     def lines(self) -> list[str]:
@@ -85,6 +95,7 @@ class Report(BaseModel):
             "step": [f"loss {step.loss:.3f}; about {step.step_s:.2g} s on one CPU thread here"],
             "a node": _node_lines(self.node),
             "merges": self._merge_lines(),
+            "end": [_end_line(self.end)],
             "warning": self.warnings,
         }
         return [
@@ -127,6 +138,15 @@ def method_of(spec: RunSpec) -> Method:
     )
 
 
+def end_of(spec: RunSpec) -> EndFacts:
+    assert spec.genesis
+    return EndFacts(
+        tokens=spec.end_tokens,
+        epoch_tokens=spec.genesis.epoch_tokens,
+        takes_orders=spec.takes_orders,
+    )
+
+
 def sharing_of(spec: RunSpec) -> str:
     """Who gets to see the data, in a sentence."""
     if spec.rl:
@@ -137,7 +157,22 @@ def sharing_of(spec: RunSpec) -> str:
         return "the King James Bible, which is public"
     if spec.manifest is None:
         return "not sent: each member must have it where the spec says"
+    if spec.security.members_only:
+        return "the run carries it: everybody who has an invite can read it"
     return "the run carries it: every member, and anybody who can reach a peer, can read it"
+
+
+def _end_line(end: EndFacts) -> str:
+    if not end.takes_orders:
+        return "none: it trains until its nodes are stopped; [end] sets one"
+    if end.tokens is None:
+        epoch = f"; an epoch has {end.epoch_tokens:,} tokens" if end.epoch_tokens else ""
+        return f"when you run `p2pdiloco finish`{epoch}"
+    words = f"after {end.tokens:,} merged tokens"
+    if end.epoch_tokens is None:
+        return words
+    epochs = f"{float(f'{end.tokens / end.epoch_tokens:.3g}'):,g}"
+    return f"{words}: {epochs} epoch{'' if epochs == '1' else 's'} of {end.epoch_tokens:,}"
 
 
 def _method_lines(method: Method) -> list[str]:

@@ -65,6 +65,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         inner_steps=spec.sync.inner_steps,
         merges=merge_costs(spec, step.step_s),
         method=report.method_of(spec),
+        end=report.end_of(spec),
         warnings=[
             *inputs.warnings,
             *filter(None, [learning_rate_warning(spec), merge_rule_warning(spec)]),

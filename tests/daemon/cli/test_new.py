@@ -2,6 +2,7 @@
 
 import re
 import stat
+from argparse import ArgumentTypeError
 from pathlib import Path
 
 import pytest
@@ -9,10 +10,20 @@ from pydantic import JsonValue
 
 from p2pdiloco import registry
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, OuterSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import (
+    DataSpec,
+    EndSpec,
+    InnerSpec,
+    ModelSpec,
+    OuterSpec,
+    RlSpec,
+    RunSpec,
+    SyncSpec,
+)
 from p2pdiloco.spec_file import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.new import draft_text
+from p2pdiloco_daemon.cli.numbers import token_count
 
 
 def test_it_writes_spec_and_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -50,6 +61,37 @@ def test_what_is_no_name_of_a_file_is_told(
     assert main(["new", name]) == 2
     assert re.search("name a file|name another file", capsys.readouterr().err)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("count", ["1500000", "1,500,000", "1_500_000", "1.5M", "1500k", "1.5e6"])
+def test_the_end_is_given_in_tokens(count: str, tmp_path: Path) -> None:
+    assert main(["new", str(tmp_path / "run.toml"), "--end-tokens", count]) == 0
+    assert read_spec_file(tmp_path / "run.toml").end == EndSpec(tokens=1_500_000)
+
+
+@pytest.mark.parametrize("count", ["0", "1.5", "1,5M", "50MB", "M", "nan", "1e30", "²"])
+def test_what_is_no_count_of_tokens_is_refused(count: str) -> None:
+    with pytest.raises(ArgumentTypeError, match="such as 500k"):
+        token_count(count)
+
+
+def test_the_end_is_given_in_epochs_where_they_can_be_counted(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["new", str(tmp_path / "run.toml"), "--epochs", "2"]
+    assert main([*command, "--own-data"]) == 2
+    assert "use --end-tokens" in capsys.readouterr().err
+    assert main(command) == 0
+    assert read_spec_file(tmp_path / "run.toml").end == EndSpec(epochs=2)
+
+
+@pytest.mark.parametrize("tables", ['[data]\nsource = "own"', "[sync]\nnum_fragments = 1\n[rl]"])
+def test_check_refuses_epochs_that_cannot_be_counted(
+    tables: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "run.toml").write_text(f'name = "a"\n[end]\nepochs = 1\n{tables}\n')
+    assert main(["check", str(tmp_path / "run.toml")]) == 1
+    assert "end.epochs cannot be counted" in capsys.readouterr().err
 
 
 def test_the_draft_reads_back() -> None:
