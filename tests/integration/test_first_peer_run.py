@@ -1,4 +1,4 @@
-"""An owner behind a forwarded port gets the model of a run in which it does not train."""
+"""Real runs end in order, and their owner gets the model without training."""
 
 import json
 import re
@@ -13,19 +13,36 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from swarm_processes import NUM_FRAGMENTS, SPEC, Daemon, NodeProcess, wait_until
+from swarm_processes import (
+    NUM_FRAGMENTS,
+    PATIENCE_S,
+    SPEC,
+    BootstrapProcess,
+    Daemon,
+    NodeProcess,
+    wait_until,
+)
 
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import parse_invite
 from p2pdiloco_bootstrap.ports import probe_port
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.first_peer.members_file import read_members
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
-END_TOKENS = 6000
-ENDING = f"{SPEC}[security]\nmembers_only = true\nrobust = true\n[end]\ntokens = {END_TOKENS}\n"
+END_TOKENS = 60_000
+SECURITY = "[security]\nmembers_only = true\nrobust = true\n"
+ENDING = f"{SPEC}quorum = 2\n{SECURITY}[end]\ntokens = {END_TOKENS}\n"
+"""With a quorum of two, the run cannot end while one member is alone."""
+RL_ENDING = (
+    SPEC.replace("inner_steps = 8", "inner_steps = 3")
+    .replace("num_fragments = 3", "num_fragments = 1")
+    .replace("sequence_length = 32", "sequence_length = 64")
+    + f"quorum = 2\n[rl]\nnum_groups = 4\ngroup_size = 4\n{SECURITY}[end]\ntokens = 200\n"
+)
 
 
 @contextmanager
@@ -60,33 +77,63 @@ def exported(source: Path, target: Path, *options: str) -> bytes:
     return (target / "model.safetensors").read_bytes()
 
 
-def test_the_first_peer_ends_with_the_model_its_score_and_the_tally(
+def finished(node: NodeProcess) -> Path:
+    """Waits for `join` to exit by itself, and returns the directory that it says to export."""
+    node.children()
+    assert node.process.wait(PATIENCE_S) == 0, node.words()
+    assert node.left_nothing() and "Traceback" not in node.words()
+    return Path(re.findall("export the final model: .* --from (.*)", node.words())[-1])
+
+
+def tokens_merged(node: NodeProcess) -> int:
+    status = node.status()
+    return status["completion"]["tokens_merged"] if status and status["completion"] else 0
+
+
+def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
     (tmp_path / "run.toml").write_text(ENDING)
     Identity.load_or_create(tmp_path / "run.key")
     directory, port = tmp_path / "boot", probe_port("127.0.0.1", 0)
     with forwarding(port) as outside, ExitStack() as stack:
-        where = ["--dir", str(directory), "--listen", "127.0.0.1", "--port", str(port)]
-        options = ["--announce", f"localhost:{outside}", "--status-port", "0"]
-        first = Daemon(directory, ["bootstrap", str(tmp_path / "run.toml"), *where, *options])
-        stack.callback(first.end)
+
+        def start_first_peer() -> Daemon:
+            directory.with_suffix(".log").unlink(missing_ok=True)
+            where = ["--dir", str(directory), "--listen", "127.0.0.1", "--port", str(port)]
+            options = ["--announce", f"localhost:{outside}", "--status-port", "0"]
+            first = Daemon(directory, ["bootstrap", str(tmp_path / "run.toml"), *where, *options])
+            stack.callback(first.end)
+            return first
+
+        def join(name: str) -> NodeProcess:
+            node = NodeProcess(tmp_path / name, invite)
+            stack.callback(node.end)
+            return node
+
+        first = start_first_peer()
         invite = said(first, r"(p2pdiloco:\S+)")
         [address] = parse_invite(invite, time.time()).bootstraps
         assert address.startswith(f"/dns/localhost/tcp/{outside}/p2p/")
-        nodes = [NodeProcess(tmp_path / name, invite) for name in "ab"]
-        for node in nodes:
-            stack.callback(node.end)
+        steady, killed = join("steady"), join("killed")
+        wait_until("merges", lambda: tokens_merged(steady))
+        killed.end()
+        first.end()
+        first = start_first_peer()
+        page = said(first, "the status page is at (.*)")
+        members = [finished(node) for node in (join("late"), steady)]
+        members.append(finished(join("killed")))  # from the first peer alone
 
         loss = float(said(first, r"the final model \(held-out loss (\S+)\): p2pdiloco export .*"))
-        with urllib.request.urlopen(
-            said(first, "the status page is at (.*)") + "api/status"
-        ) as page:
-            assert json.load(page)["state"] == "finished"
+        with urllib.request.urlopen(f"{page}api/status") as answer:
+            status = json.load(answer)
+        assert (status["state"], status["completion"]["percent"]) == ("finished", 100)
         assert loss < 5.5, "that of random bytes"
-        assert address in (nodes[0].directory / "peers.json").read_text(), "read from the DHT"
+        assert address in (steady.directory / "peers.json").read_text(), "read from the DHT"
         newest = exported(directory, tmp_path / "newest")
-        assert newest == exported(nodes[0].directory, tmp_path / "member")
+        assert all(exported(each, each.with_suffix(".model")) == newest for each in members)
         best = exported(directory, tmp_path / "best", "--best")
         assert best == newest or "the best model (" in first.log.read_text()
         monkeypatch.setenv("HOME", str(tmp_path / "home"))
@@ -99,5 +146,20 @@ def test_the_first_peer_ends_with_the_model_its_score_and_the_tally(
     run = read_members(directory)
     assert run and run.is_finished and len(run.versions) == NUM_FRAGMENTS
     assert f"fragment versions: {', '.join(map(str, run.versions))}\n" in capsys.readouterr().out
-    assert len(run.members) == 2 and all(m.invite and m.last_seen for m in run.members)
+    assert len(run.members) == 3 and all(m.last_seen for m in run.members)
     assert sum(m.tokens_merged + 1 for m in run.members) >= run.tokens_merged >= END_TOKENS
+    curves = EventAccumulator(str(curves_path(directory))).Reload()
+    final = curves.Scalars("loss/held_out")[-1]
+    assert (final.step, final.value) == (run.tokens_merged, pytest.approx(loss, abs=1e-4))
+
+
+def test_an_rl_run_ends_with_rollouts_in_flight(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        first = BootstrapProcess(tmp_path, spec=RL_ENDING)
+        stack.callback(first.end)
+        nodes = [NodeProcess(tmp_path / name, first.invite) for name in "ab"]
+        for node in nodes:
+            stack.callback(node.end)
+        directories = [*map(finished, nodes), first.directory]
+        said(first, "(the final model): p2pdiloco export .*")
+    assert len({exported(each, each.with_suffix(".model")) for each in directories}) == 1
