@@ -82,6 +82,7 @@ RENAMED = {
     "strategies.gossip.below_quorum:Stage": "BlendStage",
     "strategies.gossip.pair_exchange:Links": "PairExchanges",
     "strategies.gossip.rounds:MixEvent": "protocol.events:MixEvent",
+    "strategies.gossip.rounds:REPLACED": "strategies.gossip.transfer:REPLACED",
     "strategies.gossip.rounds:Stage": "GossipStage",
     "strategies.gossip.topology:GossipPlan": "protocol.mixing_plan:GossipPlan",
     "strategies.gossip.topology:Topology": "protocol.mixing_plan:Topology",

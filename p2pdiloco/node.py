@@ -139,8 +139,9 @@ class Node:
         state = self.state
         saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
         proofs = [[r.pack().hex(), state.named[peer].reason] for peer, r in state.proofs.items()]
-        verdicts = {"proofs": proofs, "confirmed": self.ending.confirmed}
-        return saved | {key: value for key, value in verdicts.items() if value}
+        tally = [list(count) for count in state.tally.counts.items()]
+        later = {"proofs": proofs, "confirmed": state.confirmed, "tally": tally}
+        return saved | {key: value for key, value in later.items() if value}
 
     def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
         """What a donor answers to FetchRecords, ascending."""
@@ -148,7 +149,8 @@ class Node:
         return tuple(r for r in chain.records if r.version > version) if chain else ()
 
     def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
-        self.ending.confirmed = list(saved.get("confirmed", ()))
+        self.state.confirmed = list(saved.get("confirmed", ()))
+        self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
         for packed, reason in saved.get("proofs", ()):
             try:
                 record = unpack_record(bytes.fromhex(packed))
@@ -209,11 +211,11 @@ class Node:
     def _poll(self) -> None:
         strategy = self.strategy
         if beats := strategy.heartbeats.is_due:
+            self.ending.beat()
             strategy.heartbeats.broadcast()
             self.state.membership.forget(self.state.now)
             strategy.fetcher.poll()
             self._start_from_genesis()
-            self.ending.beat()
             if self.state.config.is_robust:
                 verdicts.update(self.state)
         strategy.poll(beats)
@@ -232,6 +234,7 @@ class Node:
                 case Heartbeat():
                     self.strategy.heartbeats.check(message)
                     order_gossip.heartbeat(state, sender, message)
+                    self.ending.heartbeat(sender, message)
                     self.strategy.receive(sender, message)
                 case _:
                     self.strategy.receive(sender, message)

@@ -232,6 +232,8 @@ class FinishRound:
     version: int
     starts: Row
     outers: Row | None
+    outer_learning_rate: float | None = None
+    """Without one, the spec's applies."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,21 +1,26 @@
 """Ends a run in order: stop the learner, merge the last work, wait until all hold the result.
 
-Whether the run is at its end follows from the orders and the lineage alone, so an amendment or a
-rollback can take it up again. Once the first peer has seen the members agree, it *seals* the model:
-a member that returns later takes that model, however much it has trained in the meantime.
+Whether the run is at its end follows from the orders and the progress alone, so an amendment or a
+rollback can take it up again. A model is *confirmed* once another node was seen to end with it. The
+first peer then *seals* it: a member that returns later takes that model, however much it has
+trained alone. Only a heavier model that is confirmed too breaks the seal, since the first peer may
+have missed the real end.
 """
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from p2pdiloco.protocol.actions import PauseLearner
-from p2pdiloco.protocol.membership import SUSPECT_MAX_S
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import Heartbeat
+from p2pdiloco.protocol.wire import Head, Heartbeat
 
 WITNESSES_MAX = 16
 """A node compares its model with that of the members that it heard last."""
 LINGER_HEARTBEATS = 3
 """Agreement must last this long, so that the others see it too."""
+ABSENT_S = 30.0
+"""A member that falls silent is waited for this long, so that a short outage leaves none behind."""
 STRAGGLERS_S = 120.0
 """Members that lack the final model are served for this long."""
 ALONE_S = 45.0
@@ -29,6 +34,14 @@ class Progress(Protocol):
     def tokens_merged(self) -> int: ...
     @property
     def is_drained(self) -> bool: ...
+    @property
+    def is_behind(self) -> bool: ...
+
+
+def rank_of(heads: Sequence[Head]) -> tuple[int, int, list[str]]:
+    """Orders whole models by their tokens, and in gossip by their rounds."""
+    tokens, versions = sum(h.tokens_total for h in heads), sum(h.version for h in heads)
+    return tokens, versions, [h.digest for h in heads]
 
 
 class Ending:
@@ -38,15 +51,12 @@ class Ending:
         self.node, self._progress = node, progress
         self.is_finished = False
         self.explanation = ""
-        self.confirmed: list[str] = []
-        """The digests of the heads on which other members were last seen to agree with us."""
-        self._drained_at: float | None = None
+        self._drained_at = 0.0
         self._agreed_at: float | None = None
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether other members were seen to end with the model that we hold."""
-        return self.confirmed == self._digests()
+        return self.node.is_confirmed
 
     def update(self) -> None:
         """Stops the learner when the end is reached, and resumes it if the end has moved."""
@@ -57,8 +67,23 @@ class Ending:
         node.do(PauseLearner(is_reached))
         node.note("the run has reached its end" if is_reached else "the run goes on")
         self._wait("merging the last work" if is_reached else "")
-        sealed_before = is_reached and node.config.is_observer and self.is_confirmed
-        node.sealed_by = node.me if sealed_before else None
+        if not is_reached:
+            node.confirmed = []
+        node.sealed_by = node.me if node.config.is_observer and node.is_confirmed else None
+
+    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Takes note of the seal of the first peer, which an invite names first, or breaks ours."""
+        node = self.node
+        if not node.is_ending:
+            return
+        ours, theirs = rank_of(node.heads), rank_of(heartbeat.heads)
+        if sender in node.config.genesis_donors[:1]:
+            yields = heartbeat.is_sealed and not (node.is_confirmed and ours > theirs)
+            node.sealed_by = sender if yields else None
+        is_outdone = heartbeat.is_confirmed and theirs > ours and node.cooled_down(sender)
+        if node.sealed_by == node.me and is_outdone:
+            node.sealed_by = None
+            self._wait("fetching the newest model")
 
     def beat(self) -> None:
         """Looks whether the node is finished; once per heartbeat period."""
@@ -67,12 +92,16 @@ class Ending:
             return
         if node.sealed_by and not node.is_alive(node.sealed_by):
             node.sealed_by = None
-        if node.sealed_by == node.me:
-            self._finish()
-        elif not self._holds_newest():
+        if not all(r.chain and not (r.distrusted or r.pursuit) for r in node.registers):
+            node.sealed_by = None if node.sealed_by == node.me else node.sealed_by
             self._wait("fetching the newest model")
-        elif not (node.sealed_by or self._progress.is_drained):
+        elif node.sealed_by == node.me:
+            node.is_drained = True
+            self._finish()
+        elif not self._progress.is_drained:
             self._wait("merging the last work")
+        elif self._progress.is_behind:
+            self._wait("fetching the newest model")
         else:
             self._await_agreement()
 
@@ -82,29 +111,23 @@ class Ending:
             return True
         return end is not None and self._progress.tokens_merged >= end
 
-    def _holds_newest(self) -> bool:
-        node = self.node
-        if not all(r.chain and not r.distrusted and not r.pursuit for r in node.registers):
-            return False
-        return bool(node.config.gossip) or not any(map(node.better_heads, node.registers))
-
     def _wait(self, explanation: str) -> None:
-        self.is_finished, self.explanation = False, explanation
-        self._drained_at = self._agreed_at = None
+        self.is_finished = self.node.is_drained = False
+        self.explanation, self._agreed_at = explanation, None
 
     def _await_agreement(self) -> None:
-        node, digests, witnesses = self.node, self._digests(), self._witnesses()
-        if self._drained_at is None:
-            self._drained_at = node.now
+        node, heads, witnesses = self.node, self.node.heads, self._witnesses()
+        if not node.is_drained:
+            node.is_drained, self._drained_at = True, node.now
         waited_s = (node.now - self._drained_at) / node.membership.slowness
-        agreeing = sum(h.is_ending and [x.digest for x in h.heads] == digests for h in witnesses)
+        agreeing = sum(h.is_drained and h.heads == heads for h in witnesses)
         if agreeing:
-            self.confirmed = digests
-        behind = len(witnesses) - agreeing
+            node.confirmed = [head.digest for head in heads]
+        behind = len(witnesses) - agreeing + (0 if node.sealed_by else self._num_unheard())
         if behind and waited_s < STRAGGLERS_S:
             self._agreed_at = None
             self.explanation = f"{behind} of the other nodes do not hold the final model yet"
-        elif not self.is_confirmed and waited_s < ALONE_S:
+        elif not node.is_confirmed and waited_s < ALONE_S:
             self._agreed_at = None
             self.explanation = "looking for other nodes that may hold a newer model"
         elif self._agreed_at is None:
@@ -116,20 +139,22 @@ class Ending:
         node = self.node
         self.explanation = (
             "other nodes have confirmed the final model"
-            if self.is_confirmed
+            if node.is_confirmed
             else "no other node could confirm that this is the final model"
         )
         if not self.is_finished:
             node.note(f"the run is finished; {self.explanation}")
         self.is_finished = True
-        if node.config.is_observer and self.is_confirmed:
+        if node.config.is_observer and node.is_confirmed:
             node.sealed_by = node.me
 
     def _witnesses(self) -> list[Heartbeat]:
-        """Members that fell silent lately count too, so that a short outage leaves none behind."""
         node = self.node
-        voices = node.membership.voices(node.now - SUSPECT_MAX_S, WITNESSES_MAX)
+        voices = node.membership.voices(node.now - ABSENT_S, WITNESSES_MAX)
         return [h for m, h in voices if m.peer not in node.named]
 
-    def _digests(self) -> list[str]:
-        return [r.chain.digest if r.chain else "" for r in self.node.registers]
+    def _num_unheard(self) -> int:
+        """Members that were discovered lately and may hold a newer model, as after a blackout."""
+        node = self.node
+        unheard = (m for m in node.membership.members.values() if not m.incarnation)
+        return sum(node.now < m.since + ABSENT_S and not m.left for m in unheard)

@@ -9,12 +9,11 @@ from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import (
     NAME_CHARS_MAX,
+    NO_HEAD,
     Head,
     Heartbeat,
     tag_of_peer,
 )
-
-NO_HEAD = Head(-1, "0" * 64, 0)
 
 
 class Heartbeats:
@@ -105,6 +104,9 @@ class Heartbeats:
             proofs=tuple(map(tag_of_peer, state.proofs)),
             is_ending=state.is_ending,
             is_sealed=state.sealed_by == state.me,
+            is_drained=state.is_drained,
+            is_confirmed=state.is_confirmed,
+            tallies=state.tally.sample(state.me, state.rng),
         )
 
     def _head(self, register: Register) -> Head:

@@ -13,6 +13,9 @@ from p2pdiloco.protocol.state import NodeConfig
 
 STEPS_RATIO_MAX = 64
 """A contributor's steps count up to this multiple of the others' median, or of the spec's H."""
+STEPS_GROWTH = 1.5
+"""Beyond that multiple of H, the steps of a merge count up to this multiple of its parent's. Else
+two members could vouch for each other's claims."""
 NORM_HEADROOM = 4.0
 """The limit on a merge's norm moves towards this multiple of its parent's norm."""
 NORM_HEADROOM_FIRST = 64.0
@@ -46,9 +49,16 @@ def has_possible_tokens(part: Contributor, config: NodeConfig) -> bool:
 def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> list[int]:
     """Returns the steps of each part that count. If they are `grouped`, the parts are sums."""
     steps = [part.steps for part in parts]
-    floor = config.times.inner_steps * (GROUP_MAX if grouped and len(parts) > 2 else 1)
-    usual = max(floor, median_low(sorted(steps)[:-1] or [0]))
+    usual = max(_steps_floor(parts, config, grouped), median_low(sorted(steps)[:-1] or [0]))
     return [min(num, STEPS_RATIO_MAX * usual) for num in steps]
+
+
+def steps_limit(
+    parent: Record | None, parts: Sequence[Contributor], config: NodeConfig, grouped: bool
+) -> int:
+    """Returns how many steps of all parts together count at most."""
+    grown = int(STEPS_GROWTH * parent.tokens) // config.step_tokens_max if parent else 0
+    return max(len(parts) * STEPS_RATIO_MAX * _steps_floor(parts, config, grouped), grown)
 
 
 def discount_min(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
@@ -89,8 +99,15 @@ def check_successor(parent: Record | None, record: Record, config: NodeConfig) -
     if record.norm_limit != norm_limit_after(parent):
         raise PeerError(f"the norm limit of {describe(record)} does not follow from its parent")
     steps = counted_steps(record.contributors, config, bool(record.groups))
-    if not 0 <= record.progress - (parent.progress if parent else 0) <= max(steps):
+    limit = steps_limit(parent, record.contributors, config, bool(record.groups))
+    if record.tokens > limit * config.step_tokens_max:
+        raise PeerError(f"{describe(record)} counts far more tokens than its parent")
+    if not 0 <= record.progress - (parent.progress if parent else 0) <= min(max(steps), limit):
         raise PeerError(f"the progress of {describe(record)} does not follow from its steps")
+
+
+def _steps_floor(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
+    return config.times.inner_steps * (GROUP_MAX if grouped and len(parts) > 2 else 1)
 
 
 def _bytes_to_sign(

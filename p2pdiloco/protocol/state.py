@@ -22,7 +22,8 @@ from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.orders import Amendment, OrderLog
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION, Head, Message
+from p2pdiloco.protocol.tally import Tally
+from p2pdiloco.protocol.wire import NO_HEAD, PROTOCOL_VERSION, Head, Message
 
 ROUNDS_KEPT = 20
 """Ended rounds that the page shows."""
@@ -158,12 +159,28 @@ class CoreState:
     """This node's audits by outcome: right, false or failed."""
     ending_since: float | None = None
     """When this node stopped its learner for the end of the run."""
+    is_drained: bool = False
+    """Whether the last work is merged, and no better model than ours is known."""
+    confirmed: list[str] = field(default_factory=list)
+    """The digests of the heads that another node was last seen to end with."""
     sealed_by: PeerId | None = None
     """The first peer, once it holds the final model. No other peer is followed then."""
     proofs: dict[PeerId, Record] = field(default_factory=dict)
     """For each member that is proven faulty, a false record that it has signed."""
     amendment: Amendment = field(default_factory=Amendment)
     """The amendment whose inner learning rates are in force."""
+    tally: Tally = field(default_factory=Tally)
+    """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
+
+    @property
+    def heads(self) -> tuple[Head, ...]:
+        chains = (register.chain for register in self.registers)
+        return tuple(Head(c.version, c.digest, c.tokens_total) if c else NO_HEAD for c in chains)
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether another node was seen to end with the model that we hold."""
+        return self.is_ending and self.confirmed == [head.digest for head in self.heads]
 
     @property
     def is_ending(self) -> bool:
@@ -233,6 +250,7 @@ class CoreState:
             heartbeat.heads[p]
             for member, heartbeat in self.membership.voices(self.now)
             if register.gains_from_head(heartbeat.heads[p])
+            and not (heartbeat.is_observer and self.config.gossip)  # its copy lags
             and self.may_follow(member.peer)
             and self.unhelpful.count(member.peer) < UNBELIEVED_AFTER
         ]

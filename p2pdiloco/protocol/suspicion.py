@@ -87,13 +87,13 @@ class Evidence:
         self._held.pop(key, None)
 
 
-def accusations(views: Sequence[Iterable[Suspicion]]) -> dict[PeerId, Accusation]:
-    """Names members, given the suspicions of each node that was heard, including those of none."""
+def accusations(views: Iterable[Iterable[Suspicion]], num_voters: int) -> dict[PeerId, Accusation]:
+    """Names members, given the suspicions of those of the voters that were heard."""
     votes: dict[PeerId, Counter[Fault]] = {}
     for view in views:
         for peer, fault in dict(view).items():
             votes.setdefault(peer, Counter())[fault] += 1
-    needed = max(ACCUSERS_MIN, len(views) // 3 + 1)
+    needed = max(ACCUSERS_MIN, num_voters // 3 + 1)
     return {
         peer: Accusation(DESCRIPTIONS[max(sorted(faults), key=faults.__getitem__)], faults.total())
         for peer, faults in sorted(votes.items())

@@ -46,6 +46,8 @@ NAME_CHARS_MAX = 64
 ORDERS_AT_ONCE = 64
 PROOFS_MAX = 32
 """A node keeps the proofs of this many false merges."""
+TALLIES_MAX = 32
+"""A heartbeat of a run that gossips carries the token counts of this many members."""
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 
 
@@ -62,6 +64,9 @@ class Head(NamedTuple):
     def weight(self) -> tuple[int, int]:
         """Comparable with `Record.weight`."""
         return self.tokens_total, -int(self.digest, 16) if self.tokens_total else 0
+
+
+NO_HEAD = Head(-1, "0" * 64, 0)
 
 
 class Sighting(NamedTuple):
@@ -115,6 +120,14 @@ class Heartbeat:
     """Whether the sender has stopped its learner for the end of the run."""
     is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is a first peer whose heads are the final model."""
+    is_drained: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender is ready to end with its heads."""
+    is_confirmed: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether it has seen another node ready to end with them."""
+    tallies: Annotated[
+        tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
+    ] = ()
+    """See `Tally`."""
 
     @property
     def number(self) -> tuple[int, int]:

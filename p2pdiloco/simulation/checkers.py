@@ -190,6 +190,16 @@ class Checkers:
         if len(names) != len(set(names)):
             raise self.broken(machine.name, f"{record} counts a contributor twice")
 
+    def finished(self, machine: Machine) -> None:
+        """A member that leaves at the end has counted as merged what its lineage says."""
+        assert machine.node
+        sight = sight_of(machine, self.world.now)
+        self.hold(machine.name, promises.ledger_adds_up(sight))
+        if not (self.world.swarm.gossip or machine.name in self.blind):
+            heads = [r.chain.head for r in machine.node.state.registers if r.chain]
+            merged = sum(r.tokens_of(machine.name) for h in heads for r in self.chain_of(h))
+            self.hold(machine.name, promises.ledger_meets_records(sight, merged))
+
     def woke(self, machine: Machine) -> None:
         """A woken node handles its expired deadline, or the daemon would wake it in a loop."""
         node = machine.node

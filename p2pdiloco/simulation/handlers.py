@@ -7,7 +7,7 @@ from math import inf, sqrt
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Record, period_of
+from p2pdiloco.protocol.lineage import Contributor, Record, period_of
 from p2pdiloco.simulation.audits import keep_input, merged_digest
 from p2pdiloco.simulation.disk import State, digest, genesis_digest
 from p2pdiloco.simulation.machine import Contribution, Machine
@@ -134,7 +134,16 @@ class ActionHandlers:
             )
         self.world.handle(machine, answer)
 
-    def merge(self, machine: Machine, action: actions.MergeRound) -> None:
+    def merge(
+        self,
+        machine: Machine,
+        round_id: RoundId,
+        parts: tuple[Contributor, ...],
+        density: float | None = None,
+        norm_limit: float = 0.0,
+        rate: float | None = None,
+    ) -> None:
+        action = actions.MergeRound(round_id, parts, density, norm_limit, rate)
         self.world.compute(machine, MERGE_S, partial(self._merged, machine, action))
 
     def merge_group(self, machine: Machine, action: actions.MergeGroup) -> None:

@@ -19,7 +19,7 @@ Draw = Callable[[random.Random, Sequence[PeerId], float], Sequence[Fault]]
 
 
 def _partition(rng: random.Random, names: Sequence[PeerId], duration_s: float) -> Sequence[Fault]:
-    return [faults.Partition(tuple(names[: rng.randint(1, len(names) - 1)]), duration_s)]
+    return [faults.Partition(tuple(names[: rng.randint(1, max(1, len(names) - 1))]), duration_s)]
 
 
 def _one_way(rng: random.Random, names: Sequence[PeerId], duration_s: float) -> Sequence[Fault]:
@@ -56,7 +56,7 @@ KINDS: tuple[tuple[int, Draw], ...] = (
     (1, lambda rng, names, s: [faults.Rot(names[0], rng.randrange(2))]),
     (2, _partition),
     (2, _one_way),
-    (1, lambda rng, names, s: faults.cut_link(names[0], names[1], s)),
+    (1, lambda rng, names, s: faults.cut_link(names[0], names[1 % len(names)], s)),
     (1, lambda rng, names, s: [faults.RelayDeath(s)]),
     (2, _bad_network),
     (1, lambda rng, names, s: [InvalidSender(names[0], s)]),
@@ -64,17 +64,32 @@ KINDS: tuple[tuple[int, Draw], ...] = (
     (1, _blackout),
 )
 """The weight and generator of each kind of fault. The swarm must have at least two fragments."""
+OUTAGES: tuple[tuple[int, Draw], ...] = (
+    (3, lambda rng, names, s: [faults.Crash(names[0], s)]),
+    (1, lambda rng, names, s: [faults.LearnerDeath(names[0])]),
+    (1, lambda rng, names, s: [faults.Stall(names[0], s, with_learner=True)]),
+    (2, _partition),
+    (1, _one_way),
+    (1, _bad_network),
+    (1, _blackout),
+)
+"""The faults that leave disks and clocks alone."""
 
 
 def draw_schedule(
-    rng: random.Random, names: Sequence[PeerId], start: float, end: float, num_faults: int
+    rng: random.Random,
+    names: Sequence[PeerId],
+    start: float,
+    end: float,
+    num_faults: int,
+    kinds: Sequence[tuple[int, Draw]] = KINDS,
 ) -> list[tuple[float, Fault]]:
     """Faults that all end before `end`, ascending by the moment when they begin."""
     schedule: list[tuple[float, Fault]] = []
     for _ in range(num_faults):
         at = rng.uniform(start, end - DURATION_MIN_S)
         duration_s = min(rng.uniform(DURATION_MIN_S, DURATION_MAX_S), end - at)
-        draw = rng.choices([draw for _, draw in KINDS], [weight for weight, _ in KINDS])[0]
+        draw = rng.choices([draw for _, draw in kinds], [weight for weight, _ in kinds])[0]
         shuffled = rng.sample(names, len(names))
         schedule.extend((at, fault) for fault in draw(rng, shuffled, duration_s))
     return sorted(schedule, key=lambda entry: entry[0])

@@ -54,7 +54,7 @@ def run_trial(seed: int, trace: Trace | None = None) -> World:
     world = World(seed, swarm, trace)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed}"
     world.start_all(spread_s=rng.choice((0.5, 6.0)))
-    _suffer(world, rng)
+    suffer(world, rng)
     finish(world)
     world.checkers.took_some_turns(TERMS_MIN, SHARE_MAX)
     return world
@@ -77,7 +77,7 @@ def run_adaptive_trial(seed: int, trace: Trace | None = None) -> World:
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} adaptive"
     next(iter(world.machines.values())).learner.step_s *= rng.choice((1, 3, 10))
     world.start_all(spread_s=rng.choice((0.5, 6.0)))
-    _suffer(world, rng)
+    suffer(world, rng)
     finish(world, ADAPTIVE_RESUME_S)
     return world
 
@@ -100,13 +100,13 @@ def run_large_trial(seed: int) -> World:
     rng = random.Random(seed)
     world = World(seed, LARGE)
     world.start_all()
-    _suffer(world, rng)
+    suffer(world, rng)
     world.checkers.mostly_spared_uplinks(COPIES_MAX)
     finish(world)
     return world
 
 
-def _suffer(world: World, rng: random.Random) -> None:
+def suffer(world: World, rng: random.Random) -> None:
     """Runs until the last of the drawn faults is over."""
     num_faults = rng.randint(3, 8)
     names = list(world.machines)
@@ -118,14 +118,14 @@ def finish(world: World, resume_s: float = RESUME_S) -> None:
     """Runs on without faults and checks that the swarm recovers and settles."""
     checkers, calm_from = world.checkers, world.now
     resumed_by = calm_from + resume_s
-    _until(world, resumed_by, lambda: checkers.resumed_since(calm_from))
+    run_until(world, resumed_by, lambda: checkers.resumed_since(calm_from))
     if world.swarm.adaptive:  # the slow member may be in a step that a fault has lengthened
-        world.run(until=max(machine.learner.next_boundary for machine in world.up))
+        world.run(until=max(machine.learner.next_boundary for machine in world.learners))
     before = checkers.sights()
     world.run(until=world.now + WATCHED_S)
     checkers.kept_pace(before)
     world.settle()
-    _until(world, max(world.now, resumed_by) + SETTLE_S, checkers.one_head)
+    run_until(world, max(world.now, resumed_by) + SETTLE_S, checkers.one_head)
     checkers.ledgers_meet_lineages()
 
 
@@ -167,7 +167,7 @@ def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:
     world = World(seed, swarm, trace)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} gossip"
     world.start_all(spread_s=rng.choice((0.5, 6.0)))
-    _suffer(world, rng)
+    suffer(world, rng)
     finish_gossip(world)
     return world
 
@@ -176,17 +176,17 @@ def finish_gossip(world: World) -> None:
     """Runs on without faults and checks that the swarm recovers and settles."""
     checkers, calm_from, plan = world.checkers, world.now, world.swarm.gossip
     assert plan
-    _until(world, calm_from + MIXED_S, lambda: checkers.mixed_since(calm_from))
+    run_until(world, calm_from + MIXED_S, lambda: checkers.mixed_since(calm_from))
     before, resumed = checkers.sights(), world.now
     world.run(until=world.now + WATCHED_S)
     if plan.mix2 is None:
         checkers.kept_pace(before)
     world.settle()
-    _until(world, world.now + SETTLE_S, checkers.all_settled)
+    run_until(world, world.now + SETTLE_S, checkers.all_settled)
     checkers.mixed_alike(resumed, resumed + WATCHED_S / 2, ONE_SIDED_MAX, SPREAD_MAX)
 
 
-def _until(world: World, limit: float, holds: Callable[[], None]) -> None:
+def run_until(world: World, limit: float, holds: Callable[[], None]) -> None:
     """Runs until the check passes. Raises its violation if it still fails at `limit`."""
     while world.now + STEP_S < limit:
         world.run(until=world.now + STEP_S)

@@ -217,6 +217,7 @@ class World(DataPlane):
 
     def _leave_if_finished(self, machine: Machine) -> None:
         if machine.node and machine.node.condition is Condition.FINISHED:
+            self.checkers.finished(machine)
             self.final_models[machine.name] = list(machine.replica)
             self.leave(machine)
 
@@ -265,8 +266,8 @@ class World(DataPlane):
                 machine.learner.asked.pop(fragment, None)
             case actions.PullContribution(round_id, peer):
                 handlers.pull(machine, round_id, peer)
-            case actions.MergeRound():
-                handlers.merge(machine, action)
+            case actions.MergeRound(round_id, parts, density, norm_limit, rate):
+                handlers.merge(machine, round_id, parts, density, norm_limit, rate)
             case actions.ScreenContributions():
                 self.audits.screen(machine, action)
             case actions.AuditMerge():

@@ -75,6 +75,11 @@ class Strategy(ABC):
         """At the end of the run: whether the last work is merged, as far as this node can tell."""
         return not self.is_busy
 
+    @property
+    def is_behind(self) -> bool:
+        """At the end of the run: whether a member holds a model that is to replace ours."""
+        return any(map(self.state.better_heads, self.state.registers))
+
     def synchronizer_of(self, register: Register) -> Lease:
         return None, 0, 0
 

@@ -25,17 +25,18 @@ from enum import Enum
 
 from p2pdiloco.pacing.schedule import grace_s, steps_due
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.actions import CatchUp, CutRound, FetchMix, FinishRound, OpenMix
+from p2pdiloco.protocol.actions import CutRound, FetchMix, FinishRound, OpenMix
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
 from p2pdiloco.protocol.learner import hand_over, lose_pending
 from p2pdiloco.protocol.ledger import NOT_ASKED
 from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row, Topology
-from p2pdiloco.protocol.register import PendingCatchUp, Register
+from p2pdiloco.protocol.orders import amendment_of
+from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import CoreState, RoundOutcome
-from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat, Link, Mixing
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
+from p2pdiloco.strategies.gossip.transfer import LEAP_MAX, GossipFetcher
 
 OWN_PACE = 2
 """A round ends regardless of the others once we have done this many times H steps, and the median
@@ -48,11 +49,8 @@ BLOCKED_MIN_S = 2.0
 LAST_WORD_S = 1.5
 """A partner whose outer gradient we have gets this long beyond the grace window to confirm, as it
 may already count the exchange. That covers one repeat by heartbeat, up to about 30 members."""
-LEAP_MAX = 1000
-"""A node jumps at most this many rounds, so that a false claim cannot exhaust the number range."""
-
-
-REPLACED = "in a state that was damaged, before anybody else had it"
+LAST_ROUND_S = 60.0
+"""At the end of the run, steps that no round has taken in by then are given up."""
 
 
 class GossipStage(Enum):
@@ -83,7 +81,7 @@ class GossipRound:
 class Gossiper:
     """Runs this node's rounds."""
 
-    def __init__(self, node: CoreState, follower: StateFetcher, plan: GossipPlan):
+    def __init__(self, node: CoreState, follower: GossipFetcher, plan: GossipPlan):
         self.node = node
         self.follower = follower
         self.plan = plan
@@ -95,6 +93,13 @@ class Gossiper:
     def is_busy(self) -> bool:
         """Whether some round is ending."""
         return any(round_ and round_.stage is not GossipStage.TRAINING for round_ in self.rounds)
+
+    @property
+    def has_last_work(self) -> bool:
+        """At the end of the run: whether a round has yet to take in steps of ours."""
+        node = self.node
+        is_late = node.ending_since is None or node.now > node.ending_since + LAST_ROUND_S
+        return self.is_busy or (not is_late and any(map(node.local_steps, node.registers)))
 
     @property
     def partners(self) -> list[PeerId]:
@@ -114,61 +119,18 @@ class Gossiper:
         )
         return min(limits, default=None)
 
-    # ---------------------------------------------------------------- getting a first state
+    # ---------------------------------------------------------------- getting a state
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Asks the sender for each fragment that we lack; we then start in its round."""
-        for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
-            if head.version >= 0 and (register.chain is None or register.distrusted):
-                self.follower.ask(register, sender)
+        self.node.tally.take(heartbeat.tallies if self.node.orders else ())
+        self.follower.heartbeat(sender, heartbeat)
 
     def records_fetched(self, event: events.RecordsFetched) -> None:
-        """Picks a snapshot. Without records only genesis can be verified; a donor is trusted."""
-        node, register = self.node, self.node.registers[event.fragment]
-        if register.asked != event.peer:
-            return
-        register.asked = None
-        genesis = node.config.genesis_digests[event.fragment]
-        usable = [
-            snapshot
-            for snapshot in event.snapshots
-            if (snapshot.version or snapshot.state_digest == genesis)
-            and self._is_near(register, snapshot.version)
-        ]
-        if register.pursuit or (register.chain and not register.distrusted):
-            return
-        if not usable:
-            self.follower.back_off(register, event.peer, "it offers no state")
-            return
-        snapshot = max(usable, key=lambda s: s.version)
-        others = node.config.genesis_donors if snapshot.version == 0 else ()
-        donors = [p for p in dict.fromkeys([event.peer, *others]) if p != node.me]
-        catch_up = CatchUp(event.fragment, snapshot, (), (), tuple(donors[:DONORS_MAX]))
-        register.pursuit = PendingCatchUp(catch_up, (), event.peer)
-        node.do(catch_up)
-
-    def _is_near(self, register: Register, version: int) -> bool:
-        """Whether the median member could jump to this round. A node far ahead mixes with nobody,
-        and its round number might overflow the wire format."""
-        voices = self.node.membership.voices(self.node.now)
-        heads = [register.version, *(h.heads[register.index].version for _, h in voices)]
-        held = [head for head in heads if head >= 0]
-        return version <= statistics.median_high(held or [0]) + LEAP_MAX
+        self.follower.records_fetched(event)
 
     def state_reached(self, event: events.StateReached) -> None:
-        """A whole state was loaded, of a member, of the owner, or from our own disk."""
-        node, register = self.node, self.node.registers[event.fragment]
-        assert register.pursuit and event.record is None
-        own = register.pursuit.source == node.me
-        node.ledger.lose_carried(register.index, event.version if own else -1, REPLACED)
-        register.chain = Chain(event.version, event.state_digest)
-        register.newest_seen = event.version
-        register.pursuit, register.failures = None, 0
-        if register.distrusted:
-            register.distrusted, register.mended_at = False, node.now
-        self.rounds[register.index] = None
-        node.note(f"fragment {register.index}: starts in round {event.version}")
-        hand_over(node, register)
+        self.rounds[event.fragment] = None
+        self.follower.state_reached(event)
 
     # ---------------------------------------------------------------- what partners say
 
@@ -264,6 +226,8 @@ class Gossiper:
         round_ = self.rounds[register.index]
         if not self.node.ready and not (round_ and round_.stage is GossipStage.MIXING):
             return
+        if round_ is None and self.node.is_ending and not self.node.local_steps(register):
+            return
         if round_ is None or (beats and self._has_no_partners(round_)):
             round_ = self._begin(register, round_)
         match round_.stage:
@@ -324,10 +288,18 @@ class Gossiper:
         is_left = 2 * num_ahead > num_others
         is_left |= num_ahead > 0 and 2 * num_ahead == num_others and 2 * mine >= due
         is_median = done.count(False) <= (len(done) - 1) // 2
-        is_due = is_left or is_median or self._is_past_own_pace(mine, due)
+        is_due = is_left or is_median or self._is_past_own_pace(mine, due) or self._all_stopped()
         if is_due and round_.due_since is None:
             round_.due_since = node.now
         return is_due
+
+    def _all_stopped(self) -> bool:
+        """Whether every member could take part in a last round, or has had the time to."""
+        node = self.node
+        if node.ending_since is None:
+            return False
+        is_late = node.now > node.ending_since + PATIENCE_S
+        return is_late or all(h.is_ending for _, h in node.membership.ready(node.now))
 
     def _is_past_own_pace(self, mine: int, due: int) -> bool:
         node, most = self.node, OWN_PACE * due
@@ -404,7 +376,8 @@ class Gossiper:
 
     def _finish(self, register: Register, round_: GossipRound) -> None:
         round_.stage, round_.next_version = GossipStage.FINISHING, self._next_version(register)
-        round_.closed_at = self.node.now
+        round_.closed_at, orders = self.node.now, self.node.orders
+        amendment = amendment_of(orders.amendment_for(round_.next_version) if orders else None)
         self.node.do(
             FinishRound(
                 register.index,
@@ -412,6 +385,7 @@ class Gossiper:
                 round_.next_version,
                 round_.starts.whole(),
                 round_.outers.whole() if round_.outers else None,
+                amendment.outer_learning_rate,
             )
         )
 
@@ -434,6 +408,8 @@ class Gossiper:
         finishing = round_ if round_ and round_.stage is GossipStage.FINISHING else None
         if finishing and event.version == finishing.next_version:
             node.ledger.carry(register.index, event.version)
+            if node.orders:
+                node.tally.add(node.me, event.tokens)
             if finishing.outers:
                 node.clocks.sync_s.add(node.now - finishing.closed_at)
         else:

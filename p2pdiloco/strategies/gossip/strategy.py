@@ -7,7 +7,6 @@ from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.state_fetcher import StateFetcher
 from p2pdiloco.protocol.wire import (
     Heartbeat,
     Message,
@@ -15,15 +14,18 @@ from p2pdiloco.protocol.wire import (
 )
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.rounds import Gossiper
+from p2pdiloco.strategies.gossip.transfer import GossipFetcher
 
 UNSAVED = "in a round that was not on this node's disk when it ended"
 
 
 class GossipStrategy(Strategy):
+    fetcher: GossipFetcher
+
     def __init__(self, state: CoreState):
         super().__init__(state)
         assert state.config.gossip
-        self.fetcher = StateFetcher(state)
+        self.fetcher = GossipFetcher(state)
         self.gossiper = Gossiper(state, self.fetcher, state.config.gossip)
 
     @property
@@ -33,6 +35,19 @@ class GossipStrategy(Strategy):
     @property
     def is_busy(self) -> bool:
         return self.gossiper.is_busy
+
+    @property
+    def tokens_merged(self) -> int:
+        """The tokens of all members' finished rounds, as far as we have heard of them."""
+        return self.state.tally.total // len(self.state.registers)
+
+    @property
+    def is_drained(self) -> bool:
+        return self.fetcher.adoption.is_open
+
+    @property
+    def is_behind(self) -> bool:
+        return self.fetcher.adoption.better_model() is not None
 
     def handle(self, event: events.Event) -> None:
         match event:
@@ -63,9 +78,15 @@ class GossipStrategy(Strategy):
 
     def poll(self, beats: bool) -> None:
         self.state.membership.changed.clear()  # only an election reads it
+        adoption = self.fetcher.adoption
+        adoption.is_open = self.state.is_ending and (
+            adoption.is_open or not self.gossiper.has_last_work
+        )
         if beats:
             self.gossiper.beat()
-        self.gossiper.poll(beats)
+            adoption.beat()
+        if not adoption.is_open:
+            self.gossiper.poll(beats)
 
     def announce_due(self, register: Register) -> None:
         self.heartbeats.broadcast()

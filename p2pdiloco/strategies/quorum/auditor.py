@@ -49,6 +49,8 @@ class Auditor:
         self._on_conviction = on_conviction
         self._running: dict[str, _Audit] = {}
         self._tried: set[PeerId] = set()
+        self._is_included = False
+        """Whether we were in the last merge that another node made of several members."""
         self._told = Backoff(REPEAT_S, REPEAT_MAX_S)
         self._unproven = Backoff(REPEAT_S, REPEAT_MAX_S)
 
@@ -56,13 +58,15 @@ class Auditor:
     def is_busy(self) -> bool:
         return bool(self._running)
 
-    def merge_applied(self, register: QuorumRegister, record: Record) -> None:
-        """Takes note of another member's newest merge, and may audit it."""
+    def merge_applied(self, register: QuorumRegister, record: Record, is_news: bool) -> None:
+        """Takes note of another member's merge, and may audit it. One that `is_news` was made
+        while we were there."""
         node, maker = self.node, record.synchronizer
         if not node.config.is_robust or not node.ready or maker == node.me:
             return
         others = [part.peer for part in record.contributors if part.peer != maker]
-        self._judge_company(register, record, is_alone=not others)
+        if is_news:
+            self._judge_company(register, record, is_alone=not others)
         if others and node.me not in others:
             return
         wanted = AUDITS_PER_ODD_MERGE if self._is_odd(register, record) else AUDITS_PER_MERGE
@@ -153,15 +157,17 @@ class Auditor:
         return leaps or 2 * record.norm > record.norm_limit > 0
 
     def _judge_company(self, register: QuorumRegister, record: Record, is_alone: bool) -> None:
-        """A synchronizer that merges only itself escapes every bound against the others. Without
-        adaptive rounds that also happens to honest ones, whenever the grace window is short."""
+        """A synchronizer that merges only itself escapes every bound against the others. That also
+        happens to honest ones: without adaptive rounds whenever the grace window is short, and if
+        our link is so slow that no other synchronizer merges us either."""
         node = self.node
         node.evidence.fade(("withholding", "exclusive"), FADE)
         was_invited = register.invited_to[0] == record.version
         had_work = register.offered_for == record.version if was_invited else register.steps > 0
         if not is_alone:
             node.evidence.add(Finding(record.synchronizer, "exclusive", -3 * ALONE))
-        elif had_work and node.config.adaptive and node.me not in node.named:
+            self._is_included = record.tokens_of(node.me) > 0
+        elif had_work and node.config.adaptive and self._is_included:
             node.evidence.add(Finding(record.synchronizer, "exclusive", ALONE))
 
 

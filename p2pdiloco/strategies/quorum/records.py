@@ -4,7 +4,12 @@ from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import sentence
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Chain, Record, refusal
-from p2pdiloco.protocol.merge_limits import counted_steps, discount_min, norm_limit_after
+from p2pdiloco.protocol.merge_limits import (
+    counted_steps,
+    discount_min,
+    norm_limit_after,
+    steps_limit,
+)
 from p2pdiloco.protocol.orders import Order
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.strategies.quorum.round import Round
@@ -25,9 +30,10 @@ def next_amendment(node: QuorumState, chain: Chain) -> Order | None:
 def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.RoundMerged) -> Record:
     config, parts, is_robust = node.config, round_.parts, node.config.is_robust
     refused = tuple(refusal(p, r) for p, r in sorted(round_.refused.items()))
-    discounted = 0
+    claimed, discounted, grouped = sum(part.tokens for part in parts), 0, bool(round_.groups)
     if is_robust:
-        discounted = max(merged.discounted, discount_min(parts, config, bool(round_.groups)))
+        beyond = claimed - steps_limit(chain.head, parts, config, grouped) * config.step_tokens_max
+        discounted = max(merged.discounted, discount_min(parts, config, grouped), beyond)
     return Record(
         run_id=config.run_id,
         fragment=round_.id.fragment,
@@ -40,7 +46,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         refused=refused[: GROUP_REFUSALS_MAX if round_.groups else CONTRIBUTORS_MAX],
         term=round_.id.term,
         attempt=round_.id.attempt,
-        tokens_total=chain.tokens_total + sum(part.tokens for part in parts) - discounted,
+        tokens_total=chain.tokens_total + claimed - discounted,
         reason=sentence(round_.reason),
         synchronizer=node.me,
         progress=_progress(node, chain.head, round_) if config.follows_progress else 0,
@@ -62,7 +68,8 @@ def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:
         claimed = schedule.self_weighted_median([got.steps for got in round_.pulled.values()])
         period = min(int(claimed), 2 * period)
     if node.config.is_robust:
-        period = min(period, max(counted_steps(round_.parts, node.config, bool(round_.groups))))
+        merge = round_.parts, node.config, bool(round_.groups)
+        period = min(period, max(counted_steps(*merge)), steps_limit(head, *merge))
     return min(PROGRESS_MAX, (head.progress if head else 0) + period)
 
 

@@ -54,14 +54,13 @@ class Rollbacks:
                 self._check_usurped(register, register.chain)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Yields to the final model of the first peer, which an invite names first."""
+        """Yields to the final model of the first peer."""
         node = self.node
-        if not node.is_ending or sender not in node.config.genesis_donors[:1]:
+        if sender != node.sealed_by:
             return
-        node.sealed_by = sender if heartbeat.is_sealed else None
         for register, head in zip(node.registers, heartbeat.heads, strict=True):
             is_heavier = register.chain and register.chain.weight > head.weight
-            if node.sealed_by and is_heavier and not (register.pursuit or register.void_from):
+            if is_heavier and not (register.pursuit or register.void_from):
                 self._void(register, 1, "the run has ended with another model")
 
     def _void(self, register: QuorumRegister, version: int, why: str) -> None:

@@ -48,6 +48,8 @@ class QuorumStrategy(Strategy):
     def is_drained(self) -> bool:
         state = self.state
         ready = state.membership.ready(state.now)
+        if state.sealed_by:
+            return True
         return not self.fetcher.auditor.is_busy and not any(
             (r.round and not r.round.upstream) or state.has_last_work(r, ready)
             for r in state.registers

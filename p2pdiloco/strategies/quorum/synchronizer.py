@@ -389,7 +389,7 @@ class Synchronizer:
         A quick merge of our few would overwrite their work, so for one period we need half."""
         node, since = self.node, register.due_since
         if since is not None and node.now > since + node.times.inner_steps * node.pace_s():
-            return node.times.quorum
+            return 1 if round_.is_final else node.times.quorum
         invited = sum(1 + len(members) for members in round_.groups.values())
         return max(node.times.quorum, invited // 2)
 

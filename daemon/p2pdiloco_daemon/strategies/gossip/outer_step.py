@@ -54,7 +54,7 @@ class GossipOuterStep:
     def continuation(self, action: FinishRound) -> Continuation:
         state, mixed = self._mixed_start(action)
         settings = self._settings
-        rate = settings.learning_rate * settings.unmixed_scale
+        rate = (action.outer_learning_rate or settings.learning_rate) * settings.unmixed_scale
         return Continuation.of(_worker(state), mixed, rate, settings.momentum)
 
     def finish(
@@ -90,9 +90,8 @@ class GossipOuterStep:
         unmixed, error = self._cuts.pop(p)
         unmixed *= np.float32(settings.unmixed_scale)
         gradient = part.put(unmixed, mixed_part)
-        after = finish_round(
-            _worker(state), mixed, gradient, settings.learning_rate, settings.momentum
-        )
+        rate = action.outer_learning_rate or settings.learning_rate
+        after = finish_round(_worker(state), mixed, gradient, rate, settings.momentum)
         finished = make_finite_state(p, action.version, after.start, after.momentum)
         if error is not None:
             self._errors[p] = action.version, error

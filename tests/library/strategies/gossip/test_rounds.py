@@ -30,11 +30,11 @@ from p2pdiloco.strategies.gossip.rounds import (
     LAST_WORD_S,
     LEAP_MAX,
     PATIENCE_S,
-    REPLACED,
     GossipStage,
 )
 from p2pdiloco.strategies.gossip.strategy import UNSAVED
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody
+from p2pdiloco.strategies.gossip.transfer import REPLACED
 
 PLAN = GossipPlan(mix1=everybody, mix2=None, seed="seed")
 BLOCKING = GossipPlan(mix1=everybody, mix2=PAIRS, seed="seed")

@@ -1,0 +1,41 @@
+"""Counts the tokens of a run that has no lineage: a grow-only counter (Shapiro et al., 2011).
+
+Each member adds to its own count, and heartbeats pass on a sample of all counts. The higher of two
+values for a member wins, so those that have left still count, and nothing counts twice.
+"""
+
+import random
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import MEMBERS_MAX
+from p2pdiloco.protocol.wire import TALLIES_MAX, tag_of_peer
+
+COUNT_MAX = 2**63 - 1
+
+
+@dataclass
+class Tally:
+    counts: dict[int, int] = field(default_factory=dict)
+    """By `tag_of_peer`. Beyond `MEMBERS_MAX` members, the smallest count is dropped."""
+    total: int = 0
+
+    def add(self, me: PeerId, tokens: int) -> None:
+        tag = tag_of_peer(me)
+        self.take([(tag, min(self.counts.get(tag, 0) + tokens, COUNT_MAX))])
+
+    def take(self, counts: Iterable[tuple[int, int]]) -> None:
+        for tag, count in counts:
+            if (gain := count - self.counts.get(tag, 0)) > 0:
+                self.counts[tag] = count
+                self.total += gain
+            if len(self.counts) > MEMBERS_MAX:
+                self.total -= self.counts.pop(min(self.counts, key=self.counts.__getitem__))
+
+    def sample(self, me: PeerId, rng: random.Random) -> tuple[tuple[int, int], ...]:
+        """Returns all counts, or if they are too many, our own and a random few."""
+        tags = list(self.counts)
+        if len(tags) > TALLIES_MAX:
+            tags = [tag_of_peer(me), *rng.sample(tags, TALLIES_MAX - 1)]
+        return tuple((tag, self.counts.get(tag, 0)) for tag in tags)

@@ -1,0 +1,205 @@
+"""Trials of protocol 4: drawn faults in a robust run, and while the owner's orders take effect.
+
+Each raises PromiseBroken. That no honest member is named is checked after every event.
+"""
+
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+
+from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.protocol.orders import Amendment, Finish, Revocation, amendment_of, fingerprint
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco.simulation import faults
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
+from p2pdiloco.simulation.runtime import Swarm, Trace
+from p2pdiloco.simulation.schedule import OUTAGES, draw_schedule, inflict
+from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until, suffer
+from p2pdiloco.simulation.world import World
+from p2pdiloco.strategies.gossip.topology import everybody, hypercube
+
+STRATEGIES: Mapping[str, Callable[[Swarm], Swarm]] = {
+    "fixed": lambda swarm: swarm,
+    "adaptive": lambda swarm: replace(
+        swarm, adaptive=Payloads(num_values=1_000_000, density=1 / 32), keep_in_flight=0.75
+    ),
+    "two-stage": lambda swarm: replace(STRATEGIES["adaptive"](swarm), contributors_max=3),
+    "diloco": lambda swarm: replace(swarm, blocks=True, num_fragments=1, overlap_steps=1),
+    "hybrid": lambda swarm: replace(swarm, mixes_below_quorum=True, quorum=2),
+    "rl": lambda swarm: replace(swarm, rolls_out=True, num_fragments=1, overlap_steps=1),
+    "gossip": lambda swarm: replace(
+        swarm, gossip=GossipPlan(mix1=hypercube, mix2=None, seed=""), is_robust=False
+    ),
+    "factored": lambda swarm: replace(
+        swarm,
+        gossip=GossipPlan(mix1=hypercube, mix2=everybody, seed="", by_quorum=True),
+        quorum=2,
+        is_robust=False,
+    ),
+}
+ORDER_AT_S = 25.0
+OUTAGES_FROM_S, OUTAGES_UNTIL_S = 15.0, 40.0
+"""All outages together are shorter than the time for which the end waits for a silent member."""
+OUT_S = 60.0
+"""Time allowed from the last outage until every member shuts out a revoked one."""
+END_S = 300.0
+"""Time allowed from the last outage, or from the end if that is later, until all are finished."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """`took_s` is the time from the cause until what the trial waits for."""
+
+    world: World
+    took_s: float
+
+
+def new_world(
+    seed: int, strategy: str, num_machines: int, trace: Trace | None = None, **settings: object
+) -> World:
+    """Returns a world of protocol 4 in which nothing has started. Its details follow the seed."""
+    rng = random.Random(f"swarm {seed}")
+    swarm = Swarm(
+        num_machines=num_machines,
+        num_fragments=rng.randint(2, 4),
+        term_merges=rng.choice((1, 4)),
+        links=rng.choice((HALL_LINKS, HOME_LINKS)),
+        state_bytes=400_000,
+        takes_orders=True,
+        is_robust=True,
+        has_observer=rng.random() < 0.5,
+    )
+    return World(seed, replace(STRATEGIES[strategy](swarm), **settings), trace)  # type: ignore[arg-type]
+
+
+def run_robust_trial(seed: int, trace: Trace | None = None) -> World:
+    """Runs all kinds of fault on one to seven members, of whom one may be far faster or slower."""
+    rng = random.Random(seed)
+    strategy = ("fixed", "adaptive", "two-stage")[seed % 3]
+    world = new_world(seed, strategy, rng.randint(1, 7), trace)
+    world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} robust"
+    next(iter(world.machines.values())).learner.step_s *= rng.choice((1 / 12, 1, 12))
+    world.start_all(spread_s=rng.choice((0.5, 6.0)))
+    suffer(world, rng)
+    finish(world, ADAPTIVE_RESUME_S)
+    return world
+
+
+def run_revocation_trial(
+    seed: int, strategy: str = "adaptive", trace: Trace | None = None
+) -> Outcome:
+    """Revokes a member during outages, by name or by an invite that a kept member shares."""
+    rng = random.Random(seed)
+    world = new_world(seed, strategy, rng.randint(3, 7), trace)
+    revoked, kept, *_ = world.machines.values()
+    revoked.invite = kept.invite = invite = "a" * 64
+    by_invite = Revocation(invites=(invite,), kept=(fingerprint(kept.name),))
+    calm_from = _start_with_outages(world, rng)
+    world.run(until=ORDER_AT_S)
+    world.owner.issue(by_invite if seed % 2 else Revocation(members=(revoked.name,)))
+    run_until(world, calm_from + OUT_S, lambda: _is_shut_out(world, revoked))
+    outcome = Outcome(world, world.now - ORDER_AT_S)
+    world.run(until=max(world.now, calm_from) + OUT_S / 2)
+    for machine in world.up:
+        world.crash(machine)
+        world.start(machine)
+    _is_shut_out(world, revoked)
+    before = set(world.records)
+    world.run(until=world.now + OUT_S / 2)
+    for record in (r for key, r in world.records.items() if key not in before):
+        if record.tokens_of(revoked.name) and record.num_members > 1:
+            raise world.checkers.broken(revoked.name, f"it is revoked, and in {record}")
+    world.crash(revoked)
+    _require_in_company(world, kept)
+    if not world.swarm.gossip:
+        finish(world, ADAPTIVE_RESUME_S)
+    return outcome
+
+
+def _is_shut_out(world: World, revoked: Machine) -> None:
+    for machine in world.machines.values():
+        if machine is not revoked and machine.node and machine.admits(revoked):
+            raise world.checkers.broken(machine.name, f"it admits the revoked {revoked.name}")
+
+
+def _require_in_company(world: World, kept: Machine) -> None:
+    if not all(world.node(m.name).state.is_alive(kept.name) for m in world.up):
+        raise world.checkers.broken(kept.name, "it was to be kept, and is shut out")
+
+
+def run_amendment_trial(seed: int, strategy: str = "adaptive", trace: Trace | None = None) -> World:
+    """Amends the learning rates twice during outages. Replicas are compared after every event."""
+    rng = random.Random(seed)
+    world = new_world(seed, strategy, rng.randint(2, 6), trace)
+    calm_from = _start_with_outages(world, rng)
+    for at, rate in ((ORDER_AT_S, 0.5), (ORDER_AT_S + 5, 0.25)):
+        world.run(until=at)
+        version = rng.randint(0, 2) + max(r.version for r in world.records.values())
+        newest = Amendment(rate / 100, outer_learning_rate=rate, from_version=version)
+        world.owner.issue(newest)
+    run_until(world, calm_from + ADAPTIVE_RESUME_S, lambda: _is_in_force(world, newest))
+    finish(world, ADAPTIVE_RESUME_S)
+    _is_in_force(world, newest)
+    for record in world.records.values():
+        parent = world.records.get(record.parent)
+        numbers = [r.amendment.number if r and r.amendment else 0 for r in (parent, record)]
+        if numbers[0] > numbers[1] or record.version < amendment_of(record.amendment).from_version:
+            raise world.checkers.broken("swarm", f"{record} names the wrong amendment")
+    return world
+
+
+def _is_in_force(world: World, amendment: Amendment) -> None:
+    for machine in world.learners:
+        chains = [register.chain for register in world.node(machine.name).state.registers]
+        named = {amendment_of(c.head.amendment) if c and c.head else None for c in chains}
+        if named | {machine.learner.amendment} != {amendment}:
+            raise world.checkers.broken(machine.name, f"it does not follow {amendment}")
+
+
+def run_ending_trial(
+    seed: int, strategy: str = "adaptive", trace: Trace | None = None, has_outages: bool = True
+) -> Outcome:
+    """Ends a run by its tokens or by an order, during outages and while a member joins."""
+    rng = random.Random(seed)
+    num_machines, by_tokens = rng.randint(3, 6), seed % 2
+    end_tokens = int(num_machines * ORDER_AT_S * 300) if by_tokens else None
+    world = new_world(seed, strategy, num_machines, trace, end_tokens=end_tokens)
+    calm_from = _start_with_outages(world, rng, has_outages)
+    if has_outages:
+        late = next(iter(world.machines))
+        inflict(world, [(1.0, faults.Crash(late, rng.uniform(15, ORDER_AT_S), wiped=True))])
+    if not by_tokens:
+        world.run(until=ORDER_AT_S)
+        world.owner.issue(Finish())
+    run_until(world, calm_from + END_S, lambda: _has_reached_end(world))
+    reached_at = world.now
+    run_until(world, max(calm_from, reached_at) + END_S, lambda: has_ended(world))
+    return Outcome(world, world.now - reached_at)
+
+
+def _has_reached_end(world: World) -> None:
+    if not any(world.node(machine.name).state.is_ending for machine in world.up):
+        raise world.checkers.broken("swarm", "the run does not reach its end")
+
+
+def has_ended(world: World) -> None:
+    """All members have left finished, and with the same model as the observer."""
+    checkers, models = world.checkers, dict(world.final_models)
+    for machine in world.up:
+        models.pop(machine.name, None)
+        if machine.is_observer and world.node(machine.name).condition is Condition.FINISHED:
+            models[machine.name] = machine.replica
+    if late := [name for name in world.machines if name not in models]:
+        raise checkers.broken("swarm", f"{late} are not finished")
+    if len({tuple(model) for model in models.values()}) > 1:
+        versions = {name: [s and s.version for s in model] for name, model in models.items()}
+        raise checkers.broken("swarm", f"members end with different models: {versions}")
+
+
+def _start_with_outages(world: World, rng: random.Random, has_outages: bool = True) -> float:
+    """Starts all machines, and returns when the last outage will be over."""
+    world.start_all()
+    names, num = list(world.machines), rng.randint(2, 5) if has_outages else 0
+    return inflict(world, draw_schedule(rng, names, OUTAGES_FROM_S, OUTAGES_UNTIL_S, num, OUTAGES))
