@@ -276,7 +276,8 @@ class Reporter:
     def _label(self, peer: PeerId) -> str:
         """The id comes first, because a member can take the name of another."""
         member, invite = self.node.state.membership.members.get(peer), self.invite_name_of(peer)
-        names = [repr(member.heartbeat.name)] if member and member.heartbeat else []
+        name = member.heartbeat.name if member and member.heartbeat else peer[-8:]
+        names = [] if name == peer[-8:] else [repr(name)]
         names += [f"invite {invite!r}"] if invite else []
         return f"{peer[-8:]} ({', '.join(names)})" if names else peer[-8:]
 

@@ -39,7 +39,7 @@ def completion(
         words += "; no end is set"
     elif speed:
         left_s = max(0, end - merged) / speed
-        words += f"; about {UNITS['duration'](max(1, round(left_s)))} left"
+        words += f"; about {_rounded(left_s)} left"
     elif rate.is_stalled(now):
         words += "; time left is unknown, because merges have stalled"
     else:
@@ -103,6 +103,12 @@ def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
         audits=audits,
         words=words if state.audits.total() else "none by this node",
     )
+
+
+def _rounded(seconds: float) -> str:
+    """Durations are shown rounded down, which would make 119 s one minute."""
+    unit_s = 1 if seconds < 60 else 60 if seconds < 86400 else 3600
+    return UNITS["duration"](max(1, unit_s * round(seconds / unit_s)))
 
 
 def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:

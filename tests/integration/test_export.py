@@ -24,6 +24,7 @@ from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import make_invite
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export import (
     export_checkpoint,
     newest_states,
@@ -257,6 +258,17 @@ def test_a_full_disk_is_told_and_nothing_is_left(
     with pytest.raises(UserError, match="cannot be written: I/O error: No space left"):
         export_checkpoint(node.directory, tmp_path / "model")
     assert not list(tmp_path.iterdir())
+
+
+def test_an_export_from_a_full_disk_says_that_it_may_be_stale(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    usage = shutil.disk_usage(tmp_path)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage)
+    assert main(["export", str(tmp_path / "model"), "--from", str(node.directory)]) == 0
+    said = capsys.readouterr()
+    assert "fragment versions: 0, 0, 1, 0, 0, 0\nthis is the model that the node saved" in said.out
+    assert f"the disk of {node.directory} is full" in said.err
 
 
 def test_a_run_without_an_adapter_exports_none(node: Node, tmp_path: Path) -> None:

@@ -2,6 +2,10 @@
 
 import argparse
 import shlex
+import shutil
+import sys
+import time
+from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
@@ -9,6 +13,7 @@ from p2pdiloco_daemon.cli.directories import last_node
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.libraries import quiet_libraries
+from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.files import require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 
@@ -72,8 +77,28 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"fragment versions: {', '.join(map(str, exported.versions))}")
     if scored := exported.scored:
         print(f"held-out loss: {scored.loss:.4f} nats per token, at {scored.tokens:,} tokens")
+    else:
+        _tell_how_recent(node)
     print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
     return 0
+
+
+def _tell_how_recent(node: Path) -> None:
+    """A node whose disk is full trains on in memory, which an export cannot see."""
+    saved = []
+    for path in node.glob("fragments/*/*"):
+        with suppress(FileNotFoundError):  # a running node has just pruned it
+            saved += [path.stat()] if path.suffix in (".snapshot", ".merge") else []
+    if not saved:
+        return
+    age_s = time.time() - max(each.st_mtime for each in saved)
+    print(f"this is the model that the node saved last, {UNITS['ago'](max(1, age_s))}")
+    if shutil.disk_usage(node).free < max(each.st_size for each in saved):
+        print(
+            f"warning: the disk of {node} is full, so a node that runs there may hold a newer "
+            "model; make room, wait until its page shows no error, and export again",
+            file=sys.stderr,
+        )
 
 
 def _default_source(best: bool) -> Path:

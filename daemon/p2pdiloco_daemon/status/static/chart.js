@@ -22,7 +22,7 @@ const RUN_CHART = {
   training: null,
   over: "tokens merged",
   at: (x) => `at ${whole.format(x)} tokens`,
-  empty: "Two evaluations are needed.",
+  empty: "The curve begins with the second score.",
 };
 const REWARD_CHART = {
   ...LOSS_CHART,
@@ -56,6 +56,7 @@ export const chart = {
     const known = (points) => points.filter(([, value]) => value !== null);
     const evaluation = status.overview?.evaluation;
     this.words = evaluation ? RUN_CHART : status.learning ? REWARD_CHART : LOSS_CHART;
+    if (evaluation && (evaluation.problem || status.state === "finished")) this.words = { ...RUN_CHART, empty: "No curve." };
     setText("chart-title", this.words.title);
     setText("chart-why", evaluation?.problem || this.words.why);
     this.training = status.learning ? [] : known(status.loss_curve);

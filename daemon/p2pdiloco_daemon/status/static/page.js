@@ -76,9 +76,9 @@ function remedy(status, member) {
 }
 
 function drawProgress({ progress, completion }) {
-  const run = completion ? [{ ...completion, what: "The run", hasBar: completion.percent !== null }] : [];
-  fill(byId("progress"), [...run, ...progress].map(({ what, words, percent, hasBar = true }) => el("li", "",
-    el("span", "", what), el("span", "soft", words),
+  const run = completion ? [{ ...completion, what: "Progress of the run", hasBar: completion.percent !== null }] : [];
+  fill(byId("progress"), [...run, ...progress].map(({ what, words, percent, hasBar = true }, i) => el("li", "",
+    el("span", "", what), el("span", i < run.length ? "" : "soft", words),
     hasBar && withAttributes(el("progress", ""), { "max": 100, "aria-label": what, ...(percent === null ? {} : { value: percent }) }))));
 }
 
@@ -114,7 +114,8 @@ function problems(status) {
     found.push(`Rollouts: ${rollouts.last_error}`);
   }
   if (status.files.problem) found.push(status.files.problem);
-  if (checkpoint.error) found.push(`Checkpoint not saved, training goes on: ${checkpoint.error}`);
+  const goesOn = ["finishing", "finished"].includes(status.state) ? "" : ", training goes on";
+  if (checkpoint.error) found.push(`Checkpoint not saved${goesOn}: ${checkpoint.error}`);
   if (tokens && !tokens.adds_up) found.push("The token ledger does not add up. Please report this as a bug.");
   return found;
 }
@@ -122,7 +123,9 @@ function problems(status) {
 function drawHeadline(status) {
   const { synchronizer } = status;
   const lead = synchronizer && (synchronizer.is_self ? "this node" : namer(status.members)(synchronizer.peer));
-  const note = status.plan ? "a synchronizer per fragment" : lead ? `synchronizer: ${lead}` : "no synchronizer";
+  const hasSeveral = status.plan || status.members.filter((m) => m.is_synchronizer).length > 1;
+  const role = hasSeveral ? "a synchronizer per fragment" : lead ? `synchronizer: ${lead}` : "no synchronizer";
+  const note = status.state === "finished" ? "" : role;
   drawCard(status, "headline", [{ label: "Learners here", text: count(learnersHere(status)), note }]);
 }
 
@@ -149,20 +152,22 @@ function drawMembers(status) {
 function memberRow(member, isFaulty) {
   const [tone, standing] = isFaulty ? ["bad", "faulty"] : memberStanding(member);
   const speed = !member.alive || member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} tokens/s`;
-  const heard = member.is_self || member.last_heard_s === null ? "" : ` · heard ${ago(member.last_heard_s)}`;
+  const heard = member.is_self || member.last_heard_s === null ? "" : `heard ${ago(member.last_heard_s)}`;
   const row = el("li", member.alive ? "" : "away",
     el("span", "name",
       el("bdi", "", clean(member.name) || shortPeer(member.peer)),
       member.is_self && el("span", "tag", "this node"),
       member.is_synchronizer && el("span", "tag accent", "synchronizer")),
     el("span", "right", el("span", `tag ${tone}`, standing)),
-    el("span", "soft", `${origin(member)}${heard}`),
+    el("span", "soft", origin(member, heard)),
     el("span", "right soft", speed));
   return withAttributes(row, { title: member.peer });
 }
 
-function origin({ peer, invite_name: invite }) {
-  return invite ? `${shortPeer(peer)} · invite ${clean(invite)}` : shortPeer(peer);
+/** A member can take any name, so its id is shown unless the name is that already. */
+function origin({ peer, name, invite_name: invite }, more = "") {
+  const id = clean(name) && name !== peer.slice(-8) && shortPeer(peer);
+  return [id, invite && `invite ${clean(invite)}`, more].filter(Boolean).join(" · ");
 }
 
 function memberStanding(member) {
@@ -219,7 +224,7 @@ function drawOrders(status) {
   const rows = (status.orders || []).map((order) => el("li", "",
     el("div", "soft", `Order ${order.number} · ${when(order.issued_at)}`), el("div", "", order.words)));
   const none = status.orders ? "The owner has given no orders." : "This run takes no orders.";
-  fill(byId("orders"), rows.length ? rows : [el("li", "empty", none)]);
+  fill(byId("orders"), rows.length ? rows : [el("li", "soft", none)]);
 }
 
 function damageOf(fragment) {
@@ -418,6 +423,7 @@ const connection = {
   source: null,
   heardAt: performance.now(),
   isLive: false,
+  isFinished: false,
 
   open() {
     this.close();
@@ -434,12 +440,17 @@ const connection = {
   heard(status) {
     this.heardAt = performance.now();
     this.isLive = true;
+    this.isFinished = status.state === "finished";
     this.show("live", "");
     draw(status);
   },
 
   lost(why) {
     this.close();
+    if (this.isFinished) {
+      this.show("stopped", "", "ended");
+      return;
+    }
     if (!this.isLive && !byId("lost").hidden) return;
     this.isLive = false;
     speedSamples.length = 0;
@@ -448,8 +459,8 @@ const connection = {
     document.title = "Connection lost · p2pdiloco";
   },
 
-  show(word, banner) {
-    byId("live").dataset.live = banner ? "no" : "yes";
+  show(word, banner, live = banner ? "no" : "yes") {
+    byId("live").dataset.live = live;
     byId("live").lastElementChild.textContent = word;
     byId("page").classList.toggle("stale", Boolean(banner));
     byId("lost").hidden = !banner;
