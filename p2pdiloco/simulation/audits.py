@@ -9,7 +9,7 @@ from functools import partial
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Attestation, Record
+from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Attestation, Record
 from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.simulation.disk import digest
 from p2pdiloco.simulation.machine import Contribution, Machine
@@ -20,8 +20,6 @@ EVIDENCE, PARTS_MIN = 0.35, 3
 """As in `optim.screening`: the weight of a finding, and how many parts a comparison needs."""
 ERROR_RATE = 0.02
 """The share of findings that are wrong."""
-VERSIONS_KEPT = 2
-"""Inputs stay in memory until their fragment is this many versions further."""
 
 
 def merged_digest(inputs: Iterable[str]) -> str:
@@ -31,7 +29,7 @@ def merged_digest(inputs: Iterable[str]) -> str:
 
 def keep_input(machine: Machine, contribution: Contribution) -> None:
     """Keeps a contribution for auditors, and drops those of the fragment's older versions."""
-    p, oldest = contribution.round.fragment, contribution.round.version - VERSIONS_KEPT
+    p, oldest = contribution.round.fragment, contribution.round.version - ROLLBACK_MAX
     kept = machine.inputs.items()
     machine.inputs = {key: r for key, r in kept if r.fragment != p or r.version > oldest}
     machine.inputs[contribution.digest] = contribution.round

@@ -44,6 +44,7 @@ OUTAGES_FROM_S, OUTAGES_UNTIL_S = 15.0, 40.0
 """All outages together are shorter than the time for which the end waits for a silent member."""
 OUT_S = 60.0
 """Time allowed from the last outage until every member shuts out a revoked one."""
+WATCHED_S = 15.0
 END_S = 300.0
 """Time allowed from the last outage, or from the end if that is later, until all are finished."""
 
@@ -96,18 +97,18 @@ def run_revocation_trial(
     revoked, kept, *_ = world.machines.values()
     revoked.invite = kept.invite = invite = "a" * 64
     by_invite = Revocation(invites=(invite,), kept=(fingerprint(kept.name),))
-    calm_from = _start_with_outages(world, rng)
+    calm_from = start_with_outages(world, rng)
     world.run(until=ORDER_AT_S)
     world.owner.issue(by_invite if seed % 2 else Revocation(members=(revoked.name,)))
     run_until(world, calm_from + OUT_S, lambda: _is_shut_out(world, revoked))
     outcome = Outcome(world, world.now - ORDER_AT_S)
-    world.run(until=max(world.now, calm_from) + OUT_S / 2)
+    world.run(until=max(world.now, calm_from) + WATCHED_S)
     for machine in world.up:
         world.crash(machine)
         world.start(machine)
     _is_shut_out(world, revoked)
     before = set(world.records)
-    world.run(until=world.now + OUT_S / 2)
+    world.run(until=world.now + WATCHED_S)
     for record in (r for key, r in world.records.items() if key not in before):
         if record.tokens_of(revoked.name) and record.num_members > 1:
             raise world.checkers.broken(revoked.name, f"it is revoked, and in {record}")
@@ -133,7 +134,7 @@ def run_amendment_trial(seed: int, strategy: str = "adaptive", trace: Trace | No
     """Amends the learning rates twice during outages. Replicas are compared after every event."""
     rng = random.Random(seed)
     world = new_world(seed, strategy, rng.randint(2, 6), trace)
-    calm_from = _start_with_outages(world, rng)
+    calm_from = start_with_outages(world, rng)
     for at, rate in ((ORDER_AT_S, 0.5), (ORDER_AT_S + 5, 0.25)):
         world.run(until=at)
         version = rng.randint(0, 2) + max(r.version for r in world.records.values())
@@ -166,7 +167,7 @@ def run_ending_trial(
     num_machines, by_tokens = rng.randint(3, 6), seed % 2
     end_tokens = int(num_machines * ORDER_AT_S * 300) if by_tokens else None
     world = new_world(seed, strategy, num_machines, trace, end_tokens=end_tokens)
-    calm_from = _start_with_outages(world, rng, has_outages)
+    calm_from = start_with_outages(world, rng, has_outages)
     if has_outages:
         late = next(iter(world.machines))
         inflict(world, [(1.0, faults.Crash(late, rng.uniform(15, ORDER_AT_S), wiped=True))])
@@ -198,7 +199,7 @@ def has_ended(world: World) -> None:
         raise checkers.broken("swarm", f"members end with different models: {versions}")
 
 
-def _start_with_outages(world: World, rng: random.Random, has_outages: bool = True) -> float:
+def start_with_outages(world: World, rng: random.Random, has_outages: bool = True) -> float:
     """Starts all machines, and returns when the last outage will be over."""
     world.start_all()
     names, num = list(world.machines), rng.randint(2, 5) if has_outages else 0

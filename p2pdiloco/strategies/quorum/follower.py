@@ -142,7 +142,7 @@ class Follower(StateFetcher):
             return
         if self._forked(register, event.records):
             self._fetch(register, event.peer, max(0, register.version - RECORDS_KEPT))
-        elif (records := sound_part(node, register, event.peer, event.records)) is None:
+        elif (records := sound_part(node, register, event)) is None:
             self.back_off(register, event.peer, "its lineage may not be followed")
         else:
             self._plan(register, replace(event, records=records))

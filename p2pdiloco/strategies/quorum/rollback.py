@@ -9,8 +9,8 @@ that window, the heavier lineage wins again, and the swarm does not stay split.
 """
 
 from collections.abc import Callable, Sequence
-from itertools import takewhile
 
+from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
 from p2pdiloco.protocol.wire import Heartbeat
@@ -103,25 +103,33 @@ def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
 
 
 def sound_part(
-    node: QuorumState, register: QuorumRegister, donor: PeerId, records: tuple[Record, ...]
+    node: QuorumState, register: QuorumRegister, page: RecordsFetched
 ) -> tuple[Record, ...] | None:
-    """Cuts a donor's records before the first that is discredited; None if they are of no use."""
-    chain = register.chain
+    """Cuts a donor's records before the first that is discredited; None if they are of no use.
+
+    A merge that is merely suspect stays if the donor has no earlier snapshot. Otherwise an old
+    merge of the same member would keep everybody from undoing the one that is proven false.
+    """
+    chain, records, void_from = register.chain, page.records, register.void_from
     if node.sealed_by:
-        return records if donor == node.sealed_by else None
-    if donor != node.me and donor in node.named:
+        return records if page.peer == node.sealed_by else None
+    if page.peer != node.me and page.peer in node.named:
         return None
     if not node.named or chain is None:
         return records
-    void_from = register.void_from
     if is_usurped(node, records) and (void_from or not is_usurped(node, chain.records)):
         return None
-    new = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
-    start = void_from or first_false(node, new)
-    if start is None:
-        return records
-    sound = takewhile(lambda r: r.version < start or r.synchronizer not in node.proofs, records)
-    return tuple(sound) or (None if records and records[0].version > 1 else ())
+    oldest = min((snapshot.version for snapshot in page.snapshots), default=0)
+    if void_from:
+        judged = [r for r in records if r.version >= void_from]
+    else:
+        judged = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
+    for record in judged:
+        proof = node.proofs.get(record.synchronizer)
+        if proof and (record.version > oldest or record == proof):
+            sound = records[: record.version - records[0].version]
+            return sound if sound or record.version == 1 else None
+    return records
 
 
 def _tokens(records: Sequence[Record]) -> int:
