@@ -15,6 +15,9 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
     from hivemind.utils.multiaddr import Multiaddr
 
+ADDRESS_LENGTH_MAX = 512
+"""Characters or bytes. One with a DNS name and two peer ids has 400; parsing is quadratic."""
+
 _P2P_CODE = bytes((0xA5, 0x03))
 _CIRCUIT_CODE = bytes((0xA2, 0x02))
 _CIRCUIT = "/p2p-circuit"
@@ -34,6 +37,10 @@ def split_peer(address: str) -> tuple[str, str]:
 
 def encode(transport: str) -> bytes:
     """The transport part of an address in binary; UserError where it is malformed."""
+    if len(transport) > ADDRESS_LENGTH_MAX:
+        raise UserError(
+            f"an address has at most {ADDRESS_LENGTH_MAX} characters, got {len(transport)}"
+        )
     direct, circuit, rest = transport.partition(_CIRCUIT)
     if circuit and not rest:
         relay_transport, relay = split_peer(direct)
@@ -50,6 +57,8 @@ def encode(transport: str) -> bytes:
 
 def decode(encoded: bytes) -> str | None:
     """Returns the text form, or None for garbage and unsupported transports (QUIC, WebRTC)."""
+    if len(encoded) > ADDRESS_LENGTH_MAX:
+        return None
     relay = encoded.removesuffix(_CIRCUIT_CODE)
     if relay != encoded:
         return decode_circuit(relay)

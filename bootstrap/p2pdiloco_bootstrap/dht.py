@@ -10,6 +10,7 @@ from typing import Any, cast
 from uuid import UUID
 
 from p2pdiloco_bootstrap.control import CONTROL_TIMEOUT_S
+from p2pdiloco_bootstrap.handshake import Handshakes
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.member_records import MemberRecords
 
@@ -71,11 +72,28 @@ class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
 
 
 @asynccontextmanager
-async def p2p_client(sockets: str) -> AsyncIterator[Any]:
-    """hivemind's client of our p2pd, with its own socket beside p2pd's."""
+async def p2p_client(sockets: str, handshakes: Handshakes | None = None) -> AsyncIterator[Any]:
+    """hivemind's client of our p2pd, with its own socket beside p2pd's. With `handshakes`, only
+    members get and may make calls, so nobody else enters the DHT's routing table either."""
 
     class LocalP2P(P2P):  # type: ignore[misc]  # hivemind has no types
         _UNIX_SOCKET_PREFIX = f"/unix{sockets}"
+
+        async def add_protobuf_handler(
+            self, name: str, handler: Any, *args: Any, **kw: Any
+        ) -> None:
+            async def for_members(request: Any, context: Any) -> Any:
+                peer = context.remote_id.to_base58()
+                if handshakes and (refusal := await handshakes.check(peer)):
+                    raise PermissionError(f"members only; refused: {refusal.value}")
+                return await handler(request, context)
+
+            await super().add_protobuf_handler(name, for_members, *args, **kw)
+
+        async def call_protobuf_handler(self, peer_id: Any, *args: Any) -> Any:
+            if handshakes:
+                await handshakes.require(peer_id.to_base58())
+            return await super().call_protobuf_handler(peer_id, *args)
 
     async with asyncio.timeout(CONTROL_TIMEOUT_S):
         p2p = await translated(LocalP2P.replicate(Multiaddr(f"/unix{sockets}p2pd.sock")))

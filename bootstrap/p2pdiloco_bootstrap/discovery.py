@@ -57,6 +57,8 @@ class Member:
     announced_at: float
     """Seconds since 1970 by the member's own clock."""
     expires_at: float
+    credential: object = None
+    """In a members-only run; see `Gate.record_proof`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +96,10 @@ class Discovery:
         self._roles = roles
         now = time.time()
         addresses = (await self._host.addresses())[:ADDRESSES_MAX]
-        content = msgpack.packb({"addresses": addresses, "roles": list(roles), "at": now})
+        fields: dict[str, object] = {"addresses": addresses, "roles": list(roles), "at": now}
+        if gate := self._host.gate:
+            fields["credential"] = gate.record_proof()
+        content = msgpack.packb(fields)
         peer = self._host.peer_id
         key = self._key(_shard_of(peer))
         async with asyncio.timeout(DHT_TIMEOUT_S):
@@ -124,13 +129,16 @@ class Discovery:
 
     async def members(self, shards: Iterable[int] = range(NUM_SHARDS)) -> tuple[Member, ...]:
         """Returns everyone with an unexpired record, ourselves included, sorted by peer id.
+        A members-only run leaves out peers that were never invited, or are revoked.
 
         The host remembers their addresses, so that they can be dialed from now on.
         """
         keys = [self._key(shard) for shard in shards]
         async with asyncio.timeout(DHT_TIMEOUT_S):
             found = await self._host.dht.get_many(keys, sufficient_expiration_time=float("inf"))
-        members = tuple(sorted(_members_in(found.values()), key=lambda member: member.peer))
+        gate, listed = self._host.gate, _members_in(found.values())
+        invited = (m for m in listed if not gate or gate.accepts_record(m.peer, m.credential))
+        members = tuple(sorted(invited, key=lambda member: member.peer))
         for member in members:
             self._host.remember(member.peer, member.addresses)
         return members
@@ -167,7 +175,7 @@ def _members_in(found: Iterable[Any]) -> Iterable[Member]:
 
 def _member_of(peer: str, content: object, expires_at: float) -> Member | None:
     match unpack_or_none(content):
-        case {"addresses": [*addresses], "roles": [*roles], "at": float(announced_at)} if (
+        case {"addresses": [*addresses], "roles": [*roles], "at": float(announced_at), **rest} if (
             len(addresses) <= ADDRESSES_MAX
             and len(roles) <= ROLES_MAX
             and all(isinstance(text, str) for text in (*addresses, *roles))
@@ -178,6 +186,7 @@ def _member_of(peer: str, content: object, expires_at: float) -> Member | None:
                 roles=tuple(roles),
                 announced_at=announced_at,
                 expires_at=expires_at,
+                credential=rest.get("credential"),
             )
     return None
 

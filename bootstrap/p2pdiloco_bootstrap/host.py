@@ -1,14 +1,15 @@
 """A node on the network: p2pd, the DHT, and HTTP in both directions over libp2p streams.
 
 `open_host` starts all of it and stops it on exit. A host opens even if no bootstrap peer answers:
-it keeps trying, and `host.bootstraps()` gives the reason for each address.
+it keeps trying, and `host.bootstraps()` gives the reason for each address. With a gate, it calls
+and serves members only.
 """
 
 import asyncio
 import errno
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Any, Literal, NoReturn, Protocol
 
 import aiohttp
 from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap import addresses as multiaddrs
@@ -23,6 +25,8 @@ from p2pdiloco_bootstrap.connection_pruning import close_dead_links, replace_rel
 from p2pdiloco_bootstrap.control import CONTROL_TIMEOUT_S, Control, Stream
 from p2pdiloco_bootstrap.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.dht import dht_node, p2p_client, translated
+from p2pdiloco_bootstrap.gate import Gate
+from p2pdiloco_bootstrap.handshake import ADMISSION_PROTOCOL, Handshakes, NotAdmitted
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.limits import FIRST_PEER, MEMBER, raise_descriptor_limit
 from p2pdiloco_bootstrap.neighbours import BootstrapStatus, Neighbours
@@ -60,6 +64,8 @@ ADDRESS_BOOK_PEERS = 4096
 CONNECTIONS_PER_PEER = 2 * MAX_REQUESTS_PER_PEER
 CONNECTIONS = 2 * MAX_REQUESTS
 """Streams served at once, idle ones included; one more is closed unread."""
+STRANGERS_CONNECTIONS = 128
+"""Streams of peers that are not admitted yet are counted apart, and cannot crowd out members."""
 
 _SERVER_KEEP_ALIVE_S = 30.0
 
@@ -75,6 +81,8 @@ class HostOptions:
     """public: be a relay from the start; private: nobody can dial it; auto: let peers find out."""
     announced: tuple[str, ...] = ()
     """Multiaddrs to tell others instead of what p2pd finds out, as behind a forwarded port."""
+    gate: Gate | None = None
+    """None in a run that is open to anybody."""
 
 
 class Directory(Protocol):
@@ -98,22 +106,27 @@ class Host:
         control: Control,
         p2p: Any,
         dht: Any,
+        handshakes: Handshakes | None,
     ) -> None:
         self.identity = identity
+        self.gate = options.gate
+        self.last_addresses: tuple[str, ...] = ()
+        """What `addresses` returned last."""
         self.dht = dht
         """hivemind's DHTNode."""
         self._options = options
         self._daemon = daemon
         self._control = control
         self._p2p = p2p
+        self._handshakes = handshakes
         self._session = new_session(self.open_stream, self.seek)
         self._address_book: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         bootstraps = _by_peer(options.bootstraps)
-        self._neighbours = Neighbours(bootstraps, control, self.connect, dht)
+        self._neighbours = Neighbours(bootstraps, control, self.connect, dht, self._require_member)
         self._addresses_changed = asyncio.Event()
         self._directory: Directory | None = None
         self._redialer = Redialer(self._find)
-        self._maintenance: asyncio.Task[None] | None = None
+        self._maintenance: list[asyncio.Task[None]] = []
         self._reachability: Reachability | None = None
         if _may_need_relays(options):
             asks, on_change = options.reachability == "auto", self._addresses_changed.set
@@ -139,7 +152,9 @@ class Host:
             found = await self._control.addresses()
         elsewhere = [address for address in found if not multiaddrs.is_loopback(address)]
         relayed = self._reachability.relayed_addresses() if self._reachability else []
-        return [f"{address}/p2p/{self.peer_id}" for address in (*(elsewhere or found), *relayed)]
+        ours = [f"{address}/p2p/{self.peer_id}" for address in (*(elsewhere or found), *relayed)]
+        self.last_addresses = tuple(ours)
+        return ours
 
     def reach(self) -> str | None:
         """Describes how others reach this host. Returns None if the options settle that."""
@@ -184,18 +199,23 @@ class Host:
 
     @asynccontextmanager
     async def serving(self, app: web.Application) -> AsyncIterator[None]:
-        """Serves `app` (from `serving.new_application`) to every peer that opens a stream to us."""
+        """Serves `app` (from `serving.new_application`) to the peers that open a stream to us."""
+        if self._handshakes:
+            app.middlewares.insert(0, _members_only(self._handshakes))
         runner = web.AppRunner(
             app, shutdown_timeout=CLOSE_TIMEOUT_S, keepalive_timeout=_SERVER_KEEP_ALIVE_S,
             access_log=None,
         )  # fmt: skip
         await runner.setup()
         assert runner.server is not None
-        server, open_streams = runner.server, Counter[str]()
+        server, of_members, of_strangers = runner.server, Counter[str](), Counter[str]()
 
         async def on_stream(info: Any, *stream: Any) -> None:
             peer = info.peer_id.to_base58()
-            if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= CONNECTIONS:
+            open_streams, most = of_members, CONNECTIONS
+            if self.gate and not self.gate.admits(peer):
+                open_streams, most = of_strangers, STRANGERS_CONNECTIONS
+            if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= most:
                 stream[1].transport.abort()
                 return
             current_sender.set(peer)
@@ -216,14 +236,14 @@ class Host:
         """Raises `DaemonEnded` when p2pd exits, or the exception of a failed background task."""
         ended = asyncio.create_task(self._daemon.wait_ended(), name="p2pd ends")
         try:
-            maintenance = (self._maintenance,) if self._maintenance else ()
-            await asyncio.wait((ended, *maintenance), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((ended, *self._maintenance), return_when=asyncio.FIRST_COMPLETED)
         finally:
             ended.cancel()
         if ended.done():
             raise ended.result()
-        for task in maintenance:
-            task.result()
+        for task in self._maintenance:
+            if task.done():
+                task.result()
         raise AssertionError("the maintenance of a host never returns")
 
     async def open_stream(self, peer: str) -> Stream:
@@ -240,12 +260,20 @@ class Host:
 
     async def _open_stream(self, peer: str) -> Stream:
         try:
-            return await self._control.open_stream(peer, HTTP_PROTOCOL)
-        except ConnectionError:
-            if peer not in self._address_book:
+            return await self._open_to_member(peer)
+        except ConnectionError as error:
+            if peer not in self._address_book or isinstance(error, NotAdmitted):
                 raise
         await self.connect(peer)
+        return await self._open_to_member(peer)
+
+    async def _open_to_member(self, peer: str) -> Stream:
+        await self._require_member(peer)
         return await self._control.open_stream(peer, HTTP_PROTOCOL)
+
+    async def _require_member(self, peer: str) -> None:
+        if self._handshakes:
+            await self._handshakes.require(peer)
 
     async def _maintain(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -314,15 +342,39 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             else running_p2pd(arguments)
         )
         daemon = await stack.enter_async_context(starting)
-        p2p = await stack.enter_async_context(p2p_client(sockets))
-        dht = await stack.enter_async_context(dht_node(p2p, identity))
         control = Control(f"{sockets}p2pd.sock")
-        host = Host(identity, options, daemon, control, p2p, dht)
+        handshakes = Handshakes(options.gate, control) if options.gate else None
+        p2p = await stack.enter_async_context(p2p_client(sockets, handshakes))
+        dht = await stack.enter_async_context(dht_node(p2p, identity))
+        host = Host(identity, options, daemon, control, p2p, dht, handshakes)
         stack.push_async_callback(host._close)
+
+        def maintain(work: Coroutine[None, None, None], name: str) -> None:
+            host._maintenance.append(asyncio.create_task(work, name=name))
+            stack.push_async_callback(_cancelled, host._maintenance[-1])
+
+        if handshakes:
+            maintain(handshakes.run(), "handshakes")
+            async with asyncio.timeout(CONTROL_TIMEOUT_S):
+                adding = p2p.add_binary_stream_handler(ADMISSION_PROTOCOL, handshakes.answer)
+                await translated(adding)
         await host._neighbours.refresh()
-        host._maintenance = asyncio.create_task(host._maintain(), name="host")
-        stack.push_async_callback(_cancelled, host._maintenance)
+        maintain(host._maintain(), "host")
         yield host
+
+
+def _members_only(handshakes: Handshakes) -> Middleware:
+    """Checks each request, since a connection outlasts the revocation of its peer."""
+
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if refusal := await handshakes.check(current_sender.get()):
+            response = web.Response(status=403, text=f"members only; refused: {refusal.value}")
+            response.force_close()
+            return response
+        return await handler(request)
+
+    return check
 
 
 def _may_need_relays(options: HostOptions) -> bool:

@@ -41,6 +41,11 @@ class Identity:
         return cls._of(Ed25519PrivateKey.generate())
 
     @classmethod
+    def from_secret(cls, secret: bytes) -> "Identity":
+        """The inverse of `secret`. Raises ValueError unless there are 32 bytes."""
+        return cls._of(Ed25519PrivateKey.from_private_bytes(secret))
+
+    @classmethod
     def load_or_create(cls, path: Path) -> "Identity":
         """The identity in `path`; a new one (mode 0600) is written there when there is none."""
         try:
@@ -59,6 +64,10 @@ class Identity:
     def _of(cls, private_key: Ed25519PrivateKey) -> "Identity":
         public = private_key.public_key().public_bytes_raw()
         return cls(private_key, peer_id_of(public), public.hex())
+
+    @property
+    def secret(self) -> bytes:
+        return self.private_key.private_bytes_raw()
 
     def sign(self, data: bytes) -> bytes:
         """64 bytes; the same data gives the same signature."""

@@ -64,7 +64,9 @@ class Neighbours:
         control: Control,
         connect: Callable[[str, Sequence[str]], Awaitable[None]],
         dht: Any,
+        require_member: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
+        self._require_member = require_member
         self._bootstraps = bootstraps
         self._control = control
         self._connect = connect
@@ -141,9 +143,19 @@ class Neighbours:
             return
         async with asyncio.TaskGroup() as group:
             for peer in islice(strangers, PINGS_PER_REFRESH):
-                group.create_task(self._dht.protocol.call_ping(PeerID.from_base58(peer)))
+                group.create_task(self._ping(peer))
         async with asyncio.timeout(LOOKUP_TIMEOUT_S):
             await self._dht.find_nearest_nodes([self._dht.node_id])
+
+    async def _ping(self, peer: str) -> None:
+        """The handshake comes first, because it would not fit into the timeout of a DHT call."""
+        try:
+            if self._require_member:
+                await self._require_member(peer)
+        except ConnectionError as error:
+            log.debug("%s is not pinged: %s", peer, error)
+        else:
+            await self._dht.protocol.call_ping(PeerID.from_base58(peer))
 
     def _knows(self, peer: str) -> bool:
         return PeerID.from_base58(peer) in self._dht.protocol.routing_table.peer_id_to_uid

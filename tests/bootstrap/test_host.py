@@ -47,15 +47,15 @@ def test_whoever_watches_hears_of_the_end_of_p2pd_and_of_a_bug_in_the_tending(
         options = HostOptions(identity_path=tmp_path / "key")
         daemon = FakeDaemon()
         host = Host(
-            identity, options, cast(NetworkDaemon, daemon), Control("none"), p2p=None, dht=None
+            identity, options, cast(NetworkDaemon, daemon), Control("none"), None, None, None
         )
         async with host.session():
-            host._maintenance = asyncio.create_task(maintain())
+            host._maintenance = [asyncio.create_task(maintain())]
             if dies:
                 daemon.dead.set()
             with pytest.raises(error):
                 await host.watch()
-            host._maintenance.cancel()
-            await asyncio.wait((host._maintenance,))
+            host._maintenance[0].cancel()
+            await asyncio.wait(host._maintenance)
 
     asyncio.run(main())
