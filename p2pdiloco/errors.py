@@ -2,6 +2,7 @@
 
 P2PDilocoError
 ├── UserError      what the person typed or wrote is wrong; shown as one sentence, exit code 2
+│   └── DirectoryInUseError   another daemon has locked the directory
 ├── StoreError     the disk or a checkpoint on it
 ├── NetworkError   the node's own network process is gone
 └── PeerError      what a peer sent is wrong: refuse it, count it, go on
@@ -18,6 +19,10 @@ class P2PDilocoError(Exception):
 
 class UserError(P2PDilocoError):
     """A configuration, invite, spec, file or argument that a person can mend."""
+
+
+class DirectoryInUseError(UserError):
+    """Another daemon has locked the directory."""
 
 
 class StoreError(P2PDilocoError):

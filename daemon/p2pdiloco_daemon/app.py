@@ -10,11 +10,11 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.errors import P2PDilocoError, PeerError, UserError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.protocol.orders import OrderLog
@@ -23,11 +23,13 @@ from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.addresses import split_peer
 from p2pdiloco_bootstrap.discovery import Discovery
+from p2pdiloco_bootstrap.gate import Gate
 from p2pdiloco_bootstrap.host import Host, HostOptions
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.probe_route import add_probe
 from p2pdiloco_bootstrap.serving import Traffic
+from p2pdiloco_daemon.admission import NEEDS_INVITE, keeping_membership, open_gate
 from p2pdiloco_daemon.background_tasks import (
     SettleRequest,
     discover,
@@ -81,6 +83,8 @@ from p2pdiloco_daemon.tasks.rl.service import RlService
 SPEC_RETRY_S = 2.0
 GOODBYE_S = 2.0
 
+_NEEDS_A_PEER = " A newcomer needs a peer of the invite to be up, or `join --via` another member."
+
 T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
@@ -94,6 +98,8 @@ class NodeContext:
     node_dir: NodeDirectory
     identity: Identity
     orders: OrderLog
+    gate: Gate | None
+    """None in a run that is open to anybody."""
     network: Network
     exchange: Exchange
     traffic: Traffic
@@ -127,6 +133,8 @@ async def run_node(options: NodeOptions) -> None:
         async with _node_context(options, stop) as context:
             signed = await _until_stopped(_find_spec(context), stop)
             if signed:
+                if signed.spec.security.members_only and context.gate is None:
+                    raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
                 machine = options.device, options.preferences, options.directory
                 await asyncio.to_thread(require_room, signed.spec, *machine)
@@ -139,8 +147,11 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
     async with AsyncExitStack() as stack:
         stack.enter_context(lock_directory(options.directory))
         node_dir = open_directory(options.directory, options.invite)
+        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
         identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
+        if gate := open_gate(node_dir, identity, options.invite, orders):
+            await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
         traffic = Traffic()
         board, settle = StatusBoard(node_dir, identity.peer_id, started, traffic), SettleRequest()
         served = ServedLog()
@@ -154,7 +165,7 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
         board.page_url = await stack.enter_async_context(serving_page(page, options.status_port))
         logger.info("the status page is at %s", board.page_url)
         network = await stack.enter_async_context(
-            running_network(partial(_host_options, options, node_dir), on_end=stop.set)
+            running_network(partial(_host_options, options, node_dir, gate), on_end=stop.set)
         )
         exchange = Exchange(network.session, traffic)
         yield NodeContext(
@@ -162,6 +173,7 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
             node_dir=node_dir,
             identity=identity,
             orders=orders,
+            gate=gate,
             network=network,
             exchange=exchange,
             traffic=traffic,
@@ -173,13 +185,16 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
         )
 
 
-def _host_options(options: NodeOptions, node_dir: NodeDirectory) -> HostOptions:
+def _host_options(options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None) -> HostOptions:
     """Port 0 reuses the port from before the restart, where peers still look for this node."""
     host, port = options.listen
     if port == 0:
         port = node_dir.listen_port(host)
     return HostOptions(
-        identity_path=node_dir.identity_path, listen=(host, port), bootstraps=node_dir.bootstraps
+        identity_path=node_dir.identity_path,
+        listen=(host, port),
+        bootstraps=node_dir.bootstraps,
+        gate=gate,
     )
 
 
@@ -213,7 +228,7 @@ async def _find_spec(context: NodeContext) -> SignedSpec:
                 signed = node_dir.checked(await exchange.spec(peer))
             except (ExchangeError, PeerError) as error:
                 offline = isinstance(error, Unreachable)
-                need = " A newcomer needs a peer of the invite to be up." if offline else ""
+                need = _NEEDS_A_PEER if offline else ""
                 board.sentence = f"Looking for the run: {error}.{need}"
                 logger.warning("no spec from %s: %s", peer[-8:], error)
             else:
@@ -256,6 +271,8 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
         node = await _restore(context, signed, storage)
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         shell = NodeShell(node, storage, context.exchange, tasks, partial(handlers_of, signed.spec))
+        if context.gate:
+            context.gate.on_orders = shell.take_orders
         files = RunFiles.in_directory(context.node_dir.directory)
         rl = RlService(signed, shell, context.traffic, files) if signed.spec.rl else None
         run = RunContext(signed, storage, shell, LearnerReport(), asyncio.Event(), rl, provisioner)
@@ -370,6 +387,8 @@ def _reporter(context: NodeContext, run: RunContext, lag: LagMonitor) -> Reporte
         lag=lag,
         learner=run.report,
         network=context.network,
+        admission_refusals=context.network.refusals,
+        addresses=context.network.addresses,
         dispatched=run.rl.status if run.rl else None,
         page_url=context.board.page_url,
         export_command=export_command(context.node_dir.directory),

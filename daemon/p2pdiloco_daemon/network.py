@@ -6,7 +6,7 @@ protocol repeats what matters. `app.py` supplies the `work` that runs on each ho
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,6 +14,7 @@ from typing import Any
 from p2pdiloco.errors import NetworkError, UserError
 from p2pdiloco_bootstrap.addresses import is_relayed
 from p2pdiloco_bootstrap.control import Stream
+from p2pdiloco_bootstrap.gate import Gate
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.streams import new_session
 
@@ -101,6 +102,7 @@ class Network:
         self.last_error: str | None = None
         self._options = options
         self._current: _HostSession | None = None
+        self._gate: Gate | None = None
         self._work: Work | None = None
         self._opened = asyncio.Event()
 
@@ -110,7 +112,9 @@ class Network:
         return self._current.host if self._current else None
 
     def loneliness(self) -> str | None:
-        """Why no bootstrap peer is connected; None when one is, or there is none to reach."""
+        """Why we are refused, or no bootstrap peer is connected; None if neither is so."""
+        if self._gate and self._gate.complaint:
+            return self._gate.complaint
         bootstraps = self._current.host.bootstraps() if self._current else ()
         if not bootstraps or any(status.connected for status in bootstraps):
             return None
@@ -119,6 +123,14 @@ class Network:
     def reach(self) -> str | None:
         """How other nodes reach this one, in a sentence; None where there is nothing to say."""
         return self._current.host.reach() if self._current else None
+
+    def addresses(self) -> Sequence[str]:
+        """The addresses that this node has announced last."""
+        return self._current.host.last_addresses if self._current else ()
+
+    def refusals(self) -> Mapping[str, int]:
+        """Counts the requests of non-members, by reason."""
+        return self._gate.refusals if self._gate else {}
 
     async def direct_peers(self) -> set[str]:
         """Returns the peers that are connected without a relay; none while p2pd is down."""
@@ -161,7 +173,9 @@ class Network:
     async def _live(self) -> str:
         """One host, from start to end; returns why it ended."""
         try:
-            async with open_host(self._options()) as host:
+            options = self._options()
+            self._gate = options.gate
+            async with open_host(options) as host:
                 return await self._serve(host)
         except (UserError, OSError) as error:
             if not self._opened.is_set():

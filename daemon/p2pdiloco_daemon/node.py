@@ -8,7 +8,7 @@ answers its action. Any other error ends the daemon with a traceback.
 import asyncio
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from p2pdiloco.node import Node
@@ -120,6 +120,11 @@ class NodeShell:
 
     def post(self, event: events.Event) -> None:
         self._inbox.put_nowait(event)
+
+    def take_orders(self, orders: Sequence[Order]) -> None:
+        """Queues unverified orders unless the inbox is full. Heartbeats bring them again."""
+        if self._inbox.qsize() < INBOX_MAX:
+            self.post(events.OrdersFound(tuple(orders)))
 
     def take_message(self, peer: str, body: bytes) -> bool:
         """Queues a peer's message unless the inbox is full. Raises PeerError if it is malformed."""

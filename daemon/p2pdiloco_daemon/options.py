@@ -21,6 +21,8 @@ class NodeOptions:
     listen: tuple[str, int]
     device: str
     threads: int
+    via: tuple[str, ...] = ()
+    """Addresses of members to try, beside those of the invite."""
     rollouts: bool = False
     """Whether to answer completions, too; in an rl run a node generates in any case."""
     rollout_backend: str = TORCH

@@ -19,11 +19,12 @@ from p2pdiloco_daemon.cli.directories import bootstrap_directory
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.genesis import prepare_run, read_signed_spec, served_files
 from p2pdiloco_daemon.log import configure_logging
 from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.signals import add_supervisor_option
-from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 
 PORT = 8600
 """TCP port of the first peer: one fixed number to open or forward."""
@@ -128,6 +129,8 @@ def run(arguments: argparse.Namespace) -> int:
             doing = "checking the run and making its first weights ..."
         print(doing, file=sys.stderr, flush=True)
         signed = prepare_run(draft, owner, directory, arguments.file.absolute().parent, _show)
+        with logging_store_errors():
+            OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
         _serve(arguments, owner, signed, directory)
     return 0
 

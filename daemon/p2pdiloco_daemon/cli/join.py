@@ -11,12 +11,13 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Preferences
-from p2pdiloco_bootstrap.invite import parse_invite
+from p2pdiloco_bootstrap.invite import read_invite
 from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
 from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number, require_free
 from p2pdiloco_daemon.rollouts.backends import BACKENDS, TORCH, require_backend
 from p2pdiloco_daemon.signals import add_supervisor_option
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -82,6 +83,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--stay",
         action="store_true",
         help="when the run is finished, go on serving the final model and the page until Ctrl-C",
+    )
+    parser.add_argument(
+        "--via",
+        action="append",
+        default=[],
+        type=str.strip,
+        metavar="ADDRESS",
+        help="also try this member, for when the peers of the invite are down; its status page "
+        "and `p2pdiloco status` show its addresses; may be repeated",
     )
     _add_file_options(parser)
     _add_fit_options(parser)
@@ -155,6 +165,7 @@ def run(arguments: argparse.Namespace) -> int:
         options = NodeOptions(
             directory=directory,
             invite=arguments.invite,
+            via=tuple(arguments.via),
             status_port=arguments.port,
             listen=(host, port),
             device=choose_device(arguments.device),
@@ -213,5 +224,8 @@ def _directory(invite: str | None, chosen: Path | None) -> Path:
                 f"there is no node in {directory}; give its invite: p2pdiloco join INVITE --dir ..."
             )
         return directory
-    run_id = parse_invite(invite, time.time()).run_id
-    return chosen or node_directory(run_id)
+    parsed = read_invite(invite)
+    directory = chosen or node_directory(parsed.run_id)
+    if not os.path.exists(directory / JOIN_FILE):
+        parsed.require_unexpired(time.time())
+    return directory

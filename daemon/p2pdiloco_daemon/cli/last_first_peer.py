@@ -1,4 +1,4 @@
-"""The record of which first peer was started last, for `export` without --from."""
+"""The record of which first peer was started last, for `export` and the owner's commands."""
 
 import logging
 import os
@@ -17,7 +17,7 @@ def remember_first_peer(directory: Path) -> None:
         data_directory().mkdir(parents=True, exist_ok=True)
         (data_directory() / _NOTE).write_bytes(bytes(directory.resolve()))
     except (OSError, UserError) as error:
-        logger.warning("`p2pdiloco export` will need --from: %s", error)
+        logger.warning("`export` will need --from, and the owner's commands --dir: %s", error)
 
 
 def last_first_peer() -> Path | None:

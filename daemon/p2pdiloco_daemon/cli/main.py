@@ -78,12 +78,17 @@ def _output_lost(error: OSError) -> int:
 def build_parser() -> argparse.ArgumentParser:
     # imported late: it takes a second, in which a Ctrl-C should be as quiet as later
     from p2pdiloco_daemon.cli import (
+        amend,
         bootstrap,
         check,
         demo,
         export,
+        finish,
+        invite,
         join,
+        members,
         new,
+        revoke,
         sample,
         simulate,
         status,
@@ -97,7 +102,8 @@ def build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"p2pdiloco {version('p2pdiloco')}")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    for command in (demo, new, check, bootstrap, join, status, export, sample, simulate):
+    owners = (invite, members, revoke, amend, finish)
+    for command in (demo, new, check, bootstrap, join, status, *owners, export, sample, simulate):
         command.add_parser(commands)
     return parser
 

@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host, HostOptions
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX, make_invite
+from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
 from p2pdiloco_bootstrap.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.board import StatusBoard
@@ -24,7 +24,7 @@ from p2pdiloco_daemon.exchange import Exchange
 from p2pdiloco_daemon.first_peer import messages
 from p2pdiloco_daemon.first_peer.clerk import Clerk
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
-from p2pdiloco_daemon.first_peer.courier import carry_orders
+from p2pdiloco_daemon.first_peer.courier import carry_orders, first_peer_gate
 from p2pdiloco_daemon.first_peer.member_book import MemberBook
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
@@ -34,7 +34,6 @@ from p2pdiloco_daemon.signals import stop_signals
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
-from p2pdiloco_daemon.storage.order_file import load_orders
 
 
 async def run_first_peer(options: FirstPeerOptions) -> None:
@@ -68,6 +67,8 @@ async def _serve(options: FirstPeerOptions) -> None:
         else:
             peer.board.page_url = page_url = await _open_page(peer, stack)
             observer = await stack.enter_async_context(running_observer(peer))
+            if peer.gate:
+                peer.gate.on_orders = observer.shell.take_orders
             duties = messages.following(options, page_url, observer.why_unscored)
         is_serving, clerk = asyncio.Event(), Clerk(peer, observer)
         work = partial(_on_the_network, peer, observer, is_serving)
@@ -87,8 +88,8 @@ async def _attend(
 
 
 def _invite(options: FirstPeerOptions, addresses: tuple[str, ...]) -> str:
-    expires_at = time.time() + messages.INVITE_DAYS * 86400
-    return make_invite(options.owner, options.signed.run_id, addresses, expires_at)
+    expires_at = int(time.time()) + messages.INVITE_DAYS * 86400
+    return options.owner_files.default_invite(options.owner, addresses, expires_at)
 
 
 def _why_not_following(options: FirstPeerOptions) -> str | None:
@@ -110,12 +111,14 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
     node_dir = NodeDirectory(directory, signed.run_id, signed.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
     book = MemberBook(read_members(directory))
-    orders = load_orders(directory, signed.run_id, signed.owner)
+    orders = options.owner_files.orders()
+    gate = first_peer_gate(options.owner_files, options.owner, orders)
     host_options = HostOptions(
         identity_path=directory / PEER_KEY,
         listen=(host, port or node_dir.listen_port(host)),  # invites name it, so it must stay
         reachability="public",
         announced=options.announced,
+        gate=gate,
     )
     async with running_network(lambda: host_options, on_end=ended.set) as network:
         yield FirstPeer(
@@ -128,6 +131,7 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
             board=StatusBoard(node_dir, identity.peer_id, started, traffic, is_observer=True),
             book=book,
             orders=orders if signed.spec.takes_orders else None,
+            gate=gate,
         )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, write_members
 from p2pdiloco_daemon.first_peer.observer import Observer
@@ -25,16 +26,32 @@ class Clerk:
         try:
             while True:
                 await asyncio.sleep(WRITE_PERIOD_S)
+                if self._peer.orders:
+                    with self._warning_once("cannot read the owner's orders"):
+                        await self._take_orders(self._peer.orders)
                 await self.write()
         finally:
-            await self.write()
+            await self.write(is_running=False)
 
-    async def write(self) -> None:
+    async def write(self, is_running: bool = True) -> None:
         peer = self._peer
+        if peer.gate:
+            owner_file = await asyncio.to_thread(peer.options.owner_files.read)
+            peer.book.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
         if self._observer:
             await self._observer.update_book()
+        peer.book.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
         with self._warning_once("cannot write the members file"):
-            await asyncio.to_thread(self._save, peer.book.file())
+            await asyncio.to_thread(self._save, peer.book.file(is_running))
+
+    async def _take_orders(self, log: OrderLog) -> None:
+        issued = await asyncio.to_thread(self._peer.options.owner_files.issued)
+        new = tuple(set(issued).difference(log.orders))
+        if new and self._observer:
+            self._observer.shell.take_orders(new)
+            return
+        for order in new:
+            log.add(order)
 
     def _save(self, members: MembersFile) -> None:
         with self._saving:  # a write whose caller was cancelled may still be running

@@ -6,12 +6,14 @@ from pathlib import Path
 
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.signed_spec import SignedSpec
+from p2pdiloco_bootstrap.gate import Gate
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.board import StatusBoard
 from p2pdiloco_daemon.exchange import Exchange
 from p2pdiloco_daemon.finish import export_command
 from p2pdiloco_daemon.first_peer.member_book import MemberBook
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.network import Network
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
@@ -37,6 +39,10 @@ class FirstPeerOptions:
     """See `stop_signals`."""
 
     @property
+    def owner_files(self) -> OwnerFiles:
+        return OwnerFiles(self.directory, self.signed)
+
+    @property
     def export_command(self) -> str:
         return export_command(self.directory)
 
@@ -52,3 +58,4 @@ class FirstPeer:
     board: StatusBoard
     book: MemberBook
     orders: OrderLog | None
+    gate: Gate | None

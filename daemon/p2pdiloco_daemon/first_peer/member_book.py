@@ -1,15 +1,21 @@
 """Gathers what the first peer learns about members, for the members file and the status page."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco_bootstrap.addresses import is_public
+from p2pdiloco_bootstrap.gate import Gate
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.status.whole_run import Account
+
+MEMBERS_KEPT, ADDRESSES_KEPT = 16, 6
+"""The file has this many addresses of this many members, for invites and orders."""
 
 
 class MemberBook:
@@ -17,7 +23,7 @@ class MemberBook:
 
     def __init__(self, kept: MembersFile | None) -> None:
         self.entries = {entry.peer: entry for entry in kept.members} if kept else {}
-        self.run = MembersFile()
+        self.run = MembersFile(member_addresses=kept.member_addresses if kept else ())
         self._refused_before = {peer: e.requests_refused for peer, e in self.entries.items()}
         for peer in self.entries:
             self.update(peer, is_alive=False)
@@ -32,10 +38,20 @@ class MemberBook:
         """Sets fields of the `MembersFile`."""
         self.run = self.run.model_copy(update=facts)
 
-    def take_refusals(self, refusals: Mapping[str, int]) -> None:
-        """Takes the gate's counts since this process started."""
-        for peer, count in refusals.items():
+    def take_gate(self, gate: Gate, invite_names: Mapping[str, str]) -> None:
+        """Takes the certificates and refusals that this process has seen."""
+        for peer, certificate in gate.certificates.items():
+            invite, name = certificate.invite, invite_names.get(certificate.invite, "")
+            self.update(peer, invite=invite, invite_name=name, admitted_at=certificate.admitted_at)
+        for peer, count in gate.refusals_by_peer.items():
             self.update(peer, requests_refused=self._refused_before.get(peer, 0) + count)
+
+    def take_addresses(self, members: Iterable[Sequence[str]]) -> None:
+        """Takes those of the live members, public ones first. If none lives, the last stay."""
+        ranked = [sorted(each, key=_is_local)[:ADDRESSES_KEPT] for each in members if each]
+        ranked.sort(key=lambda each: _is_local(each[0]))
+        if ranked:
+            self.update_run(member_addresses=tuple(chain.from_iterable(ranked[:MEMBERS_KEPT])))
 
     def take_node(self, node: Node, tokens: Mapping[str, int], refusals: Mapping[str, int]) -> None:
         """Takes the observer's view and its tally. Hearsay alone makes no entry."""
@@ -59,11 +75,12 @@ class MemberBook:
             is_finished=node.condition is Condition.FINISHED,
         )
 
-    def file(self) -> MembersFile:
+    def file(self, is_running: bool) -> MembersFile:
         """Returns the present state, and forgets the least important entries beyond the limit."""
         kept = sorted(self.entries.values(), key=_importance, reverse=True)[:MEMBERS_MAX]
         self.entries = {entry.peer: entry for entry in kept}
-        return self.run.model_copy(update={"written_at": time.time(), "members": tuple(kept)})
+        facts = {"written_at": time.time(), "is_running": is_running, "members": tuple(kept)}
+        return self.run.model_copy(update=facts)
 
     def invite_name_of(self, peer: str) -> str | None:
         return self.entries[peer].invite_name or None if peer in self.entries else None
@@ -80,8 +97,12 @@ class MemberBook:
                 is_revoked=orders.revocation_of(entry.peer, entry.invite) is not None,
             )
             for entry in self.entries.values()
-            if entry.invite or entry.last_seen or entry.tokens_merged
+            if entry.is_member
         ]
+
+
+def _is_local(address: str) -> bool:
+    return not is_public(address)
 
 
 def _importance(entry: MemberEntry) -> tuple[bool, int, float, str]:

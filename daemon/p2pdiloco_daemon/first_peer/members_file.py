@@ -35,9 +35,16 @@ class MemberEntry(BaseModel, frozen=True):
     num_orders: int = 0
     """How many orders it held at its last heartbeat."""
 
+    @property
+    def is_member(self) -> bool:
+        """A stranger was only ever refused."""
+        return bool(self.invite or self.last_seen or self.tokens_merged)
+
 
 class MembersFile(BaseModel, frozen=True):
     written_at: float = 0.0
+    is_running: bool = False
+    """False in the last file before the first peer left."""
     peer: str = ""
     """The first peer's id."""
     addresses: tuple[str, ...] = ()

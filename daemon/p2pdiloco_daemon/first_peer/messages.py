@@ -11,6 +11,8 @@ from p2pdiloco_daemon.status.whole_run import Evaluation
 INVITE_DAYS = 30
 """How long an invite is good; `bootstrap` prints a new one at each start."""
 
+OWNERS_COMMANDS = "to manage the run: p2pdiloco invite, members, revoke, amend, finish"
+
 
 def welcome(
     options: FirstPeerOptions, invite: str, addresses: Sequence[str], duties: Sequence[str]
@@ -28,6 +30,7 @@ def welcome(
         invite,
         "",
         f"next: p2pdiloco join INVITE{own}, here in another terminal and on other machines",
+        *([OWNERS_COMMANDS] if spec.security.members_only else []),
         "Ctrl-C stops this peer; nodes that have joined go on without it",
     ]
     return "\n".join(lines)

@@ -84,8 +84,7 @@ class Observer:
         book.take_node(node, self._tally.tokens, self._tally.refusals)
         storage.disk.save("tally", self._tally.save)
         found = await storage.disk.run(storage.load_peers)
-        living = [found[peer] for peer in found if node.state.is_alive(peer)]
-        book.update_run(member_addresses=tuple(address for each in living for address in each))
+        book.take_addresses(found[peer] for peer in found if node.state.is_alive(peer))
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         shell, options = self.shell, self._peer.options
@@ -120,6 +119,8 @@ class Observer:
             network=peer.network,
             page_url=peer.board.page_url,
             invite_name_of=peer.book.invite_name_of,
+            admission_refusals=peer.network.refusals,
+            addresses=peer.network.addresses,
             export_command=peer.options.export_command,
             evaluation=self._evaluator.status,
             accounts=partial(peer.book.accounts, shell.node.state.orders),

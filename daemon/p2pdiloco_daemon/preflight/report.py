@@ -159,6 +159,8 @@ def sharing_of(spec: RunSpec) -> str:
         return "not sent: each member must have it where the spec says"
     if spec.security.members_only:
         return "the run carries it: everybody who has an invite can read it"
+    if spec.security.members_only:
+        return "the run carries it: every member can read it, and so can whoever has an invite"
     return "the run carries it: every member, and anybody who can reach a peer, can read it"
 
 

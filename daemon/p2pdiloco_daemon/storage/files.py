@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 import numpy as np
 
-from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.errors import DirectoryInUseError, StoreError, UserError
 from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.storage.replica import Buffer
 from p2pdiloco_daemon.storage.scratch import Scratch, pieces
@@ -96,7 +96,7 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
     except BlockingIOError:
         file.seek(0)
         owner = file.read().decode(errors="replace").strip()
-        raise UserError(
+        raise DirectoryInUseError(
             f"{directory} is in use by another p2pdiloco daemon (process {owner or 'unknown'}). "
             "Stop that one, or start this one with another directory."
         ) from None

@@ -4,6 +4,8 @@ DIR/identity.key    the node's key
 DIR/join.json       run id, owner and bootstrap addresses of the newest invite
 DIR/listen.json     the listening port, reused because other nodes know it
 DIR/run.spec        the signed spec, once it was fetched
+DIR/certificate.bin its membership; see `p2pdiloco_daemon.admission`
+DIR/orders.log      the owner's orders; see `order_file.py`
 """
 
 import json
@@ -16,7 +18,7 @@ from pathlib import Path
 from p2pdiloco.errors import PeerError, StoreError, UnsupportedRunError, UserError
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco_bootstrap.identity import verify_with_key
-from p2pdiloco_bootstrap.invite import parse_invite
+from p2pdiloco_bootstrap.invite import read_invite
 from p2pdiloco_bootstrap.ports import probe_port
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
@@ -102,7 +104,9 @@ def open_directory(
         if before is None:
             raise UserError(f"{directory} has not joined a run yet; give an invite")
         return before
-    parsed = parse_invite(invite, now())
+    parsed = read_invite(invite)
+    if before is None:  # a member may be restarted with its old command line
+        parsed.require_unexpired(now())
     if before and before.run_id != parsed.run_id:
         raise UserError(
             f"{directory} belongs to run {before.run_id}, the invite is to run {parsed.run_id}; "

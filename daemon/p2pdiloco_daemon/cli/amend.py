@@ -1,0 +1,136 @@
+"""`p2pdiloco amend`: changes the learning rates or the end of a run that has started."""
+
+import argparse
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.first_peer.members_file import MembersFile
+
+LEAD_VERSIONS = 2
+"""New rates start this far ahead, so that everybody has the order before the first such merge."""
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "amend",
+        help="owner: change the learning rates or the end",
+        description="Changes a run that has started, for all members. New learning rates apply "
+        "from one version of the model on, and a new end at once. What is not named stays as it "
+        "is. Do not edit the run's file.",
+    )
+    for flag, most, key in (
+        ("--inner-lr", 1, "inner.learning_rate: AdamW's peak"),
+        ("--muon-lr", 1, "inner.muon_learning_rate: Muon's peak"),
+        ("--outer-lr", 10, "outer.learning_rate"),
+    ):
+        parser.add_argument(flag, type=_rate(most), metavar="RATE", help=key)
+    end = parser.add_mutually_exclusive_group()
+    end.add_argument(
+        "--end-tokens", type=token_count, metavar="N", help="end after so many, such as 50M"
+    )
+    end.add_argument(
+        "--epochs",
+        type=positive_number_of("epochs"),
+        metavar="N",
+        help="end after so many passes over the data",
+    )
+    end.add_argument("--no-end", action="store_true", help="go on until `p2pdiloco finish`")
+    add_run_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    owned = OwnedRun.open(arguments)
+    owned.require_orders()
+    rates, end_tokens = _rates(arguments, owned.spec), _end_tokens(arguments, owned.spec)
+    if not rates and end_tokens is None:
+        raise UserError("name what to change, for example --outer-lr 0.5 or --end-tokens 50M")
+    with owned.files.locked():
+        known, log = owned.members(), owned.files.orders()
+        if log.has_finish:
+            raise UserError(f"the run {owned.spec.name} was ended by `finish`, which is final")
+        before = after = log.amendment
+        if rates:
+            from_version = max(known.versions) + LEAD_VERSIONS if known.versions else 0
+            after = replace(after, **rates, from_version=from_version)  # type: ignore[arg-type]
+        if end_tokens is not None:
+            after = replace(after, end_tokens=end_tokens)
+        order = owned.files.issue(log, owned.owner, after)
+    if rates:
+        print(*_describe_rates(before, after, owned.spec), sep="\n")
+    if end_tokens is not None:
+        print(_describe_end(end_tokens, known))
+    owned.spread(order, log)
+    return 0
+
+
+def _rate(most: float) -> Callable[[str], float]:
+    def rate(text: str) -> float:
+        with suppress(ValueError):
+            if 0 < float(text) <= most:
+                return float(text)
+        raise argparse.ArgumentTypeError(
+            f"expected a rate above 0 and up to {most}, such as 3e-4, got {text!r}"
+        )
+
+    return rate
+
+
+def _rates(arguments: argparse.Namespace, spec: RunSpec) -> dict[str, float]:
+    if arguments.muon_lr and spec.inner.optimizer != "muon":
+        raise UserError(f"the run {spec.name} does not use Muon; its rate is --inner-lr")
+    given = {
+        "inner_learning_rate": arguments.inner_lr,
+        "muon_learning_rate": arguments.muon_lr,
+        "outer_learning_rate": arguments.outer_lr,
+    }
+    return {name: rate for name, rate in given.items() if rate}
+
+
+def _end_tokens(arguments: argparse.Namespace, spec: RunSpec) -> int | None:
+    if arguments.epochs is None:
+        return 0 if arguments.no_end else arguments.end_tokens
+    if not (spec.genesis and spec.genesis.epoch_tokens):
+        raise UserError(
+            f"the run {spec.name} has no epochs, because the size of its data is not known; "
+            "use --end-tokens"
+        )
+    return math.ceil(float(arguments.epochs) * spec.genesis.epoch_tokens)
+
+
+def _describe_rates(before: Amendment, after: Amendment, spec: RunSpec) -> list[str]:
+    def rates(amendment: Amendment) -> dict[str, float]:
+        muon = amendment.muon_learning_rate or spec.inner.muon_learning_rate
+        return {
+            "inner (AdamW)": amendment.inner_learning_rate or spec.inner.learning_rate,
+            **(
+                {"inner (Muon, the hidden matrices)": muon}
+                if spec.inner.optimizer == "muon"
+                else {}
+            ),
+            "outer": amendment.outer_learning_rate or spec.outer.learning_rate,
+        }
+
+    old = rates(before)
+    start = f"version {after.from_version}" if after.from_version else "the next merge"
+    return [
+        f"learning rates from {start} on:",
+        *(
+            f"  {name}: {rate:g}, {'as before' if rate == old[name] else f'was {old[name]:g}'}"
+            for name, rate in rates(after).items()
+        ),
+    ]
+
+
+def _describe_end(end_tokens: int, known: MembersFile) -> str:
+    words = f"the run ends after {end_tokens:,} tokens" if end_tokens else "the run has no end now"
+    if 0 < end_tokens <= known.tokens_merged:
+        return f"{words}; {known.tokens_merged:,} are merged already, so it ends now"
+    return f"{words}; members that have exited must `join` again" if known.is_finished else words

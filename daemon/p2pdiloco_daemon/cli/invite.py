@@ -1,0 +1,101 @@
+"""`p2pdiloco invite`: a new invite, which can be revoked by itself."""
+
+import argparse
+import re
+import sys
+import time
+from itertools import groupby, islice
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.first_peer.members_file import MembersFile
+from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE
+
+NAME_CHARS_MAX = 64
+LIFETIME_S_MAX = 3650 * 86400
+MEMBERS_NAMED, ADDRESSES_PER_MEMBER = 3, 2
+"""An invite names these beside the first peer. Each address makes it 100 characters longer."""
+
+_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+_LIFETIME = re.compile(
+    r"(\d{1,9}(?:\.\d+)?) ?(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?)"
+)
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "invite",
+        help="owner: make an invite",
+        description="Prints a new invite to the run. Whoever has it can join with any number of "
+        "machines until it expires or is revoked; those that have joined stay members when it "
+        "expires. Give each person an invite of their own, so that you can revoke it alone.",
+    )
+    parser.add_argument(
+        "--name",
+        type=_name,
+        default="",
+        help="who it is for; only you see it, in `members` and on the first peer's page",
+    )
+    parser.add_argument(
+        "--expires",
+        type=lifetime_s,
+        default="7d",
+        metavar="TIME",
+        help="how long it admits newcomers: 30m, 12h, 7d, 2w (default: %(default)s)",
+    )
+    add_run_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    owned = OwnedRun.open(arguments)
+    if arguments.name and not owned.spec.security.members_only:
+        raise UserError(
+            f"the run {owned.spec.name} is open to anybody who knows an address, so its invites "
+            "are all alike; leave out --name"
+        )
+    addresses = addresses_to_invite_to(owned.members())
+    expires_at = int(time.time() + arguments.expires)
+    text, entry = owned.files.invite(owned.owner, addresses, expires_at, arguments.name)
+    until = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(expires_at))
+    what = f"invite {entry.label}" if entry else "invite"
+    print(f"{what} to the run {owned.spec.name}, good until {until}:", file=sys.stderr, flush=True)
+    print(text, flush=True)
+    print("send it privately: whoever has it can join, and read the run's data", file=sys.stderr)
+    return 0
+
+
+def addresses_to_invite_to(known: MembersFile) -> list[str]:
+    """The first peer's, and those of a few members for the times when it is down."""
+    if not known.addresses:
+        raise UserError("the first peer's address is not known; run `p2pdiloco bootstrap` first")
+    direct = [address for address in known.member_addresses if "/p2p-circuit" not in address]
+    by_member = groupby(direct, key=lambda address: address.rpartition("/")[2])
+    others = [
+        address
+        for _, addresses in islice(by_member, MEMBERS_NAMED)
+        for address in islice(addresses, ADDRESSES_PER_MEMBER)
+    ]
+    return [*known.addresses, *others][:BOOTSTRAPS_MAX]
+
+
+def lifetime_s(text: str) -> float:
+    if match := _LIFETIME.fullmatch(text.strip().lower()):
+        seconds = float(match[1]) * _UNITS_S[match[2][0]]
+        if 1 <= seconds <= LIFETIME_S_MAX:
+            return seconds
+    raise argparse.ArgumentTypeError(
+        f"expected a time such as 30m, 12h, 7d or 2w, of at most ten years, got {text!r}"
+    )
+
+
+def _name(text: str) -> str:
+    name = " ".join(text.split())
+    if name.casefold() == DEFAULT_INVITE:
+        raise argparse.ArgumentTypeError(f"{name!r} is the invite that `bootstrap` prints")
+    if len(name) > NAME_CHARS_MAX or not name.isprintable():
+        raise argparse.ArgumentTypeError(
+            f"expected at most {NAME_CHARS_MAX} printable characters, got {text[:80]!r}"
+        )
+    return name

@@ -1,0 +1,150 @@
+"""`p2pdiloco members`: who is in the run, and which invites there are."""
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Sequence
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
+from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, InviteEntry, is_closed
+from p2pdiloco_daemon.status.figures import UNITS, JsonObject, plural
+
+_PIPE_COLUMNS = 200
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "members",
+        help="owner: list the members and invites",
+        description="Lists what the first peer knows of each member: the name of its invite, its "
+        "merged tokens, when it was last seen, and how often it was refused.",
+    )
+    parser.add_argument("--json", action="store_true", help="print JSON, for programs")
+    add_run_options(parser, signs=False)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    listing = listing_of(OwnedRun.open(arguments))
+    if arguments.json:
+        print(json.dumps(listing, indent=1))
+    else:
+        _show(listing, time.time())
+    return 0
+
+
+def listing_of(owned: OwnedRun) -> JsonObject:
+    known, log, invites = owned.members(), owned.files.orders(), owned.files.read().invites
+    members = [each for each in known.members if each.is_member]
+    return {
+        "run": {"name": owned.spec.name, "id": owned.files.signed.run_id},
+        "members_only": owned.spec.security.members_only,
+        "is_first_peer_running": is_current(known),
+        "follows_merges": bool(known.versions),
+        "written_at": known.written_at or None,
+        "tokens_merged": known.tokens_merged,
+        "is_finished": known.is_finished,
+        "num_orders": len(log.orders),
+        "members": [
+            each.model_dump(exclude={"is_alive"}) | {"state": _member_state(each, known, log)}
+            for each in members
+        ],
+        "invites": [
+            each.model_dump()
+            | {
+                "state": _invite_state(each, log),
+                "num_members": sum(member.invite == each.key for member in members),
+            }
+            for each in invites
+        ],
+        "strangers_requests_refused": sum(
+            each.requests_refused for each in known.members if not each.is_member
+        ),
+    }
+
+
+def _member_state(member: MemberEntry, known: MembersFile, log: OrderLog) -> str:
+    if log.revocation_of(member.peer, member.invite):
+        return "revoked"
+    if member.accusation:
+        return "faulty"
+    if not (is_current(known) and known.versions):
+        return "unknown"
+    return "online" if member.is_alive else "away"
+
+
+def _invite_state(invite: InviteEntry, log: OrderLog) -> str:
+    if is_closed(log, invite.key):
+        return "revoked"
+    return "expired" if invite.expires_at <= time.time() else "open"
+
+
+def _show(listing: JsonObject, now: float) -> None:
+    members, invites = listing["members"], listing["invites"]
+    ended = "; finished" if listing["is_finished"] else ""
+    merged = f", {listing['tokens_merged']:,} tokens merged" if listing["follows_merges"] else ""
+    print(f"run {listing['run']['name']}: {plural(len(members), 'member')}{merged}{ended}")
+    if members:
+        columns = ("member", "invite", "state", "tokens merged", "last seen", "refusals", "orders")
+        _print_table(columns, [_member_row(m, listing["num_orders"], now) for m in members])
+    if invites:
+        columns_ = ("invite", "name", "state", "members", "expires")
+        _print_table(columns_, [_invite_row(each) for each in invites])
+    if notes := _notes(listing, now):
+        print("", *notes, sep="\n")
+
+
+def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str]:
+    seen = member["last_seen"]
+    return (
+        member["peer"][-ID_CHARS:],
+        member["invite_name"] or (member["invite"] or "-")[:ID_CHARS],
+        member["state"],
+        f"{member['tokens_merged']:,}",
+        UNITS["ago"](max(0, now - seen)) if seen else "-",
+        f"{member['contributions_refused'] + member['requests_refused']:,}",
+        f"{member['num_orders']} of {num_orders}",
+    )
+
+
+def _invite_row(invite: JsonObject) -> Sequence[str]:
+    expires = time.strftime("%Y-%m-%d %H:%M", time.localtime(invite["expires_at"]))
+    key, num = invite["key"][:ID_CHARS], str(invite["num_members"])
+    return key, invite["name"] or "-", invite["state"], num, expires
+
+
+def _notes(listing: JsonObject, now: float) -> list[str]:
+    notes = [
+        f"{m['peer'][-ID_CHARS:]} is taken to be faulty: {m['accusation']}"
+        for m in listing["members"]
+        if m["state"] == "faulty"
+    ]
+    if refused := listing["strangers_requests_refused"]:
+        notes.append(f"the first peer has refused {plural(refused, 'request')} of strangers")
+    if not listing["members_only"]:
+        notes.append("this run is open to anybody who knows an address")
+    if not listing["is_first_peer_running"]:
+        at = listing["written_at"]
+        since = f"; this is what it knew {UNITS['ago'](max(1, now - at))}" if at else ""
+        notes.append(f"the first peer is not running{since}")
+    elif not listing["follows_merges"]:
+        notes.append("the first peer does not follow the merges; a member's page lists who trains")
+    return notes
+
+
+def _print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    table = Table(box=None, pad_edge=False)
+    for column in columns:
+        is_number = column in ("tokens merged", "refusals", "members")
+        table.add_column(column, justify="right" if is_number else "left", overflow="fold")
+    for row in rows:
+        table.add_row(*map(Text, row))
+    print()
+    Console(width=None if sys.stdout.isatty() else _PIPE_COLUMNS).print(table)

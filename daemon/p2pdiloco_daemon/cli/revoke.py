@@ -1,0 +1,133 @@
+"""`p2pdiloco revoke MEMBER|INVITE`: shuts a member out, or closes an invite."""
+
+import argparse
+from collections.abc import Sequence
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.orders import OrderLog, Revocation, fingerprint
+from p2pdiloco_bootstrap.identity import public_key_of
+from p2pdiloco_bootstrap.invite import PREFIX, read_invite
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
+from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, InviteEntry, is_closed
+from p2pdiloco_daemon.status.figures import plural
+
+LISTED_MAX = 10
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "revoke",
+        help="owner: shut out a member, or all who came by an invite",
+        description="A revoked member is out for good, and its invite is closed to newcomers, "
+        "since it could come back with a new key. A revoked invite shuts out all who came by it; "
+        "they can return with another. `p2pdiloco members` lists both.",
+    )
+    parser.add_argument(
+        "target",
+        metavar="MEMBER|INVITE",
+        help="a member's id, or an invite's name, id or text",
+    )
+    parser.add_argument(
+        "--keep-members",
+        action="store_true",
+        help="only close the invite to newcomers, and keep those who have joined",
+    )
+    add_run_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    owned = OwnedRun.open(arguments)
+    if not owned.spec.security.members_only:
+        raise UserError(
+            f"the run {owned.spec.name} is open to anybody who knows an address, so nobody can be "
+            "shut out; export its model and start a new run from that"
+        )
+    with owned.files.locked():
+        known, log = owned.members(), owned.files.orders()
+        invites = {each.key: each for each in owned.files.read().invites}
+        target = _find(arguments.target.strip(), owned, known, list(invites.values()))
+        inside = [m for m in known.members if m.invite and not log.revocation_of(m.peer, m.invite)]
+        body = _revocation(target, arguments.keep_members, inside)
+        if _changes_nothing(body, log, inside):
+            print(f"{arguments.target[:80]} is revoked already")
+            return 0
+        order = owned.files.issue(log, owned.owner, body)
+    for line in _describe(body, inside, log, invites):
+        print(line)
+    if body.kept and not is_current(known):
+        print("whoever joined by it while the first peer was down needs a new invite")
+    owned.spread(order, log)
+    return 0
+
+
+def _find(
+    text: str, owned: OwnedRun, known: MembersFile, invites: Sequence[InviteEntry]
+) -> MemberEntry | set[str]:
+    """Returns a member, or the keys of invites; a name stands for all invites that have it."""
+    if text.startswith(PREFIX):
+        invite = read_invite(text)
+        if invite.run_id != owned.files.signed.run_id or invite.grant is None:
+            raise UserError(f"this is not an invite to the run {owned.spec.name}")
+        return {invite.grant.invite}
+    is_id = len(text) >= ID_CHARS
+    if is_id and known.peer.endswith(text):
+        raise UserError(f"{text} is the run's first peer, which cannot be revoked")
+    named = {each.key for each in invites if text and each.name.casefold() == text.casefold()}
+    keys = {each.key for each in invites} | {m.invite for m in known.members if m.invite}
+    found: list[MemberEntry | set[str]] = [named] if named else []
+    found += [{key} for key in sorted(keys) if is_id and key.startswith(text.lower())]
+    found += [member for member in known.members if is_id and member.peer.endswith(text)]
+    if not found and public_key_of(text):
+        return MemberEntry(peer=text)
+    if len(found) != 1:
+        problem = "fits more than one member or invite" if found else "is no member or invite"
+        raise UserError(
+            f"{text[:80]!r} {problem} of the run {owned.spec.name}; `p2pdiloco members` lists "
+            "them, and `--json` their full ids"
+        )
+    return found[0]
+
+
+def _revocation(
+    target: MemberEntry | set[str], keeps_members: bool, inside: Sequence[MemberEntry]
+) -> Revocation:
+    members: tuple[PeerId, ...] = ()
+    if isinstance(target, MemberEntry):
+        if keeps_members:
+            raise UserError("--keep-members is for revoking an invite, and this is a member")
+        members, keeps_members = (PeerId(target.peer),), True
+        target = {target.invite} if target.invite else set()
+    kept = [m.peer for m in inside if m.invite in target and m.peer not in members]
+    fingerprints = tuple(map(fingerprint, kept)) if keeps_members else ()
+    return Revocation(members, tuple(sorted(target)), fingerprints)
+
+
+def _changes_nothing(body: Revocation, log: OrderLog, inside: Sequence[MemberEntry]) -> bool:
+    leaving = (m for m in inside if m.invite in body.invites)
+    return (
+        all(log.revocation_of(peer) for peer in body.members)
+        and all(is_closed(log, key) for key in body.invites)
+        and all(fingerprint(m.peer) in body.kept for m in leaving)
+    )
+
+
+def _describe(
+    body: Revocation, inside: Sequence[MemberEntry], log: OrderLog, invites: dict[str, InviteEntry]
+) -> list[str]:
+    lines = [f"member {peer[-ID_CHARS:]} is revoked" for peer in body.members]
+    for key in body.invites:
+        label = invites[key].label if key in invites else key[:ID_CHARS]
+        lines.append(f"invite {label} is closed to newcomers; `p2pdiloco invite` makes another")
+    if not body.invites:
+        lines.append("its invite is not known, so it can return with a new key; revoke that too")
+    others = [m for m in inside if m.invite in body.invites and m.peer not in body.members]
+    for what, is_out in (("out with it", True), ("staying in", False)):
+        peers = [m.peer for m in others if bool(log.revocation_of(m.peer, m.invite)) == is_out]
+        if peers:
+            ids = ", ".join(peer[-ID_CHARS:] for peer in peers[:LISTED_MAX])
+            more = ", ..." if len(peers) > LISTED_MAX else ""
+            lines.append(f"{what}: {plural(len(peers), 'member')} of that invite ({ids}{more})")
+    return lines

@@ -1,0 +1,142 @@
+"""What the owner's commands keep in the first peer's directory: invites and orders.
+
+The commands work beside a running first peer, which reads these files and never writes the orders.
+All calls block.
+"""
+
+import fcntl
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco.protocol.orders import Amendment, Finish, Order, OrderLog, Revocation
+from p2pdiloco.signed_spec import SignedSpec
+from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.invite import make_invite
+from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
+
+DEFAULT_INVITE = "default"
+"""The name of the invite that `bootstrap` prints."""
+ID_CHARS = 8
+"""People name a member by the end of its peer id, and an invite by the start of its key."""
+
+
+class InviteEntry(BaseModel, frozen=True):
+    key: str
+    """The public key, in hex."""
+    name: str = ""
+    expires_at: int
+
+    @property
+    def label(self) -> str:
+        return f"{self.name} ({self.key[:ID_CHARS]})" if self.name else self.key[:ID_CHARS]
+
+
+class OwnerFile(BaseModel, frozen=True):
+    key_path: str | None = None
+    """Where `bootstrap` last found the owner's key."""
+    invites: tuple[InviteEntry, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerFiles:
+    """The files of the run `signed`, whose first peer has `directory`."""
+
+    directory: Path
+    signed: SignedSpec
+
+    def read(self) -> OwnerFile:
+        return read_model(self._path("owner.json"), OwnerFile) or OwnerFile()
+
+    def issued(self) -> list[Order]:
+        """Returns the unverified orders that the commands have written."""
+        try:
+            return read_orders(self._path("issued.log"))
+        except PeerError as error:
+            raise self._damaged(error) from error
+
+    def orders(self) -> OrderLog:
+        """Returns those, together with the ones that the first peer has heard of."""
+        log = load_orders(self.directory, self.signed.run_id, self.signed.owner)
+        try:
+            for order in self.issued():
+                log.add(order)
+        except PeerError as error:
+            raise self._damaged(error) from error
+        return log
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Excludes the other commands. Each holds the lock for one read and write."""
+        path = self._path("owner.lock")
+        with disk_access(path):
+            path.parent.mkdir(exist_ok=True)
+            file = path.open("ab")
+        with file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+    def issue(self, log: OrderLog, owner: Identity, body: Revocation | Amendment | Finish) -> Order:
+        """Signs and saves an order. The caller has held the lock since it read `log`."""
+        try:
+            order = log.issue(body, time.time(), owner.sign)
+        except PeerError as error:
+            raise UserError(f"this order cannot be issued: {error}") from error
+        write_orders(self._path("issued.log"), log.orders)
+        return order
+
+    def remember_key(self, key_path: Path) -> None:
+        with self.locked():
+            self._write(key_path=str(key_path.absolute()))
+
+    def invite(
+        self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str
+    ) -> tuple[str, InviteEntry | None]:
+        """Returns a new invite, and its entry unless the run is open to anybody."""
+        key = Identity.generate() if self.signed.spec.security.members_only else None
+        with self.locked():
+            entry = self._record(key, name, expires_at) if key else None
+        return make_invite(owner, self.signed.run_id, addresses, expires_at, key), entry
+
+    def default_invite(self, owner: Identity, addresses: Sequence[str], expires_at: int) -> str:
+        """Its key stays the same until it is revoked, so that one order closes all its copies."""
+        if not self.signed.spec.security.members_only:
+            return make_invite(owner, self.signed.run_id, addresses, expires_at)
+        path = self._path("invite.key")
+        with self.locked():
+            key = Identity.load_or_create(path)
+            if is_closed(self.orders(), key.public_key):
+                with disk_access(path):
+                    path.unlink()
+                key = Identity.load_or_create(path)
+            self._record(key, DEFAULT_INVITE, expires_at)
+        return make_invite(owner, self.signed.run_id, addresses, expires_at, key)
+
+    def _record(self, key: Identity, name: str, expires_at: int) -> InviteEntry:
+        entry = InviteEntry(key=key.public_key, name=name, expires_at=expires_at)
+        self._write(invites=(*(e for e in self.read().invites if e.key != entry.key), entry))
+        return entry
+
+    def _write(self, **fields: object) -> None:
+        write_model(self._path("owner.json"), self.read().model_copy(update=fields))
+
+    def _path(self, name: str) -> Path:
+        return self.directory / FOLDER / name
+
+    def _damaged(self, error: PeerError) -> UserError:
+        return UserError(
+            f"{self._path('issued.log')} is damaged ({error}); remove it, and issue again the "
+            "orders that the status page does not list"
+        )
+
+
+def is_closed(orders: OrderLog, invite: str) -> bool:
+    """Whether the invite admits no newcomers any more."""
+    return orders.revocation_of("", invite) is not None

@@ -1,0 +1,203 @@
+"""The owner's commands on the directory of a first peer that is not running."""
+
+import json
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.invite import parse_invite, read_invite
+from p2pdiloco_daemon.cli.invite import addresses_to_invite_to, lifetime_s
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.first_peer.members_file import (
+    MemberEntry,
+    MembersFile,
+    read_members,
+    write_members,
+)
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+
+FIRST_PEER = Identity.generate().peer_id
+ADDRESS = f"/ip4/127.0.0.1/tcp/1/p2p/{FIRST_PEER}"
+
+
+@dataclass
+class Run:
+    files: OwnerFiles
+    owner: Identity
+    capsys: pytest.CaptureFixture[str]
+
+    def say(self, *arguments: str, code: int = 0) -> str:
+        try:
+            got = main([*arguments, "--dir", str(self.files.directory)])
+        except SystemExit as error:
+            got = error.code
+        said = self.capsys.readouterr()
+        assert got == code, said
+        return said.err if code else said.out
+
+    def admit(self, invite: str) -> str:
+        """Adds a member to what the first peer knows."""
+        known, grant = read_members(self.files.directory), read_invite(invite).grant
+        assert known and grant
+        entry = MemberEntry(peer=Identity.generate().peer_id, invite=grant.invite)
+        members = (*known.members, entry)
+        write_members(self.files.directory, known.model_copy(update={"members": members}))
+        return entry.peer
+
+    def states(self, kind: str) -> list[str]:
+        return [each["state"] for each in json.loads(self.say("members", "--json"))[kind]]
+
+
+def started(root: Path, capsys: pytest.CaptureFixture[str], is_open: bool = False) -> Run:
+    owner, tensors = (
+        Identity.load_or_create(root / "run.key"),
+        (TensorLayout(name="w", shape=(8,)),),
+    )
+    genesis = GenesisSpec(
+        num_parameters=8, tensors=tensors, state_digests=("0" * 64,), epoch_tokens=1000
+    )
+    security = SecuritySpec(members_only=not is_open)
+    draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), security=security)
+    spec = canonical_bytes(draft.with_genesis(genesis))
+    signed = SignedSpec(spec, owner.public_key, owner.sign(bytes_to_sign(spec)))
+    (directory := root / "first").mkdir()
+    (directory / "run.spec").write_bytes(signed.pack())
+    (files := OwnerFiles(directory, signed)).remember_key(root / "run.key")
+    known = MembersFile(peer=FIRST_PEER, addresses=(ADDRESS,), versions=(7,), tokens_merged=500)
+    write_members(directory, known)
+    return Run(files, owner, capsys)
+
+
+@pytest.fixture
+def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    return started(tmp_path, capsys)
+
+
+def test_an_invite_is_alone_on_stdout_and_does_not_tell_its_name(run: Run) -> None:
+    [text] = run.say("invite", "--name", "[bold]Zoë", "--expires", "2h").splitlines()
+    invite = parse_invite(text, time.time())
+    assert invite.grant and invite.bootstraps == (ADDRESS,)
+    assert invite.expires_at == pytest.approx(time.time() + 7200, abs=600)
+    assert "Zo" not in repr(invite) and "[bold]Zoë" in run.say("members")
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("30m", 1800), ("7D", 604800), ("1.5 hours", 5400)])
+def test_a_lifetime_is_read_as_people_write_it(text: str, seconds: int) -> None:
+    assert lifetime_s(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["7", "0d", "1 month", "99999d", "d", "1e9s"])
+def test_an_unclear_lifetime_is_refused(run: Run, text: str) -> None:
+    assert "expected a time such as" in run.say("invite", "--expires", text, code=2)
+
+
+def test_an_invite_names_the_first_peer_first_and_a_few_members_that_need_no_relay() -> None:
+    others = [f"/ip4/127.0.0.{n}/tcp/1/p2p/{peer}" for peer in "abcde" for n in (1, 2, 3)]
+    relayed = f"{ADDRESS}/p2p-circuit/p2p/z"
+    known = MembersFile(addresses=(ADDRESS,), member_addresses=(relayed, *others))
+    assert addresses_to_invite_to(known) == [ADDRESS, *others[0:2], *others[3:5], *others[6:8]]
+
+
+def test_revoking_a_member_closes_its_invite_and_keeps_the_others(run: Run) -> None:
+    shared = run.say("invite")
+    leaving, staying = run.admit(shared), run.admit(shared)
+    said = run.say("revoke", leaving[-8:])
+    assert "is closed to newcomers" in said and f"1 member of that invite ({staying[-8:]})" in said
+    assert (run.states("members"), run.states("invites")) == (["revoked", "unknown"], ["revoked"])
+    assert "revoked already" in run.say("revoke", leaving)
+    assert len(run.files.orders().orders) == 1
+
+
+@pytest.mark.parametrize("by", ["name", "id", "text"])
+def test_revoking_an_invite_shuts_out_all_who_came_by_it(run: Run, by: str) -> None:
+    invite, other = run.say("invite", "--name", "Ann"), run.say("invite")
+    run.admit(invite), run.admit(other)
+    key = run.files.read().invites[0].key
+    run.say("revoke", {"name": "aNN", "id": key[:8], "text": invite}[by])
+    assert run.states("members") == ["revoked", "unknown"]
+    assert run.states("invites") == ["revoked", "open"]
+
+
+def test_an_invite_can_be_closed_first_and_its_members_shut_out_later(run: Run) -> None:
+    run.admit(run.say("invite", "--name", "club"))
+    run.say("revoke", "club", "--keep-members")
+    assert (run.states("members"), run.states("invites")) == (["unknown"], ["revoked"])
+    run.say("revoke", "club")
+    assert run.states("members") == ["revoked"]
+
+
+@pytest.mark.parametrize(
+    "target", ["", "nobody", "12D3KooW", FIRST_PEER[-8:], "p2pdiloco:x"], ids=len
+)
+def test_nothing_is_revoked_on_a_guess(run: Run, target: str) -> None:
+    run.admit(run.say("invite"))
+    run.say("revoke", target, code=2)
+    assert not run.files.orders().orders
+
+
+def test_the_default_invite_keeps_its_key_until_it_is_revoked(run: Run) -> None:
+    def key() -> bytes:
+        return read_invite(run.files.default_invite(run.owner, [ADDRESS], 2**33)).secret
+
+    assert (first := key()) == key()
+    run.say("revoke", "default")
+    assert key() != first and run.states("invites") == ["revoked", "open"]
+
+
+def test_an_amendment_keeps_what_earlier_ones_have_changed(run: Run) -> None:
+    said = run.say("amend", "--inner-lr", "1e-4")
+    assert "from version 9 on" in said and "0.0001, was 0.003" in said
+    assert "no member has it yet" in said
+    run.say("amend", "--epochs", "2.5")
+    assert run.files.orders().amendment == Amendment(1e-4, end_tokens=2500, from_version=9)
+    assert "so it ends now" in run.say("amend", "--end-tokens", "100")
+    run.say("amend", "--no-end")
+    assert run.files.orders().amendment.end_tokens == 0
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [(), ("--inner-lr", "nan"), ("--outer-lr", "11"), ("--muon-lr", "0.1"), ("--end-tokens", "0")],
+)
+def test_a_senseless_amendment_is_not_signed(run: Run, arguments: tuple[str, ...]) -> None:
+    run.say("amend", *arguments, code=2)
+    assert not run.files.orders().orders
+
+
+def test_finish_is_final_and_signed_once(run: Run) -> None:
+    run.say("finish"), run.say("finish")
+    assert "which is final" in run.say("amend", "--no-end", code=2)
+    assert len(run.files.orders().orders) == 1
+
+
+def test_orders_need_the_owners_key(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "run.key").rename(tmp_path / "stick.key")
+    Identity.load_or_create(tmp_path / "other.key")
+    assert "name its file with --key" in run.say("finish", code=2)
+    assert "not the key that owns" in run.say("finish", "--key", f"{tmp_path}/other.key", code=2)
+    assert not (tmp_path / "run.key").exists() and not run.files.orders().orders
+    run.say("members"), run.say("finish", "--key", str(tmp_path / "stick.key"))
+
+
+def test_damaged_orders_are_never_overwritten(run: Run) -> None:
+    run.say("amend", "--no-end")
+    path = run.files.directory / "first-peer" / "issued.log"
+    path.write_bytes(damaged := path.read_bytes()[:-1])
+    assert "is damaged" in run.say("finish", code=2)
+    assert path.read_bytes() == damaged
+
+
+def test_a_run_of_an_earlier_release_gets_its_kind_of_invite_and_no_orders(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = started(tmp_path, capsys, is_open=True)
+    assert read_invite(run.say("invite")).grant is None
+    assert "open to anybody" in run.say("members")
+    assert "nobody can be shut out" in run.say("revoke", "x", code=2)
+    assert "takes no orders" in run.say("finish", code=2)
