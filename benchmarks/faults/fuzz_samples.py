@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import numpy as np
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from p2pdiloco.protocol import orders, wire
 from p2pdiloco.protocol.group_record import GroupRecord, pack_members
@@ -15,12 +14,11 @@ from p2pdiloco.spec import GenesisSpec, TensorLayout
 from p2pdiloco.spec_file import parse_spec
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
+from p2pdiloco_bootstrap import certificate, gate
 from p2pdiloco_bootstrap.identity import Identity, verify
 from p2pdiloco_daemon.tasks.rl import turn_wire
 
-OWNER, MEMBER, INVITE_KEY = (
-    Identity._of(Ed25519PrivateKey.from_private_bytes(bytes([n]) * 32)) for n in range(3)
-)
+OWNER, MEMBER, INVITE_KEY, FIRST_PEER = (Identity.from_secret(bytes([n]) * 32) for n in range(4))
 PEER = PeerId(MEMBER.peer_id)
 RUN, DIGEST, NOW = "1" * 32, "2" * 64, 1_700_000_000
 ADDRESS = f"/ip4/192.0.2.7/tcp/7441/p2p/{PEER}"
@@ -46,6 +44,14 @@ ORDERS = (
     LOG.issue(orders.Revocation((PEER,), (DIGEST,), (orders.fingerprint(PEER),)), NOW, OWNER.sign),
     LOG.issue(orders.Finish(), NOW, OWNER.sign),
 )
+
+_GRANT = certificate.make_grant(OWNER, RUN, INVITE_KEY.public_key, NOW + 60)
+_NEWCOMER = certificate.make_certificate(RUN, _GRANT, INVITE_KEY, PEER)
+_COUNTERSIGNATURE = _NEWCOMER.countersign(FIRST_PEER, NOW)
+_SPONSOR = certificate.first_peer_certificate(OWNER, RUN, FIRST_PEER.peer_id)
+CERTIFICATES = (_NEWCOMER, _NEWCOMER.extended(_COUNTERSIGNATURE, _SPONSOR))
+HELLOS = tuple(gate.Hello(each.pack(), (1, 2)) for each in CERTIFICATES)
+VERDICTS = (gate.Verdict(None, _COUNTERSIGNATURE, ORDERS), gate.Verdict("a revoked member"))
 
 _ATTESTATION = Attestation(DIGEST, 1000, bytes(64))
 _GROUP = GroupRecord(pack_members({PEER: 100}, DIGEST), bytes(64))

@@ -29,12 +29,12 @@ from p2pdiloco.protocol import lineage, orders, wire
 from p2pdiloco.signed_spec import SignedSpec, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec_file import parse_spec
 from p2pdiloco.tasks.rl import episodes
-from p2pdiloco_bootstrap import addresses, discovery, invite, protobuf
+from p2pdiloco_bootstrap import addresses, certificate, discovery, gate, invite, protobuf
 from p2pdiloco_bootstrap.identity import verify_with_key
 from p2pdiloco_bootstrap.member_records import DHTRecord, MemberRecords  # type: ignore[attr-defined]
 from p2pdiloco_bootstrap.peer_api import RecordsPage
 from p2pdiloco_daemon.catch_up import unpack_page
-from p2pdiloco_daemon.storage import replica
+from p2pdiloco_daemon.storage import order_file, replica
 from p2pdiloco_daemon.tasks.rl import share_receiver, turn_wire
 
 
@@ -100,6 +100,34 @@ def _order(data: bytes) -> orders.Order:
     return order
 
 
+def _order_file(data: bytes) -> list[orders.Order]:
+    log, found = samples.empty_log(), order_file.unpack_orders(data)
+    for order in found:
+        log.add(order)
+    return found
+
+
+def _certificate(data: bytes) -> certificate.Certificate:
+    found = certificate.unpack_certificate(data)
+    certificate.check_certificate(found, samples.RUN, samples.OWNER.public_key, samples.PEER)
+    return found
+
+
+def _gate() -> gate.Gate:
+    owner, own = samples.OWNER.public_key, samples.CERTIFICATES[0]
+    return gate.Gate(samples.MEMBER, owner, own, samples.empty_log(), lambda: samples.NOW)
+
+
+def _hello(data: bytes) -> gate.Hello:
+    _gate().judge(samples.PEER, hello := gate.unpack(gate.HELLO, data))
+    return hello
+
+
+def _verdict(data: bytes) -> gate.Verdict:
+    _gate().take_verdict(samples.PEER, verdict := gate.unpack(gate.VERDICT, data))
+    return verdict
+
+
 def _codec(name: WireFormat) -> Target:
     size, payload = samples.VALUES.size, codec.encode(samples.VALUES, name)
 
@@ -147,7 +175,8 @@ def _invite() -> Target:
             text = invite.PREFIX + base64.urlsafe_b64encode(data + invite._checksum(data)).decode()
         return invite.parse_invite(text, samples.NOW)
 
-    texts = [invite.make_invite(samples.OWNER, samples.RUN, [samples.ADDRESS], samples.NOW + 60)]
+    make = partial(invite.make_invite, samples.OWNER, samples.RUN, [samples.ADDRESS])
+    texts = [make(samples.NOW + 60, key) for key in (None, samples.INVITE_KEY)]
     bare = [msgpack.packb(invite._unwrap(text)) for text in texts]
     return Target(parse, [*map(str.encode, texts), *bare], UserError, is_signed=True)
 
@@ -217,6 +246,12 @@ TARGETS: dict[str, Target] = {
     "record": _pair(_record, lineage.Record.pack, samples.RECORDS, is_signed=True),
     "records-page": _pair(_page, RecordsPage.pack, [_PAGE]),
     "order": _pair(_order, orders.Order.pack, samples.ORDERS, is_signed=True),
+    "order-file": Target(_order_file, [msgpack.packb([each.pack() for each in samples.ORDERS])]),
+    "certificate": _pair(
+        _certificate, certificate.Certificate.pack, samples.CERTIFICATES, is_signed=True
+    ),
+    "hello": _pair(_hello, partial(gate.pack, gate.HELLO), samples.HELLOS),
+    "verdict": _pair(_verdict, partial(gate.pack, gate.VERDICT), samples.VERDICTS),
     **{f"codec-{name}": _codec(name) for name in QUANTIZERS},
     "packed-state": _packed_state(),
     "predictions": Target(_predictions, [np.ones(predictions.BUCKETS, "<f2").tobytes()]),
