@@ -34,6 +34,8 @@ SEQUENCE_LENGTH = 1024
 
 def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """Fills in what the draft leaves out. If its run has `started`, the values are the run's."""
+    security = {"members_only": True, "robust": not draft.sync.gossips}
+    draft = _filled(draft, "security", security, started)
     if _is_tuned_for_fixed_rounds(draft):
         return draft
     sync, inner = draft.sync, draft.inner

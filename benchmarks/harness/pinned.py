@@ -4,6 +4,7 @@ from p2pdiloco.spec import RunSpec
 
 
 def pinned(draft: RunSpec) -> RunSpec:
-    """Names the draft's codec explicitly, so that the defaults of new runs are not filled in."""
+    """Names the codec and the defences, so that the defaults of new runs are not filled in."""
     sync = draft.sync.model_copy(update={"wire": draft.sync.wire})
-    return draft.model_copy(update={"sync": sync})
+    security = draft.security.model_copy(update=dict(draft.security))
+    return draft.model_copy(update={"sync": sync, "security": security})

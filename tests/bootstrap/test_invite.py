@@ -78,8 +78,8 @@ def test_well_formed_nonsense_is_from_another_version(value: object) -> None:
 
 
 def test_a_newer_invite_asks_for_an_update() -> None:
-    with pytest.raises(UserError, match="has version 2, this program reads 1; update p2pdiloco"):
-        parse_invite(packed_text([msgpack.packb({"version": 2}), b""]), NOW)
+    with pytest.raises(UserError, match="has version 3, this program reads up to 2; update"):
+        parse_invite(packed_text([msgpack.packb({"version": 3}), b""]), NOW)
 
 
 def test_a_giant_is_refused_unread() -> None:

@@ -14,11 +14,14 @@ from pathlib import Path
 import pytest
 from swarm_processes import PATIENCE_S, SPEC, BootstrapProcess, NodeProcess, wait_until
 
+from p2pdiloco_bootstrap.gate import Gate
 from p2pdiloco_bootstrap.host import HostOptions, open_host
+from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import parse_invite
 from p2pdiloco_bootstrap.streams import peer_url
 from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.order_file import empty_log
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -101,10 +104,16 @@ def test_another_peer_is_answered_over_the_network(
     question = {"prompt": "In the ", "max_tokens": 8, "stream": True}
 
     async def ask_as_peer(directory: Path) -> str:
+        invite, me = (
+            parse_invite(boot.invite, time.time()),
+            Identity.load_or_create(directory / "key"),
+        )
+        orders = empty_log(invite.run_id, invite.owner)
         options = HostOptions(
             identity_path=directory / "key",
             listen=("127.0.0.1", 0),
-            bootstraps=parse_invite(boot.invite, time.time()).bootstraps,
+            bootstraps=invite.bootstraps,
+            gate=Gate(me, invite.owner, invite.certificate_for(me.peer_id), orders),
         )
         async with (
             asyncio.timeout(PATIENCE_S),

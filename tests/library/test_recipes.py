@@ -28,8 +28,23 @@ def test_a_new_run_is_sparse_and_adaptive(text: str) -> None:
         'sync.strategy="gossip"',
     ],
 )
-def test_a_draft_that_was_tuned_for_the_papers_algorithm_stays_as_it_is(text: str) -> None:
-    assert with_defaults(draft(text)) == draft(text)
+def test_a_draft_that_was_tuned_for_the_papers_algorithm_keeps_its_tuning(text: str) -> None:
+    assert with_defaults(draft(text)).model_dump(exclude={"security"}) == draft(text).model_dump()
+
+
+@pytest.mark.parametrize(
+    ("text", "members_only", "robust"),
+    [
+        ("", True, True),
+        ('sync.wire = "int8"', True, True),
+        ("sync.num_fragments = 1\n[rl]", True, True),
+        ('sync.strategy = "gossip"', True, False),
+        ("security.members_only = false", False, True),
+    ],
+)
+def test_a_new_run_defends_itself(text: str, members_only: bool, robust: bool) -> None:
+    security = with_defaults(draft(text)).security
+    assert (security.members_only, security.robust) == (members_only, robust)
 
 
 @pytest.mark.parametrize(("wire", "merge"), [("sparse", "rda"), ("int8", "senders")])
