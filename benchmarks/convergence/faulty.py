@@ -1,175 +1,191 @@
 """What faulty members cost in held-out loss, and who is named.
 
-python -m benchmarks.convergence.faulty        9 minutes, one core; stored runs are not repeated
+python -m benchmarks.convergence.faulty        15 minutes, one core; stored runs are not repeated
+
+The nodes are those of `benchmarks.harness.virtual_swarm`, with the settings of a new run and real
+inner steps. Every run of a group lasts the same virtual time.
 """
 
 import argparse
-from collections.abc import Iterator, Sequence
+import copy
+import tempfile
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from random import Random
+from functools import cache
+from pathlib import Path
+from pydoc_data.topics import topics
+from typing import Any
 
 import numpy as np
 import torch
 
-from benchmarks.convergence import small_links_runs as runs
+from benchmarks.convergence.small_links_runs import MODELS
+from benchmarks.faults.faulty_member import FAULTS, Fault
 from benchmarks.harness.reporting import RESULTS, read_json, table, write_json
-from p2pdiloco.compress.codec import EncodedVector, encode
-from p2pdiloco.compress.error_feedback import error_after
-from p2pdiloco.optim.bounds import bounds_of, size_of
-from p2pdiloco.optim.merge import Vector, norm, token_weight
-from p2pdiloco.optim.screening import direction_findings, size_findings
-from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco.protocol.merge_limits import next_norm_limit
-from p2pdiloco.protocol.suspicion import Evidence, accusations
+from benchmarks.harness.unsigned_run import made_up_spec
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.learn.evaluate import held_out_loss
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.text import ByteTokenizer, Text, TextStream, open_text, split_text
+from p2pdiloco.models.presets import build_model
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DataSpec, RunSpec, SecuritySpec
+
+LENGTH = 64
+WINDOWS = 64
+"""Held-out windows on which the final model is scored."""
 
 _INTRODUCTION = """# Faulty members
 
-Made by `python -m benchmarks.convergence.faulty`: 0.18 M parameters, Muon, sparse, one seed that
-was not tuned on. 4 members make 240 steps and 8 make 120. The first members are the faulty ones.
-Loss is in held-out nats per byte, and is compared with the group's first row."""
+Made by `python -m benchmarks.convergence.faulty`: the daemon's core, handlers and storage on a
+virtual clock, a Llama of 0.18 M parameters, and the settings of a new run (Muon, sparse, adaptive).
+A step takes 1 s unless the group says otherwise. Runs last 150 s, and those of 8 members 100 s.
 
-
-@dataclass(frozen=True, slots=True)
-class Fault:
-    scale: float = 1.0
-    counts: int = 1
-    is_noise: bool = False
-
-
-FAULTS = {
-    "noise": Fault(is_noise=True),
-    "sign flipped": Fault(scale=-1),
-    "scaled by 10": Fault(scale=10),
-    "counts x10": Fault(counts=10),
-    "counts x1000": Fault(counts=1000),
-    "noise x10": Fault(scale=10, is_noise=True),
-}
+Loss is in held-out nats per byte of the King James Bible, and is compared with the first row of its
+group. "Named" lists every member that an honest one ever named, with the second from which all
+honest members named it. "Identical" compares their replicas at the end."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    setting: runs.Setting
-    faults: tuple[Fault, ...] = ()
-    is_defended: bool = False
-    has_own_data: bool = False
-    """Whether the first member reads another text."""
+    """The members f1, f2, ... have the `fault`; h1, h2, ... are honest and have `step_times_s`."""
+
+    step_times_s: tuple[float, ...]
+    seconds: int
+    is_robust: bool = False
+    fault: Fault | None = None
+    num_faulty: int = 0
+    is_own_data: bool = False
+    """Whether the run has `data.source = "own"`, so that directions are not compared."""
+    has_other_text: bool = False
+    """Whether h1 reads Python's reference manual."""
 
 
-class FaultyRun(runs.Run):
-    """Each round has a random synchronizer. A faulty one merges correctly, and suspects nobody."""
-
-    def __init__(self, case: Case) -> None:
-        setting, members = case.setting, range(len(case.setting.step_times))
-        texts = [runs.text_of(case.has_own_data and m == 0) for m in members]
-        super().__init__(setting, runs.make_learners(setting, runs.first_model(setting), texts))
-        self.case, self.rng = case, Random(setting.seed)
-        self.evidence = {PeerId(str(m)): Evidence() for m in members}
-        self.limits = [0.0] * runs.NUM_FRAGMENTS
-        self.num_rounds = 0
-        self.named_at: dict[str, int] = {}
-
-    def _round(self, p: int) -> Vector:
-        self.num_rounds += 1
-        present = [m for m, each in enumerate(self.learners) if each.take_snapshot(p).steps]
-        offers = {m: self._offer(p, self.learners[m]) for m in present}
-        sent = dict(self._send(p, m, offers[m][1].values) for m in present)
-        if self.case.is_defended:
-            left_out = self._screen(list(sent), list(sent.values()))
-            sent = {part: delta for part, delta in sent.items() if part.peer not in left_out}
-            merged = self._bounded_merge(p, list(sent), list(sent.values()))
-        else:
-            parts = [runs.Contribution(sent[c][:], token_weight(c.tokens, c.steps)) for c in sent]
-            merged = self._decode(p, self._merge(p, parts, len(parts)))
-        for m in (int(part.peer) for part in sent):
-            self.learners[m].errors[p] = error_after(offers[m][0], offers[m][1].values, merged)
-        return merged
-
-    def _send(self, p: int, m: int, values: Vector) -> tuple[Contributor, EncodedVector]:
-        fault = self.case.faults[m] if m < len(self.case.faults) else Fault()
-        if fault.is_noise:
-            noise = np.random.default_rng(self.rng.getrandbits(32))
-            values = noise.permutation(values) * noise.choice([-1, 1], values.size)
-        payload = encode((values * fault.scale).astype(np.float32), "sparse", 0.5)  # cut already
-        made = self.learners[m].snapshots[p]
-        part = Contributor(PeerId(str(m)), made.tokens * fault.counts, made.steps * fault.counts)
-        return part, EncodedVector(payload, values.size, "sparse")
-
-    def _screen(self, parts: Sequence[Contributor], deltas: Sequence[EncodedVector]) -> set[PeerId]:
-        """Returns whom this round leaves out. Its own findings come too late for that."""
-        named = accusations([each.suspicions for each in self.evidence.values()])
-        for peer in named:
-            self.named_at.setdefault(peer, self.num_rounds)
-        me = self.rng.choice([peer for peer in self.evidence if peer not in named])
-        left_out = {*named, *(each.peer for each in self.evidence[me].suspicions)}
-        sizes = [size_of(delta) for delta in deltas]
-        findings = size_findings(parts, sizes)
-        if not self.case.has_own_data:
-            findings += direction_findings(parts, sizes, deltas, self.rng)
-        for finding in findings:
-            if finding.peer != me and int(me) >= len(self.case.faults):
-                self.evidence[me].add(finding)
-        return left_out
-
-    def _bounded_merge(
-        self, p: int, parts: Sequence[Contributor], deltas: Sequence[EncodedVector]
-    ) -> Vector:
-        pairs = zip(deltas, bounds_of(parts, [size_of(delta) for delta in deltas]), strict=True)
-        bounded = [runs.Contribution(delta[:] * b.scale, b.weight) for delta, b in pairs]
-        merged = self._decode(p, self._merge(p, bounded, len(bounded)))
-        if 0 < self.limits[p] < norm(merged):
-            merged *= self.limits[p] / norm(merged)
-        self.limits[p] = next_norm_limit(norm(merged), self.limits[p])
-        return merged
-
-
-def cases(seed: int = 7) -> Iterator[tuple[str, str, Case]]:
+def cases() -> Iterator[tuple[str, str, Case]]:
     """Yields group, name and case. A group's baseline comes first."""
-    four = runs.Setting(seed=seed)
-    swarms = [("1 of 4", four, 1), ("2 of 8", replace(four, steps=120, step_times=(1,) * 8), 2)]
+    unlike = Case((1, 1, 2, 4), 150)
     honest = {
-        "honest, step times 1, 1, 2, 4": Case(replace(four, step_times=(1, 1, 2, 4))),
-        "the same, one with other text": Case(
-            replace(four, step_times=(1, 1, 2, 4)), has_own_data=True
-        ),
-        "honest, one 10 times as fast": Case(replace(four, step_times=(1, 10, 10, 10), period=12)),
+        "honest, steps of 1, 1, 2, 4 s": unlike,
+        "the same, one with other text": replace(unlike, is_own_data=True, has_other_text=True),
+        "honest, steps of 1, 10, 10, 10 s": Case((1, 10, 10, 10), 150),
     }
     for group, case in honest.items():
         yield group, "undefended", case
-        yield group, "defended", replace(case, is_defended=True)
-    for group, setting, num in swarms:
-        yield group, "honest alone", Case(replace(setting, step_times=setting.step_times[num:]))
+        yield group, "defended", replace(case, is_robust=True)
+    three, six = Case((1,) * 3, 150), Case((1,) * 6, 100)
+    for group, num, alone in ("1 of 4", 1, three), ("2 of 8", 2, six):
+        yield group, "honest alone", alone
         for name, fault in FAULTS.items():
-            yield group, name, Case(setting, (fault,) * num, is_defended=True)
-    for group, setting, num in swarms:
-        for name, fault in FAULTS.items():
-            yield group, f"{name}, undefended", Case(setting, (fault,) * num)
+            yield group, name, replace(alone, is_robust=True, fault=fault, num_faulty=num)
+    one = replace(three, is_robust=True, num_faulty=1)
+    yield "1 of 4", "false merges from v10 on", replace(one, fault=Fault(lies_from=10))
+    flipped = replace(one, fault=FAULTS["sign flipped"], is_own_data=True)
+    yield "1 of 4", "sign flipped, in a run on own data", flipped
+    for name, fault in FAULTS.items():
+        yield "1 of 4", f"{name}, undefended", replace(one, is_robust=False, fault=fault)
 
 
-def report() -> str:
+def spec_of(case: Case, seed: int) -> RunSpec:
+    data = DataSpec(source="own" if case.is_own_data else "kjv", sequence_length=LENGTH)
+    draft = with_defaults(RunSpec(name="faulty", seed=seed, model=MODELS["0.18M"], data=data))
+    return made_up_spec(draft.model_copy(update={"security": SecuritySpec(robust=case.is_robust)}))
+
+
+def measure(case: Case, seed: int) -> dict[str, Any]:
+    begun, spec = time.process_time(), spec_of(case, seed)
+    model, fragments = build_model(spec.model, seed, LENGTH), fragments_of(spec)
+    bible, manual = _texts()
+
+    def trainer(name: str) -> InnerLoop:
+        text = manual if case.has_other_text and name == "h1" else bible
+        stream = TextStream(text, LENGTH, seed, name)
+        return InnerLoop(copy.deepcopy(model), stream, spec.inner, fragments)
+
+    honest = [Member(f"h{m}", trainer(f"h{m}"), s) for m, s in enumerate(case.step_times_s, 1)]
+    faulty = [
+        Member(f"f{m}", trainer(f"f{m}"), tamper=case.fault.inject)
+        for m in range(1, case.num_faulty + 1)
+        if case.fault
+    ]
+    scored, anchors = trainer("scored"), [np.empty(f.size, np.float32) for f in fragments]
+    for p, anchor in enumerate(anchors):
+        scored.read_fragment(p, anchor)
+
+    async def scenario() -> dict[str, Any]:
+        swarm.start(*honest, *faulty)
+        outcome = await _watch(swarm, [member.name for member in honest], case.seconds)
+        for p, anchor in enumerate(swarm.anchors("h1")):
+            scored.overwrite_fragment(p, anchor.copy())
+        return outcome
+
+    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
+        swarm = VirtualSwarm(Path(directory), spec, anchors, seed)
+        outcome = swarm.play(scenario)
+    loss = round(held_out_loss(scored.model, bible, LENGTH, WINDOWS), 4)
+    return {"loss": loss, **outcome, "cpu_s": round(time.process_time() - begun)}
+
+
+@cache
+def _texts() -> tuple[Text, Text]:
+    manual = " ".join(" ".join(topics.values()).split()).encode()
+    return open_text(DataSpec()), split_text(manual, ByteTokenizer())
+
+
+async def _watch(swarm: VirtualSwarm, honest: list[str], seconds: int) -> dict[str, Any]:
+    named_at: dict[str, int | None] = {}
+    for now in range(1, seconds + 1):
+        await swarm.train(1)
+        views = [swarm.named_by(name) for name in honest]
+        for peer in sorted({*named_at, *(peer for view in views for peer in view)}):
+            is_named = all(peer in view for view in views)
+            named_at[peer] = (named_at.get(peer) or now) if is_named else None
+    await swarm.settle()
+    nodes = [swarm.shells[name].node.state for name in honest]
+    return {
+        "named_at_s": named_at,
+        "are_identical": len({swarm.digests(name) for name in honest}) == 1,
+        "merges": sum(register.version for register in nodes[0].registers),
+        "audits": sum(node.audits.total() for node in nodes),
+    }
+
+
+def report(stored: dict[str, Any]) -> str:
     rows = []
-    for group, arms in read_json(RESULTS / "faulty").items():
-        first = next(iter(arms.values()))["loss"]
-        for name, arm in arms.items():
-            named = ", ".join(f"{peer} in round {at}" for peer, at in arm["named"].items())
-            change = f"{100 * (arm['loss'] / first - 1):+.1f} %"
-            rows.append([group, name, f"{arm['loss']:.3f}", change, named or "nobody"])
-    return f"{_INTRODUCTION}\n\n{table(['group', 'run', 'loss', 'change', 'named'], rows)}\n"
+    groups_in_order = [group for group, _, _ in cases()]
+    for group, name, _ in sorted(cases(), key=lambda case: groups_in_order.index(case[0])):
+        for seed, groups in stored.items():
+            if arm := groups.get(group, {}).get(name):
+                first = next(iter(groups[group].values()))["loss"]
+                named = [
+                    f"{p} at {at} s" if at else f"{p} for a while"
+                    for p, at in arm["named_at_s"].items()
+                ]
+                change = f"{100 * (arm['loss'] / first - 1):+.1f} %"
+                figures = [f"{arm['loss']:.3f}", change, ", ".join(named) or "nobody"]
+                same = "yes" if arm["are_identical"] else "no"
+                rows.append([group, name, seed, *figures, arm["merges"], arm["audits"], same])
+    columns = ["group", "run", "seed", "loss", "change", "named", "merges", "audits", "identical"]
+    return f"{_INTRODUCTION}\n\n{table(columns, rows)}\n"
 
 
 def main() -> None:
-    argparse.ArgumentParser(
-        "python -m benchmarks.convergence.faulty", description=__doc__
-    ).parse_args()
+    parser = argparse.ArgumentParser("python -m benchmarks.convergence.faulty", description=__doc__)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--groups", nargs="+", help='only these, such as "1 of 4"')
+    parser.add_argument("--runs", nargs="+", help='only these and the baselines, such as "noise"')
+    arguments = parser.parse_args()
     torch.set_num_threads(1)
     stored = read_json(RESULTS / "faulty")
     for group, name, case in cases():
-        if name not in stored.setdefault(group, {}):
-            run = FaultyRun(case)
-            stored[group][name] = {"loss": run.carry_out().loss, "named": run.named_at}
-            write_json(RESULTS / "faulty", stored)
-            (RESULTS / "faulty.md").write_text(report())
-    print(report())
+        if group in (arguments.groups or [group]):
+            arms = stored.setdefault(str(arguments.seed), {}).setdefault(group, {})
+            if name not in arms and (not arms or name in (arguments.runs or [name])):
+                arms[name] = measure(case, arguments.seed)
+                print(group, name, arms[name], flush=True)
+                write_json(RESULTS / "faulty", stored)
+    (RESULTS / "faulty.md").write_text(report(stored))
 
 
 if __name__ == "__main__":

@@ -146,9 +146,9 @@ class Learner:
 
 
 class Run:
-    def __init__(self, setting: Setting, learners: Sequence[Learner] = ()) -> None:
+    def __init__(self, setting: Setting) -> None:
         self.setting = setting
-        self.learners = learners or make_learners(setting, first_model(setting))
+        self.learners = _make_learners(setting)
         self.fragments = self.learners[0].loop.fragments
         self.anchors = [_read(self.learners[0].loop, p) for p in range(NUM_FRAGMENTS)]
         self.momenta = [np.zeros_like(anchor) for anchor in self.anchors]
@@ -251,12 +251,12 @@ class Run:
                 loop.overwrite_fragment(p, anchor)
         windows = 8 if self.setting.model == "0.18M" else 4
         return held_out_loss(
-            loop.model, text_of(self.setting.fine_tunes), self.setting.length, windows
+            loop.model, _text(self.setting.fine_tunes), self.setting.length, windows
         )
 
 
 @functools.cache
-def text_of(is_manual: bool) -> Text:
+def _text(is_manual: bool) -> Text:
     if is_manual:
         return split_text(" ".join(" ".join(topics.values()).split()).encode(), ByteTokenizer())
     return open_text(DataSpec())
@@ -276,16 +276,11 @@ def _read(loop: InnerLoop, p: int) -> Vector:
     return values
 
 
-def first_model(setting: Setting) -> torch.nn.Module:
+def _make_learners(setting: Setting) -> list[Learner]:
     if setting.fine_tunes:
-        return copy.deepcopy(_pretrained(setting.model, setting.seed, setting.length))
-    return build_model(MODELS[setting.model], setting.seed, setting.length)
-
-
-def make_learners(
-    setting: Setting, model: torch.nn.Module, texts: Sequence[Text] = ()
-) -> list[Learner]:
-    """Without `texts`, one for each learner, all read the setting's."""
+        model = _pretrained(setting.model, setting.seed, setting.length)
+    else:
+        model = build_model(MODELS[setting.model], setting.seed, setting.length)
     plan = plan_fragments(parameter_shapes(model), NUM_FRAGMENTS, embedding_names(model))
     spec = InnerSpec(
         optimizer="muon" if setting.muon_lr else "adamw",
@@ -296,8 +291,7 @@ def make_learners(
     )
     learners = []
     for m, step_time in enumerate(setting.step_times):
-        text = texts[m] if texts else text_of(setting.fine_tunes)
-        stream = TextStream(text, setting.length, setting.seed, f"learner {m}")
+        stream = TextStream(_text(setting.fine_tunes), setting.length, setting.seed, f"learner {m}")
         with mock.patch.object(muon, "MOMENTUM", setting.muon_momentum):
             loop = InnerLoop(copy.deepcopy(model), stream, spec, plan)
         learners.append(Learner(loop, step_time, setting.keep))

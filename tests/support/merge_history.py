@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 import numpy as np
 from memory_swarm import FRAGMENTS, GENESIS, RUN, A, B, new_replica
 
+from p2pdiloco.compress.codec import decode
+from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage
@@ -23,7 +25,7 @@ class History:
     states: tuple[FragmentState, ...]
 
 
-def make_history(num_merges: int) -> History:
+def make_history(num_merges: int, is_robust: bool = False) -> History:
     replica, rng = new_replica(), np.random.default_rng(7)
     records: list[Record] = []
     payloads, states = [], [GENESIS[P]]
@@ -32,11 +34,12 @@ def make_history(num_merges: int) -> History:
         delta = rng.normal(0, 0.1, FRAGMENTS[P].size).astype(np.float32)
         payloads.append(replica.merge(P, [(delta, 1.0)]))
         states.append(replica.apply(P, version, payloads[-1]))
-        records.append(_record(states[-1], payloads[-1], records))
+        length = norm(decode(payloads[-1], delta.size, "float32")) if is_robust else 0.0
+        records.append(_record(states[-1], payloads[-1], records, length))
     return History(tuple(records), tuple(payloads), tuple(states))
 
 
-def _record(state: FragmentState, payload: bytes, before: list[Record]) -> Record:
+def _record(state: FragmentState, payload: bytes, before: list[Record], length: float) -> Record:
     return Record(
         run_id=RUN,
         fragment=P,
@@ -52,6 +55,7 @@ def _record(state: FragmentState, payload: bytes, before: list[Record]) -> Recor
         tokens_total=100 * state.version,
         reason="all invited have answered: 1 of 1 ready",
         synchronizer=B,
+        norm=length,
     ).signed(KeyedSigner(B))
 
 

@@ -128,7 +128,7 @@ class Replica:
         self.scratch = Scratch()
         self._outer_learning_rate = outer_learning_rate
         self._outer_momentum = outer_momentum
-        self._wire = wire
+        self.wire = wire
         self._merge_rule = merge_rule
         self._norm_ratio_max = norm_ratio_max
         self._paced_inner_steps = paced_inner_steps
@@ -159,7 +159,7 @@ class Replica:
 
     def payload_bytes_max(self, fragment: int) -> int:
         """Returns the size limit for downloading a contribution or merge of the fragment."""
-        return max_encoded_bytes(self.fragments[fragment].size, self._wire)
+        return max_encoded_bytes(self.fragments[fragment].size, self.wire)
 
     def encode_outer_gradient(self, fragment: int, base_version: int, local: Vector) -> bytes:
         """Returns anchor - local, clipped and encoded; `local` started from `base_version`.
@@ -173,7 +173,7 @@ class Replica:
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         factor = self._clip_factor(length, base)
         clipped = (delta * factor for delta in differences(base.anchor, local))
-        return encode_parts(clipped, local.size, self._wire, self._density)
+        return encode_parts(clipped, local.size, self.wire, self._density)
 
     def encode_with_error(
         self,
@@ -195,12 +195,12 @@ class Replica:
         if (factor := self._clip_factor(math.hypot(*lengths), base)) != 1:
             candidate = self.scratch.collect((p * factor for p in pieces(candidate)), local.size)
         density = _clamped(density or self._density)
-        payload = encode_parts(pieces(candidate), local.size, self._wire, density)
+        payload = encode_parts(pieces(candidate), local.size, self.wire, density)
         return SparseGradient(candidate, payload)
 
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
         """Opens a peer's outer gradient; PayloadError if it is too large or a disallowed zero."""
-        delta = EncodedVector(payload, self.fragments[fragment].size, self._wire)
+        delta = EncodedVector(payload, self.fragments[fragment].size, self.wire)
         self._check_contributed_norm(fragment, norm_of_parts(delta.sent_values()))
         return delta
 
@@ -231,11 +231,11 @@ class Replica:
         """Like `merge`, but always clipped, so that the result passes as a contribution."""
         size, density = self.fragments[fragment].size, self._merge_density(density, len(parts))
         payload = self._merged(fragment, parts, density)
-        merged = EncodedVector(payload, size, self._wire)
+        merged = EncodedVector(payload, size, self.wire)
         factor = self._clip_factor(norm_of_parts(merged.sent_values()), self._newest(fragment))
         if factor == 1:
             return payload
-        return encode_parts((p * factor for p in merged.pieces()), size, self._wire, density)
+        return encode_parts((p * factor for p in merged.pieces()), size, self.wire, density)
 
     def merge_robustly(
         self,
@@ -249,7 +249,7 @@ class Replica:
         state, so that an audit can repeat it later."""
         layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
         rule = self._merge_rule
-        return robust_merge(deltas, parts, layout, rule, self._wire, density, norm_limit)
+        return robust_merge(deltas, parts, layout, rule, self.wire, density, norm_limit)
 
     def aggregate_robustly(
         self,
@@ -266,14 +266,14 @@ class Replica:
         """Says how the merge is false, if it is; see `flaw_of_merge`."""
         layout, density = self.fragments[record.fragment], record.density or None
         cut_to = self._merge_density(density, len(inputs))
-        return flaw_of_merge(record, payload, inputs, layout, self._merge_rule, self._wire, cut_to)
+        return flaw_of_merge(record, payload, inputs, layout, self._merge_rule, self.wire, cut_to)
 
     def _merged(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float
     ) -> bytes:
         deltas, weights = [delta for delta, _ in parts], [weight for _, weight in parts]
         layout = self.fragments[fragment]
-        return merge_payload(deltas, weights, layout, self._merge_rule, self._wire, density)
+        return merge_payload(deltas, weights, layout, self._merge_rule, self.wire, density)
 
     def _merge_density(self, wanted: float | None, num_parts: int) -> float:
         return _clamped(wanted or merge_density(self._density, num_parts))
@@ -314,7 +314,7 @@ class Replica:
         declared_norm: float | None = None,
     ) -> FragmentState:
         fragment, version = base.fragment, base.version + 1
-        delta = EncodedVector(payload, base.anchor.size, self._wire)
+        delta = EncodedVector(payload, base.anchor.size, self.wire)
         length = norm_of_parts(delta.sent_values())
         self._check_norm(length / 2, base)  # quantizing twice may lengthen it
         if declared_norm is not None and not is_declared_norm(length, declared_norm):

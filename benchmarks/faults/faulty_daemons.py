@@ -1,0 +1,97 @@
+"""Whether the status pages of real daemons name a faulty member.
+
+python -m benchmarks.faults.faulty_daemons "sign flipped" "false merge"     1 to 2 minutes for each
+
+A first peer and four nodes run on loopback, with the settings of a new run and a Llama of 0.18 M
+parameters. One node is a `benchmarks.faults.faulty_member`. It exits with 1 unless /api/status of
+each honest node names exactly that one, and they go on to the same model.
+"""
+
+import argparse
+import asyncio
+import sys
+import time
+from typing import Any
+
+from benchmarks.convergence.small_links_runs import MODELS
+from benchmarks.faults.faulty_member import FAULTS
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.swarm import merged, running_swarm
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DataSpec, RunSpec, SecuritySpec
+from p2pdiloco_daemon.demo.processes import Home
+from p2pdiloco_daemon.status.view import JsonObject
+
+MERGES_AFTERWARDS = 30
+
+
+async def measure(fault: str) -> dict[str, Any]:
+    data, security = DataSpec(sequence_length=64), SecuritySpec(robust=True)
+    spec = RunSpec(name="faulty", model=MODELS["0.18M"], data=data, security=security)
+    prefix = (sys.executable, "-m", "benchmarks.faults.faulty_member", fault)
+    async with running_swarm(with_defaults(spec)) as swarm:
+        honest = [await swarm.join(f"h{m}") for m in (1, 2, 3)]
+        faulty = await swarm.join("f1", Home(prefix=prefix))
+        joined = await faulty.until(merged(1))
+        begun, culprit = time.monotonic(), joined["peer_id"]
+        told = [await node.until(lambda each: bool(_named(each))) for node in honest]
+        seconds, merges = time.monotonic() - begun, told[-1]["merges_total"]
+        await honest[-1].until(merged(merges + MERGES_AFTERWARDS))
+        told = [await node.status() for node in honest]
+        await swarm.leave(faulty)
+        for node in honest:
+            await node.settle()
+        settled = [await node.until(lambda each: each["state"] == "settled") for node in honest]
+    return {
+        "is_named_by_all": all(list(_named(each)) == [culprit] for each in told),
+        "named_after_s": round(seconds),
+        "words": _named(told[0]).get(culprit),
+        "audits": {
+            outcome: sum(each["defences"]["audits"][outcome] for each in told)
+            for outcome in ("right", "false", "failed")
+        },
+        "are_identical": len({_digests(each) for each in settled}) == 1,
+        **machine(),
+    }
+
+
+def _named(told: JsonObject) -> dict[str, str]:
+    return {each["peer"]: each["reason"] for each in told["defences"]["named"]}
+
+
+def _digests(told: JsonObject) -> tuple[str, ...]:
+    return tuple(fragment["state_digest"] for fragment in told["fragments"])
+
+
+def report(stored: dict[str, Any]) -> str:
+    rows = [
+        [
+            fault,
+            f"after {run['named_after_s']} s" if run["is_named_by_all"] else "no",
+            run["words"],
+            "{right}, {false}, {failed}".format_map(run["audits"]),
+            "yes" if run["are_identical"] else "no",
+        ]
+        for fault, run in stored.items()
+    ]
+    columns = ["fault", "named by all three", "reason", "audits right, false, failed", "identical"]
+    return (
+        "# A faulty daemon\n\nMade by `python -m benchmarks.faults.faulty_daemons`. Times count "
+        f"from the faulty node's first merge.\n\n{table(columns, rows)}"
+    )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.faults.faulty_daemons", description=__doc__
+    )
+    parser.add_argument("faults", nargs="+", choices=list(FAULTS))
+    faults, stored = parser.parse_args().faults, read_json(RESULTS / "faulty_daemons")
+    for fault in faults:
+        stored[fault] = asyncio.run(measure(fault))
+        write(RESULTS / "faulty_daemons", stored, report(stored))
+    return not all(stored[f]["is_named_by_all"] and stored[f]["are_identical"] for f in faults)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

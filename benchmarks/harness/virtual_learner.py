@@ -1,0 +1,179 @@
+"""A learner without a process: it steps a real trainer at a fixed pace on a virtual clock.
+
+It follows `p2pdiloco_daemon.learner.process`: after each step it installs what has arrived, then
+answers snapshots. It takes no part in the rounds of gossip.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Protocol
+
+import numpy as np
+
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.protocol.ledger import kept_counters
+from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner.delivery import Delivery, Weights
+from p2pdiloco_daemon.learner.messages import Blend, Install
+
+
+class Step(Protocol):
+    @property
+    def loss(self) -> float: ...
+    @property
+    def tokens(self) -> int: ...
+
+
+class Trainer(Protocol):
+    """The part of a `p2pdiloco.learn.local_model.LocalModel` that is used here."""
+
+    fragments: tuple[Fragment, ...]
+    num_steps: int
+    steps: list[int]
+    tokens: list[int]
+
+    def step(self) -> Step: ...
+    def follow(self, step: int) -> None: ...
+    def read_fragment(self, p: int, out: Vector) -> None: ...
+    def add_to_fragment(self, p: int, values: Vector) -> None: ...
+    def rebase_fragment(
+        self, p: int, base: Vector, share: float, steps: int, tokens: int
+    ) -> None: ...
+
+
+class VirtualLearner:
+    """A `p2pdiloco_daemon.shell.LearnerCommands`."""
+
+    def __init__(
+        self, trainer: Trainer, step_s: float, on_event: Callable[[learners.LearnerEvent], None]
+    ) -> None:
+        self._trainer, self._step_s, self._on_event = trainer, step_s, on_event
+        self._versions: dict[int, int] = {}
+        self._starts: dict[int, Weights] = {}
+        self._arrivals: dict[int, Delivery] = {}
+        self._requests: dict[int, tuple[int, int, bool]] = {}
+        """Fragment -> request id, base version, and whether to stand still afterwards."""
+        self._held: set[int] = set()
+        self._num_requests = 0
+        self._is_paused = False
+        self._commanded = asyncio.Event()
+
+    async def run(self) -> None:
+        trainer = self._trainer
+        self._on_event(learners.Ready(0, "cpu", trainer.num_steps))
+        while True:
+            self._commanded.clear()
+            self._take_arrivals()
+            self._answer_snapshots()
+            if self._is_paused or self._held or len(self._versions) < len(trainer.fragments):
+                await self._commanded.wait()
+                continue
+            await asyncio.sleep(self._step_s)
+            result = trainer.step()
+            self._on_event(
+                learners.StepsDone(
+                    step=trainer.num_steps,
+                    steps=1,
+                    tokens=result.tokens,
+                    step_s=self._step_s,
+                    stall_s=0.0,
+                    loss=result.loss,
+                )
+            )
+
+    def install(self, fragment: int, version: int, values: Vector) -> bool:
+        return self.rebase(fragment, version, Weights(values), 0.0, None)
+
+    def rebase(
+        self,
+        fragment: int,
+        version: int,
+        start: Weights,
+        keep: float,
+        offered: learners.Snapshot | None,
+    ) -> bool:
+        waiting = self._arrivals.get(fragment)
+        if not keep or fragment not in self._starts:
+            delivery = Delivery(Install(fragment, version, 0), start)
+        elif waiting and isinstance(waiting.command, Install):
+            delivery = Delivery(
+                replace(waiting.command, version=version), start, waiting.kept_since
+            )
+        else:
+            counters = (offered.steps, offered.tokens) if offered else (0, 0)
+            since = Weights(offered.values) if offered else self._starts[fragment]
+            delivery = Delivery(Install(fragment, version, 0, keep, *counters), start, since)
+        self._starts[fragment], self._arrivals[fragment] = start, delivery
+        self._commanded.set()
+        return True
+
+    def blend(self, fragment: int, version: int, change: Vector) -> bool:
+        self._arrivals.setdefault(fragment, Delivery(Blend(fragment, version), Weights(change)))
+        self._commanded.set()
+        return True
+
+    def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
+        raise NotImplementedError
+
+    def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int:
+        self._num_requests += 1
+        self._requests[fragment] = (self._num_requests, base_version, hold)
+        self._commanded.set()
+        return self._num_requests
+
+    def last_snapshot(self, fragment: int, base_version: int) -> learners.Snapshot | None:
+        is_current = self._versions.get(fragment) == base_version and fragment not in self._arrivals
+        return self._snapshot(0, fragment) if is_current and self._trainer.steps[fragment] else None
+
+    def follow(self, step: int) -> None:
+        self._trainer.follow(step)
+
+    def amend(self, amendment: Amendment) -> None:
+        """The inner learning rates stay as they are."""
+
+    def pause(self) -> None:
+        self._is_paused = True
+
+    def resume(self) -> None:
+        self._is_paused = False
+        self._commanded.set()
+
+    def _take_arrivals(self) -> None:
+        trainer = self._trainer
+        for p, delivery in sorted(self._arrivals.items()):
+            command, values = delivery.command, np.empty(trainer.fragments[p].size, np.float32)
+            delivery.write(values)
+            if isinstance(command, Install):
+                steps, tokens = trainer.steps[p], trainer.tokens[p]
+                in_flight = steps - command.offered_steps, tokens - command.offered_tokens
+                kept = kept_counters(command.keep, *in_flight)
+                trainer.rebase_fragment(p, values, command.keep, *kept)
+                self._versions[p] = command.version
+                self._held.discard(p)
+                self._on_event(learners.Installed(p, command.version, steps, tokens, *kept))
+            else:
+                if is_current := self._versions[p] == command.version:
+                    trainer.add_to_fragment(p, values)
+                self._on_event(learners.Blended(p, is_current))
+        self._arrivals.clear()
+
+    def _answer_snapshots(self) -> None:
+        for p, (request_id, base_version, hold) in sorted(self._requests.items()):
+            version = self._versions.get(p, -1)
+            if version == base_version and self._trainer.steps[p]:
+                self._held |= {p} if hold else set()
+                self._on_event(self._snapshot(request_id, p))
+            elif version > base_version or self._is_paused:
+                self._on_event(learners.SnapshotRefused(request_id, p, "no step on that version"))
+            else:
+                continue
+            del self._requests[p]
+
+    def _snapshot(self, request_id: int, p: int) -> learners.Snapshot:
+        trainer = self._trainer
+        trainer.read_fragment(p, values := np.empty(trainer.fragments[p].size, np.float32))
+        counters = trainer.steps[p], trainer.tokens[p]
+        return learners.Snapshot(request_id, p, self._versions[p], *counters, values)

@@ -1,0 +1,111 @@
+"""A robust run's disk can go back behind a false merge, and the void lineage stays away."""
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+from memory_swarm import FRAGMENTS, GENESIS, RUN, A, B, open_storage
+from merge_history import P, make_history
+from virtual_clock import run_virtual
+
+from p2pdiloco.compress.codec import decode, encode
+from p2pdiloco.errors import StoreError
+from p2pdiloco.protocol.ids import RoundId
+from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Attestation, Contributor
+from p2pdiloco.simulation.machine import KeyedSigner
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+
+HISTORY = make_history(21, is_robust=True)
+
+
+def play(directory: Path, scenario: Callable[[NodeStorage], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with open_storage(directory, is_robust=True) as storage:
+            await scenario(storage)
+
+    run_virtual(main())
+
+
+async def advance(storage: NodeStorage, head: int) -> None:
+    if storage.replica.state(P) is None:
+        storage.load(GENESIS[P], (), (), None)
+    for index in range(storage.replica.state(P).version, head):
+        record = HISTORY.records[index]
+        await storage.apply(record, HISTORY.payloads[index])
+    await storage.disk.run(lambda: None)
+
+
+async def roll_back(storage: NodeStorage, version: int) -> None:
+    """Goes back to that version with nothing but the node's own disk."""
+    snapshot = next(each for each in storage.snapshots(P) if each.version <= version)
+    state = await storage.read_state(P, snapshot.version, snapshot.state_digest)
+    vouching, following = HISTORY.records[: state.version], HISTORY.records[state.version : version]
+    storage.load(state, vouching, following, HISTORY.records[-1].weight, rolls_back=True)
+    for record in following:
+        payload = await storage.merge_payload(P, record.version, record.payload_digest)
+        await storage.apply(record, payload)
+    await storage.disk.run(lambda: None)
+
+
+def version_after_restart(directory: Path) -> int:
+    async def scenario(storage: NodeStorage) -> None:
+        versions.append(storage.resume(RUN, [s.digest for s in GENESIS], KeyedSigner(A))[P].version)
+
+    versions: list[int] = []
+    play(directory, scenario)
+    return versions[0]
+
+
+@pytest.mark.parametrize("head", [8, 15, 16, 17, 20])
+def test_the_deepest_rollback_needs_no_peer_and_survives_a_restart(
+    tmp_path: Path, head: int
+) -> None:
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, head)
+        assert len(storage.snapshots(P)) <= 3
+        await roll_back(storage, head - ROLLBACK_MAX)
+
+    play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == head - ROLLBACK_MAX
+
+
+def test_a_second_conviction_can_go_back_further(tmp_path: Path) -> None:
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, 18)
+        await roll_back(storage, 17)
+        await roll_back(storage, 10)
+
+    play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == 10
+
+
+def test_a_rollback_that_the_disk_refuses_is_repeated_with_the_next_merge(tmp_path: Path) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise StoreError("the disk is full")
+
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, 18)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(storage.store, "restart_log", refuse)
+            await roll_back(storage, 12)
+        await advance(storage, 13)
+
+    play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == 13
+
+
+def test_a_late_pull_does_not_replace_the_payload_that_the_record_will_name(tmp_path: Path) -> None:
+    round_id, size = RoundId(P, 1, 0, 0), FRAGMENTS[P].size
+    signed, late = (encode(np.full(size, each, np.float32), "float32") for each in (0.25, -0.25))
+
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, 0)
+        storage.open_round(round_id)
+        digest = await storage.take_in(round_id, B, signed)
+        await storage.take_in(round_id, B, late)
+        part = Contributor(B, 100, 10, Attestation(digest, len(signed), b""))
+        merge = await storage.merge(round_id, [part])
+        assert (decode(merge.payload, size, "float32") == 0.25).all()
+
+    play(tmp_path, scenario)

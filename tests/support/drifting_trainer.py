@@ -1,0 +1,92 @@
+"""A small robust run for `benchmarks.harness.virtual_swarm`, whose learners need no torch."""
+
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from benchmarks.faults.faulty_member import Fault
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.optim.merge import Vector, norm_of_parts
+from p2pdiloco.recipes import ADAPTIVE, ERROR_FEEDBACK, SPARSE, SPARSE_OUTER
+from p2pdiloco.spec import (
+    GenesisSpec,
+    ModelSpec,
+    OuterSpec,
+    RunSpec,
+    SecuritySpec,
+    SyncSpec,
+    TensorLayout,
+)
+
+SIZE = 16_384
+TARGET = np.random.default_rng(0).standard_normal((2, SIZE), np.float32) / 10
+PULL, NOISE = 0.01, 0.001
+TOKENS_PER_STEP = 100
+NEW_RUN = {**SPARSE, **ERROR_FEEDBACK, **ADAPTIVE}
+
+
+class Step(NamedTuple):
+    loss: float
+    tokens: int
+
+
+class DriftingTrainer:
+    """Each step goes a little of the way to `TARGET`, with noise of its own."""
+
+    def __init__(self, fragments: tuple[Fragment, ...], name: str) -> None:
+        self.fragments, self.num_steps = fragments, 0
+        self.steps, self.tokens = [0] * len(fragments), [0] * len(fragments)
+        self._values = np.zeros_like(TARGET).reshape(len(fragments), -1)
+        self._rng = np.random.default_rng(list(name.encode()))
+
+    def step(self) -> Step:
+        values = self._values
+        values += PULL * (TARGET.reshape(values.shape) - values)
+        values += NOISE * self._rng.standard_normal(values.shape, np.float32)
+        self.num_steps += 1
+        self.steps = [num + 1 for num in self.steps]
+        self.tokens = [num + TOKENS_PER_STEP for num in self.tokens]
+        return Step(1.0, TOKENS_PER_STEP)
+
+    def follow(self, step: int) -> None:
+        pass
+
+    def read_fragment(self, p: int, out: Vector) -> None:
+        out[:] = self._values[p]
+
+    def add_to_fragment(self, p: int, values: Vector) -> None:
+        self._values[p] += values
+
+    def rebase_fragment(self, p: int, base: Vector, share: float, steps: int, tokens: int) -> None:
+        self._values[p] = base + share * self._values[p]
+        self.steps[p], self.tokens[p] = steps, tokens
+
+
+def drifting_swarm(
+    directory: Path, sync: dict[str, Any] = NEW_RUN, seed: int = 0, **tables: Any
+) -> VirtualSwarm:
+    settings = SyncSpec(**{"inner_steps": 4, "num_fragments": 2, **sync})
+    num = settings.num_fragments
+    tensors = tuple(TensorLayout(name=f"layer.{i}", shape=(SIZE,)) for i in range(len(TARGET)))
+    genesis = GenesisSpec(
+        num_parameters=TARGET.size, tensors=tensors, state_digests=("0" * 64,) * num
+    )
+    tables = {"outer": OuterSpec(**SPARSE_OUTER), "security": SecuritySpec(robust=True), **tables}
+    draft = RunSpec(name="drift", model=ModelSpec(preset="tiny"), sync=settings, **tables)
+    anchors = np.zeros_like(TARGET).reshape(num, -1)
+    return VirtualSwarm(directory, draft.with_genesis(genesis), list(anchors), seed)
+
+
+def member(
+    swarm: VirtualSwarm, name: str, fault: Fault | None = None, step_s: float = 0.5
+) -> Member:
+    trainer = DriftingTrainer(fragments_of(swarm.spec), name)
+    return Member(name, trainer, step_s, fault.inject) if fault else Member(name, trainer, step_s)
+
+
+def distance(swarm: VirtualSwarm, name: str) -> float:
+    """From the member's anchors to `TARGET`; 1 at the start."""
+    values = np.concatenate(swarm.anchors(name))
+    return norm_of_parts([values - TARGET.reshape(-1)]) / norm_of_parts(TARGET)
