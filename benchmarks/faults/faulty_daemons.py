@@ -60,7 +60,7 @@ def _named(told: JsonObject) -> dict[str, str]:
 
 
 def _digests(told: JsonObject) -> tuple[str, ...]:
-    return tuple(fragment["state_digest"] for fragment in told["fragments"])
+    return tuple(fragment["digest"] for fragment in told["fragments"])
 
 
 def report(stored: dict[str, Any]) -> str:

@@ -20,6 +20,7 @@ from yarl import URL
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
 from p2pdiloco.protocol.ids import MixId
+from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
 from p2pdiloco.protocol.uplink import Uplink
 from p2pdiloco_bootstrap import dht as dht_module
 from p2pdiloco_bootstrap import discovery as discovery_module
@@ -30,9 +31,11 @@ from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.p2pd import DaemonEnded
 from p2pdiloco_bootstrap.peer_api import (
     MESSAGE_BYTES_MAX,
+    RECORDS_BYTES_MAX,
     Contribution,
     MixVector,
     RecordsPage,
+    audit_path,
     exchange_application,
     merge_path,
 )
@@ -86,6 +89,9 @@ class FakeSource:
         return self.data
 
     async def state(self, fragment: int, version: int, digest: str) -> Body | None:
+        return self.data
+
+    async def audit_input(self, fragment: int, version: int, digest: str) -> Body | None:
         return self.data
 
     async def contribution(
@@ -281,6 +287,17 @@ def test_records_and_contributions_come_with_their_numbers(swarm: Swarm, nodes: 
         swarm.run(a.exchange.pull_contribution(b.peer, 1, 3, 1, 2, 1000))
     with pytest.raises(PeerError, match=r"announces \d+ bytes .* at most 10 fit"):
         swarm.run(a.exchange.pull_contribution(b.peer, 0, 3, 1, 2, 10))
+
+
+def test_a_full_page_of_the_largest_records_fits_the_limit() -> None:
+    page = RecordsPage((bytes(RECORD_BYTES_MAX + 8),) * RECORDS_KEPT, ((2**50, "ab" * 32),) * 8)
+    assert len(page.pack()) <= RECORDS_BYTES_MAX
+
+
+def test_an_auditor_fetches_a_payload_by_its_digest(swarm: Swarm, nodes: list[Node]) -> None:
+    a, b, *_ = nodes
+    fetched = swarm.run(a.exchange.fetch([b.peer], audit_path(0, 1, DIGEST), len(DATA), DIGEST))
+    assert fetched.data == DATA and a.traffic.down["audit"] >= len(DATA)
 
 
 def test_partners_in_gossip_get_vectors_and_predictions(swarm: Swarm, nodes: list[Node]) -> None:
