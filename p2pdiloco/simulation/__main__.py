@@ -1,12 +1,18 @@
-"""`python -m p2pdiloco.simulation SEED [gossip | adaptive]` prints the history of one trial."""
+"""`python -m p2pdiloco.simulation SEED [gossip | adaptive | robust]` prints a trial's history."""
 
 import sys
 
+from p2pdiloco.simulation.order_trials import run_robust_trial
 from p2pdiloco.simulation.trial import run_adaptive_trial, run_gossip_trial, run_trial
 
 
 def main(seed: str, strategy: str = "quorum") -> None:
-    run = {"gossip": run_gossip_trial, "adaptive": run_adaptive_trial}.get(strategy, run_trial)
+    trials = {
+        "gossip": run_gossip_trial,
+        "adaptive": run_adaptive_trial,
+        "robust": run_robust_trial,
+    }
+    run = trials.get(strategy, run_trial)
     world = run(int(seed), trace=_print_trace)
     sys.stdout.write(f"{world.num_events} events, history {world.history()}\n")
 

@@ -58,7 +58,12 @@ class Outcome:
 
 
 def new_world(
-    seed: int, strategy: str, num_machines: int, trace: Trace | None = None, **settings: object
+    seed: int,
+    strategy: str,
+    num_machines: int,
+    trace: Trace | None = None,
+    end_tokens: int | None = None,
+    has_observer: bool | None = None,
 ) -> World:
     """Returns a world of protocol 4 in which nothing has started. Its details follow the seed."""
     rng = random.Random(f"swarm {seed}")
@@ -70,9 +75,10 @@ def new_world(
         state_bytes=400_000,
         takes_orders=True,
         is_robust=True,
-        has_observer=rng.random() < 0.5,
+        end_tokens=end_tokens,
+        has_observer=rng.random() < 0.5 if has_observer is None else has_observer,
     )
-    return World(seed, replace(STRATEGIES[strategy](swarm), **settings), trace)  # type: ignore[arg-type]
+    return World(seed, STRATEGIES[strategy](swarm), trace)
 
 
 def run_robust_trial(seed: int, trace: Trace | None = None) -> World:
@@ -84,7 +90,10 @@ def run_robust_trial(seed: int, trace: Trace | None = None) -> World:
     next(iter(world.machines.values())).learner.step_s *= rng.choice((1 / 12, 1, 12))
     world.start_all(spread_s=rng.choice((0.5, 6.0)))
     suffer(world, rng)
-    finish(world, ADAPTIVE_RESUME_S)
+    longest = max(machine.learner.next_boundary for machine in world.learners)
+    world.run(until=max(world.now, longest))  # a fault may have stretched one step to minutes
+    if not all(machine.is_faulty for machine in world.learners):
+        finish(world, ADAPTIVE_RESUME_S)
     return world
 
 
@@ -166,7 +175,7 @@ def run_ending_trial(
     rng = random.Random(seed)
     num_machines, by_tokens = rng.randint(3, 6), seed % 2
     end_tokens = int(num_machines * ORDER_AT_S * 300) if by_tokens else None
-    world = new_world(seed, strategy, num_machines, trace, end_tokens=end_tokens)
+    world = new_world(seed, strategy, num_machines, trace, end_tokens)
     calm_from = start_with_outages(world, rng, has_outages)
     if has_outages:
         late = next(iter(world.machines))

@@ -7,14 +7,16 @@ import hashlib
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record
+from p2pdiloco.protocol.merge_limits import attest
 from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.protocol.orders import Amendment, Finish, Order, OrderLog, Revocation
 from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
@@ -27,7 +29,9 @@ from p2pdiloco.protocol.wire import (
 )
 
 A, B, C, D, BOOT = (PeerId(name) for name in ("anna", "bert", "cleo", "dora", "boot"))
+OWNER = PeerId("owner")
 RUN = "run"
+M = TypeVar("M")
 TIMES = SyncTimes(inner_steps=12, num_fragments=2, overlap_steps=2, quorum=1, grace_factor=0.8)
 
 
@@ -84,6 +88,18 @@ def make_record(
     return signed(replace(record, **changes))
 
 
+def attested_record(
+    after: Record | None = None, tokens: dict[PeerId, int] | None = None, **changes: Any
+) -> Record:
+    """The same in a robust run, where each contributor has signed its part."""
+    record, parts = make_record(after, tokens, **changes), []
+    for part in record.contributors:
+        signer, payload = FakeSigner(part.peer), digest("contribution", part)
+        attestation = attest(signer, RUN, record.parent, part, payload, 500)
+        parts.append(replace(part, attestation=attestation))
+    return signed(replace(record, contributors=tuple(parts)))
+
+
 def make_records(
     num: int, after: Record | None = None, *, fragment: int = 0, branch: str = "main", **each: Any
 ) -> list[Record]:
@@ -125,6 +141,19 @@ def make_heartbeat(sequence: int = 1, **changes: Any) -> Heartbeat:
     return replace(heartbeat, **changes)
 
 
+def make_log(*orders: Order) -> OrderLog:
+    log = OrderLog(RUN, OWNER, FakeSigner(A).verify)
+    for order in orders:
+        log.add(order)
+    return log
+
+
+def issue(*bodies: Revocation | Amendment | Finish) -> list[Order]:
+    """The owner's first orders."""
+    log = make_log()
+    return [log.issue(body, 0.0, FakeSigner(OWNER).sign) for body in bodies]
+
+
 # -------------------------------------------------------------------- a node and its surroundings
 
 
@@ -140,6 +169,7 @@ def make_node(
     blocks: bool = False,
     rolls_out: bool = False,
     mixes_below_quorum: bool = False,
+    takes_orders: bool = False,
     **times: Any,
 ) -> Node:
     config = NodeConfig(
@@ -158,7 +188,10 @@ def make_node(
         rolls_out=rolls_out,
         mixes_below_quorum=mixes_below_quorum,
     )
-    return Node(config, FakeSigner(me), random.Random(1), 0.0, chains, saved)
+    if takes_orders:
+        config = replace(config, protocol_version=4, is_robust=not gossip, step_tokens_max=100)
+    orders = make_log() if takes_orders else None
+    return Node(config, FakeSigner(me), random.Random(1), 0.0, chains, saved, orders)
 
 
 class Script:
@@ -195,6 +228,7 @@ class Script:
     def beat(self, *peers: PeerId, **changes: Any) -> list[actions.Action]:
         """A heartbeat of each."""
         sequence = int(self.now * 100) + 1
+        changes.setdefault("protocol_version", self.node.state.config.protocol_version)
         return [a for p in peers for a in self.hear(p, make_heartbeat(sequence, **changes))]
 
 
@@ -214,6 +248,15 @@ def training(*peers: PeerId, version: int = 0, me: PeerId = A, **times: Any) -> 
     script.do(*(events.FragmentInstalled(p, version, 0) for p in (0, 1)))
     script.beat(*peers, heads=heads_at(records))
     return script
+
+
+def protocol_4(*peers: PeerId, version: int = 0) -> Script:
+    """The same in a robust run that takes orders."""
+    return training(*peers, version=version, takes_orders=True)
+
+
+def sent(done: Sequence[actions.Action], kind: type[M]) -> list[M]:
+    return [a.message for a in done if isinstance(a, actions.Send) and isinstance(a.message, kind)]
 
 
 def heads_at(records: Sequence[Sequence[Record]]) -> tuple[Head, ...]:

@@ -1,0 +1,75 @@
+"""What anybody can check of a robust run's record."""
+
+from dataclasses import replace
+
+import pytest
+from protocol_builders import RUN, A, B, C, D, FakeSigner, attested_record, protocol_4
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.merge_limits import (
+    STEPS_RATIO_MAX,
+    check_successor,
+    counted_steps,
+    flaw_of,
+    is_attested,
+    next_norm_limit,
+)
+
+CONFIG, SIGNER = protocol_4().node.state.config, FakeSigner(A)
+H = CONFIG.times.inner_steps
+
+
+def test_an_attestation_holds_only_for_its_counters_parent_and_run() -> None:
+    record = attested_record()
+    part = record.contributors[0]
+    assert is_attested(SIGNER, RUN, record.parent, part)
+    assert not is_attested(SIGNER, "another", record.parent, part)
+    assert not is_attested(SIGNER, RUN, record.digest, part)
+    for changed in ({"tokens": 101}, {"steps": 11}, {"peer": D}, {"attestation": None}):
+        assert not is_attested(SIGNER, RUN, record.parent, replace(part, **changed))
+
+
+@pytest.mark.parametrize(
+    ("steps", "counted"),
+    [
+        ((20, 20, 1000), [20, 20, 1000]),
+        ((20, 20, 10**9), [20, 20, STEPS_RATIO_MAX * 20]),
+        ((10**9,), [STEPS_RATIO_MAX * H]),
+    ],
+)
+def test_steps_count_up_to_a_multiple_of_the_others(steps, counted) -> None:
+    assert counted_steps([Contributor(B, 1, num) for num in steps], CONFIG, False) == counted
+
+
+def test_a_record_can_be_false_on_its_face() -> None:
+    record = attested_record()
+    unsigned = (replace(record.contributors[0], tokens=99),)
+    flawed = {
+        "twice": replace(record, contributors=record.contributors * 2),
+        "more tokens": attested_record(tokens={B: 10**9, C: 100}),
+        "larger": replace(record, norm=2.0, norm_limit=1.0),
+        "not signed": replace(record, contributors=unsigned),
+    }
+    assert flaw_of(record, CONFIG, SIGNER) is None
+    for words, each in flawed.items():
+        assert words in (flaw_of(each, CONFIG, SIGNER) or "")
+
+
+def test_a_record_keeps_the_limits_that_follow_from_its_parent() -> None:
+    parent = attested_record()
+    record = attested_record(parent)
+    check_successor(parent, record, CONFIG)
+    colluding = tuple(Contributor(peer, 10**9, 10**8) for peer in (B, C))
+    for words, changed in {
+        "norm limit": {"norm_limit": 5.0},
+        "progress": {"progress": 11},
+        "far more tokens": {"contributors": colluding},
+    }.items():
+        with pytest.raises(PeerError, match=words):
+            check_successor(parent, replace(record, **changed), CONFIG)
+
+
+def test_the_norm_limit_follows_the_norms_slowly() -> None:
+    assert next_norm_limit(0.0, 0.0) == 0
+    assert [next_norm_limit(norm, 10.0) for norm in (0.0, 3.0, 10.0)] == [8.0, 12.0, 20.0]

@@ -1,0 +1,88 @@
+"""Members that keep the protocol's form and abuse its content, in a robust run."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pdiloco.simulation.checkers import PromiseBroken
+from p2pdiloco.simulation.faults import Crash, Partition
+from p2pdiloco.simulation.machine import Conduct
+from p2pdiloco.simulation.misconduct import (
+    INFLATION,
+    inventing_members,
+    lineages,
+    run_framing_trial,
+    run_misconduct_trial,
+)
+from p2pdiloco.simulation.order_trials import new_world
+from p2pdiloco.simulation.schedule import inflict
+from p2pdiloco.simulation.world import World
+
+exhaustive = pytest.mark.exhaustive
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    [
+        ("false merges", 4),
+        ("forged counters", 0),
+        ("inflated tokens", 0),
+        ("inflated steps", 0),
+        ("harmful", 0),
+        pytest.param("false merges", 3, marks=exhaustive),
+        pytest.param("false merges, inputs withheld", 0, marks=exhaustive),
+    ],
+)
+def test_everybody_names_the_faulty_and_the_run_goes_on(kind: str, seed: int) -> None:
+    world = run_misconduct_trial(seed, kind).world
+    if kind in ("false merges", "forged counters"):
+        named = [each for m in world.up for each in world.node(m.name).state.named.values()]
+        assert named and all(accusation.proof for accusation in named)
+
+
+@pytest.mark.parametrize("seed", [0, 1], ids=["one of four", "two of eight"])
+def test_a_quarter_of_the_members_cannot_frame_another(seed: int) -> None:
+    run_framing_trial(seed)
+
+
+def test_two_members_among_themselves_cannot_claim_the_end() -> None:
+    world = new_world(1, "adaptive", 2, end_tokens=10**8)
+    for machine in world.machines.values():
+        machine.conduct = Conduct(steps_factor=INFLATION, tokens_factor=INFLATION)
+    world.start_all()
+    world.run(until=20.0)
+    assert all(0 < world.node(m.name).strategy.tokens_merged < 10**7 for m in world.learners)
+
+
+def _with_inventor(is_robust: bool) -> World:
+    world = World(1, replace(new_world(1, "fixed", 3).swarm, is_robust=is_robust))
+    next(iter(world.machines.values())).conduct = Conduct(rewrite=inventing_members)
+    world.start_all()
+    world.run(until=30.0)
+    return world
+
+
+def test_members_that_hearsay_made_up_are_never_drawn() -> None:
+    world = _with_inventor(is_robust=True)
+    assert world.records and all(record.attempt == 0 for record in world.records.values())
+    with pytest.raises(PromiseBroken, match="members, at most"):
+        _with_inventor(is_robust=False)
+
+
+def test_a_newcomer_does_not_bring_in_the_branch_of_a_named_member() -> None:
+    world = new_world(1, "adaptive", 5, has_observer=False)
+    faulty, newcomer, honest, *_ = world.machines.values()
+    faulty.conduct, faulty.is_faulty = Conduct(tokens_factor=10), True
+    world.start_all()
+    inflict(world, [(2.0, Crash(newcomer.name, 130.0, wiped=True))])
+    world.run(until=60.0)
+    assert faulty.name in world.node(honest.name).state.named
+    inflict(world, [(60.0, Partition((faulty.name, newcomer.name), 75.0))])
+    faulty.conduct = Conduct(steps_factor=20, tokens_factor=20)
+    world.run(until=135.0)
+    weights = [world.node(m.name).strategy.tokens_merged for m in (newcomer, honest)]
+    assert weights[0] > weights[1]
+    world.crash(faulty)
+    world.run(until=165.0)
+    world.checkers.one_lineage()
+    assert sum(record.num_members == 1 for record in lineages(world, newcomer)) < 3
