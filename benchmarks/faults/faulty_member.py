@@ -1,6 +1,6 @@
 """Makes a node faulty, by replacing methods of its shell. It follows the protocol otherwise.
 
-    python -m benchmarks.faults.faulty_member FAULT PYTHON -m p2pdiloco_daemon.cli.main join ...
+    python -m benchmarks.faults.faulty_member FAULT PYTHON -P -m p2pdiloco_daemon.cli.main join ...
 
 As a program it takes the place of the command that follows, as
 `p2pdiloco_daemon.demo.processes.Home.prefix` needs it.
@@ -111,4 +111,4 @@ if __name__ == "__main__":
         FAULTS[sys.argv[1]].inject(shell)
 
     with mock.patch.object(NodeShell, "__init__", _make_faulty):
-        sys.exit(main(sys.argv[5:]))
+        sys.exit(main(sys.argv[6:]))
