@@ -33,16 +33,15 @@ from p2pdiloco_daemon.first_peer.members_file import read_members
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
-END_TOKENS = 60_000
-SECURITY = "[security]\nmembers_only = true\nrobust = true\n"
-ENDING = f"{SPEC}quorum = 2\n{SECURITY}[end]\ntokens = {END_TOKENS}\n"
-"""With a quorum of two, the run cannot end while one member is alone."""
-RL_ENDING = (
+ENDING = f"{SPEC}[end]\nepochs = 100\n"
+"""The test brings the end forward once it has seen enough."""
+RL_SPEC = (
     SPEC.replace("inner_steps = 8", "inner_steps = 3")
     .replace("num_fragments = 3", "num_fragments = 1")
     .replace("sequence_length = 32", "sequence_length = 64")
-    + f"quorum = 2\n[rl]\nnum_groups = 4\ngroup_size = 4\n{SECURITY}[end]\ntokens = 200\n"
+    + "[rl]\nnum_groups = 4\ngroup_size = 4\n"
 )
+AMENDED_RATE = 0.001
 
 
 @contextmanager
@@ -90,6 +89,20 @@ def tokens_merged(node: NodeProcess) -> int:
     return status["completion"]["tokens_merged"] if status and status["completion"] else 0
 
 
+def steps_at_amended_rate(node: NodeProcess, restarts: int = 0) -> bool:
+    status = node.status()
+    learner = status["learner"] if status else None
+    if not learner or (learner["state"], learner["restarts"]) != ("training", restarts):
+        return False
+    return learner["learning_rate"] == AMENDED_RATE
+
+
+def rolls_out(node: NodeProcess) -> bool:
+    status = node.status()
+    stages = status["dispatching"]["trajectories"] if status else {}
+    return bool(stages.get("generating") or stages.get("waiting"))
+
+
 def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,7 +136,14 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
         first.end()
         first = start_first_peer()
         page = said(first, "the status page is at (.*)")
-        members = [finished(node) for node in (join("late"), steady)]
+        assert main(["amend", "--dir", str(directory), "--inner-lr", str(AMENDED_RATE)]) == 0
+        late = join("late")
+        wait_until("the amended rate", lambda: all(map(steps_at_amended_rate, (steady, late))))
+        steady.learner().kill()
+        wait_until("a new learner at that rate", lambda: steps_at_amended_rate(steady, restarts=1))
+        end_tokens = wait_until("a status", lambda: tokens_merged(steady)) + 5000
+        assert main(["amend", "--dir", str(directory), "--end-tokens", str(end_tokens)]) == 0
+        members = [finished(late), finished(steady)]
         members.append(finished(join("killed")))  # from the first peer alone
 
         loss = float(said(first, r"the final model \(held-out loss (\S+)\): p2pdiloco export .*"))
@@ -146,8 +166,8 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
     run = read_members(directory)
     assert run and run.is_finished and len(run.versions) == NUM_FRAGMENTS
     assert f"fragment versions: {', '.join(map(str, run.versions))}\n" in capsys.readouterr().out
-    assert len(run.members) == 3 and all(m.last_seen for m in run.members)
-    assert sum(m.tokens_merged + 1 for m in run.members) >= run.tokens_merged >= END_TOKENS
+    assert len(run.members) == 3 and all(m.invite and m.last_seen for m in run.members)
+    assert sum(m.tokens_merged + 1 for m in run.members) >= run.tokens_merged >= end_tokens
     curves = EventAccumulator(str(curves_path(directory))).Reload()
     final = curves.Scalars("loss/held_out")[-1]
     assert (final.step, final.value) == (run.tokens_merged, pytest.approx(loss, abs=1e-4))
@@ -155,11 +175,16 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
 
 def test_an_rl_run_ends_with_rollouts_in_flight(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        first = BootstrapProcess(tmp_path, spec=RL_ENDING)
+        first = BootstrapProcess(tmp_path, spec=RL_SPEC)
         stack.callback(first.end)
         nodes = [NodeProcess(tmp_path / name, first.invite) for name in "ab"]
         for node in nodes:
             stack.callback(node.end)
+        wait_until("merges", lambda: all(node.sees(2) and tokens_merged(node) for node in nodes))
+        for node in nodes:
+            wait_until("a rollout worker", node.rollout_worker).suspend()  # so no step can end
+        wait_until("rollouts in flight", lambda: any(map(rolls_out, nodes)))
+        assert main(["finish", "--dir", str(first.directory)]) == 0
         directories = [*map(finished, nodes), first.directory]
         said(first, "(the final model): p2pdiloco export .*")
     assert len({exported(each, each.with_suffix(".model")) for each in directories}) == 1

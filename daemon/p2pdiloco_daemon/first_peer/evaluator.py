@@ -29,7 +29,8 @@ PAUSE_MIN_S = 60.0
 """The first score waits this long as well, so that a run's start has the machine to itself."""
 LOOK_S = 1.0
 
-Score = Callable[[Sequence[Vector]], Awaitable[float]]
+Score = Callable[[Sequence[Vector], bool], Awaitable[float]]
+"""Takes the anchors, and whether they are the final ones, for which the owner is waiting."""
 
 logger = logging.getLogger(__name__)
 
@@ -86,17 +87,24 @@ class Evaluator:
         while True:
             await asyncio.sleep(LOOK_S)
             self._drop_void_best()
-            is_final = self._node.condition is Condition.FINISHED and not self.is_up_to_date
-            if (states := self._unscored()) and (is_final or now() >= due_at):
+            is_final = self._is_finished and not self.is_up_to_date
+            is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
+            if (states := self._unscored()) and (is_final or is_due):
                 started = now()
                 await self._evaluate(states, score)
                 due_at = max(now() + PAUSE_MIN_S, started + (now() - started) / DUTY_CYCLE)
 
+    @property
+    def _is_finished(self) -> bool:
+        return self._node.condition is Condition.FINISHED
+
     def _unscored(self) -> list[FragmentState]:
-        """Returns the held states, if they are a whole merged model without a score."""
+        """Returns the held states, if they are a whole merged model without a score. Only a final
+        model may have fragments of version 0: an observer of gossip copies them one by one."""
         replica, newest = self._storage.replica, self._scores.newest
         states = [state for p in replica.fragments if (state := replica.state(p.index))]
-        if len(states) < len(replica.fragments) or not any(state.version for state in states):
+        merged = any if self._is_finished else all
+        if len(states) < len(replica.fragments) or not merged(state.version for state in states):
             return []
         return [] if self.best and newest and newest.digests == _digests(states) else states
 
@@ -105,7 +113,8 @@ class Evaluator:
         versions, digests = tuple(state.version for state in states), _digests(states)
         tokens = self._node.strategy.tokens_merged
         try:
-            loss = await score(anchors)
+            if (loss := await self._score(anchors, score)) is None:
+                return
             scored = ScoredModel(versions=versions, digests=digests, tokens=tokens, loss=loss)
             if self._is_void(scored):
                 return
@@ -120,6 +129,18 @@ class Evaluator:
         disk.save("scores", write_model, self._path, self._scores)
         disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss})
         logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
+
+    async def _score(self, anchors: Sequence[Vector], score: Score) -> float | None:
+        """Returns None if the run finishes first, so that the final model need not wait."""
+        is_final = self._is_finished
+        scoring = asyncio.ensure_future(score(anchors, is_final))
+        try:
+            while not scoring.done() and (is_final or not self._is_finished):
+                await asyncio.wait((scoring,), timeout=LOOK_S)
+            return scoring.result() if scoring.done() else None
+        finally:
+            if scoring.cancel():
+                await asyncio.wait((scoring,))
 
     def _drop_void_best(self) -> None:
         if self.best and self._is_void(self.best):

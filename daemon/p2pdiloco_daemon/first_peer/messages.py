@@ -59,7 +59,7 @@ def farewell(options: FirstPeerOptions, tokens: int, how: str, scores: Evaluatio
         f"the run is finished after {tokens:,} tokens; {how}",
         f"the final model{loss}: {options.export_command}",
     ]
-    if scores.best_loss is not None and scores.best_tokens != tokens:
+    if scores.best_loss is not None and scores.best_loss != scores.loss:
         best = f"{scores.best_loss:.4f}, at {scores.best_tokens:,} tokens"
         lines.append(f"the best model ({best}): {options.export_command} --best")
     return "\n".join([*lines, "this peer serves late members until you press Ctrl-C"])

@@ -1,5 +1,6 @@
-"""The child that scores one model: its argument is the first peer's directory, its input a file of
-all anchors, and its last line of output the loss in nats per token as JSON."""
+"""The child that scores one model. Its arguments are the first peer's directory and its priority,
+"low" or "normal". Its input is a file of all anchors, and its last line of output the loss in nats
+per token as JSON."""
 
 import json
 import sys
@@ -33,5 +34,6 @@ def score(directory: Path) -> float | None:
 
 
 if __name__ == "__main__":
-    work_in_background()
+    if sys.argv[2] == "low":
+        work_in_background()
     sys.stdout.write(f"\n{json.dumps(score(Path(sys.argv[1])))}\n")

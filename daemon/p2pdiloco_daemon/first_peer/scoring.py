@@ -28,14 +28,18 @@ def why_unscored(spec: RunSpec) -> str | None:
     return None
 
 
-async def held_out_loss(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
-    """Returns nats per token. Raises UserError or OSError with the reason for a failure."""
+async def held_out_loss(
+    spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_final: bool
+) -> float:
+    """Returns nats per token. Raises UserError or OSError with the reason for a failure. Only the
+    final model is scored at normal priority."""
     await asyncio.to_thread(require_room_to_score, spec)
     weights = await asyncio.to_thread(_unnamed_file, directory, anchors)
     try:
         async with asyncio.timeout(SCORE_TIMEOUT_S):
             module = "p2pdiloco_daemon.first_peer.score_process"
-            output = await output_of(module, str(directory), given=weights)
+            priority = "normal" if is_final else "low"
+            output = await output_of(module, str(directory), priority, given=weights)
     except TimeoutError:
         raise UserError(f"it took more than {SCORE_TIMEOUT_S:.0f} s") from None
     except ChildProcessError as error:

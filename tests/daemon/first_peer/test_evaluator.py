@@ -46,6 +46,7 @@ class Run:
         )
         self.state = make_state(0, 0, np.full(1, 9, np.float32), NO_MOMENTUM)
         self.num_scores = 0
+        self.finishes_meanwhile = False
 
     def merge(self, loss: float) -> None:
         version = self.state.version + 1
@@ -70,8 +71,11 @@ class Run:
         run_virtual(main())
         return evaluator
 
-    async def _score(self, anchors: Sequence[Vector]) -> float:
+    async def _score(self, anchors: Sequence[Vector], is_final: bool) -> float:
         self.num_scores += 1
+        if self.finishes_meanwhile and not is_final:
+            self.merge(2)
+            self.node.condition = Condition.FINISHED
         await asyncio.sleep(SCORE_S)
         if anchors[0][0] < 0:
             raise UserError("no memory")
@@ -100,6 +104,11 @@ def test_the_final_model_is_scored_at_once_and_only_once(run: Run) -> None:
     run.node.condition = Condition.FINISHED
     assert run.follow([3], every_s=SCORE_S + 2).status().loss == 3
     assert run.follow([None]).is_up_to_date and run.num_scores == 1
+
+
+def test_the_final_model_does_not_wait_for_an_earlier_one(run: Run) -> None:
+    run.finishes_meanwhile = True
+    assert run.follow([3]).status().curve == ((200, 2),)
 
 
 def test_the_best_model_and_the_curve_outlive_worse_models_and_restarts(run: Run) -> None:
