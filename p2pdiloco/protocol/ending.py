@@ -149,9 +149,15 @@ class Ending:
             node.sealed_by = node.me
 
     def _witnesses(self) -> list[Heartbeat]:
+        """Those that leave are not replaced, since in a large swarm older heartbeats are stale."""
         node = self.node
-        voices = node.membership.voices(node.now - ABSENT_S, WITNESSES_MAX)
-        return [h for m, h in voices if m.peer not in node.named]
+        return [
+            member.heartbeat
+            for member in node.membership.last_heard(WITNESSES_MAX)
+            if member.heartbeat
+            and member.alive(node.now - ABSENT_S)
+            and member.peer not in node.named
+        ]
 
     def _num_unheard(self) -> int:
         """Members that were discovered lately and may hold a newer model, as after a blackout."""

@@ -234,6 +234,10 @@ class Membership:
                     break
         return voices
 
+    def last_heard(self, num: int) -> list[Member]:
+        """Returns the senders of the newest direct heartbeats, whether or not they still live."""
+        return list(islice(reversed(self._voices.values()), num))
+
     def ready(self, now: float, at_most: int = VOICES_MAX) -> list[tuple[Member, Heartbeat]]:
         """Returns those of `voices` that can contribute."""
         voices = self.voices(now, at_most)

@@ -109,13 +109,13 @@ def run_revocation_trial(
     calm_from = start_with_outages(world, rng)
     world.run(until=ORDER_AT_S)
     world.owner.issue(by_invite if seed % 2 else Revocation(members=(revoked.name,)))
-    run_until(world, calm_from + OUT_S, lambda: _is_shut_out(world, revoked))
+    run_until(world, calm_from + OUT_S, lambda: is_shut_out(world, revoked))
     outcome = Outcome(world, world.now - ORDER_AT_S)
     world.run(until=max(world.now, calm_from) + WATCHED_S)
     for machine in world.up:
         world.crash(machine)
         world.start(machine)
-    _is_shut_out(world, revoked)
+    is_shut_out(world, revoked)
     before = set(world.records)
     world.run(until=world.now + WATCHED_S)
     for record in (r for key, r in world.records.items() if key not in before):
@@ -128,7 +128,7 @@ def run_revocation_trial(
     return outcome
 
 
-def _is_shut_out(world: World, revoked: Machine) -> None:
+def is_shut_out(world: World, revoked: Machine) -> None:
     for machine in world.machines.values():
         if machine is not revoked and machine.node and machine.admits(revoked):
             raise world.checkers.broken(machine.name, f"it admits the revoked {revoked.name}")
@@ -201,7 +201,8 @@ def has_ended(world: World) -> None:
         models.pop(machine.name, None)
         if machine.is_observer and world.node(machine.name).condition is Condition.FINISHED:
             models[machine.name] = machine.replica
-    if late := [name for name in world.machines if name not in models]:
+    members = (m for m in world.machines.values() if not world.owner.log.revocation_of(m.name))
+    if late := [machine.name for machine in members if machine.name not in models]:
         raise checkers.broken("swarm", f"{late} are not finished")
     if len({tuple(model) for model in models.values()}) > 1:
         versions = {name: [s and s.version for s in model] for name, model in models.items()}
