@@ -39,7 +39,7 @@ COLUMNS = {
 
 
 def with_default_settings(num: int) -> Swarm:
-    return replace(volunteers(num).with_defaults(NUM_PARAMETERS), quiet_steps=2)
+    return replace(volunteers(num).with_defaults(NUM_PARAMETERS), quiet_steps=2, is_robust=False)
 
 
 SETTINGS = {"defaults": with_default_settings, "one stage": volunteers}

@@ -18,8 +18,6 @@ from p2pdiloco.simulation.order_trials import new_world
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World
 
-exhaustive = pytest.mark.exhaustive
-
 
 @pytest.mark.parametrize(
     ("kind", "seed"),
@@ -29,8 +27,7 @@ exhaustive = pytest.mark.exhaustive
         ("inflated tokens", 0),
         ("inflated steps", 0),
         ("harmful", 0),
-        pytest.param("false merges", 3, marks=exhaustive),
-        pytest.param("false merges, inputs withheld", 0, marks=exhaustive),
+        pytest.param("false merges", 3, marks=pytest.mark.exhaustive),
     ],
 )
 def test_everybody_names_the_faulty_and_the_run_goes_on(kind: str, seed: int) -> None:
