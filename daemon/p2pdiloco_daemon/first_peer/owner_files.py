@@ -19,7 +19,7 @@ from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import make_invite
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
-from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
 
 DEFAULT_INVITE = "default"
@@ -116,7 +116,8 @@ class OwnerFiles:
                 with disk_access(path):
                     path.unlink()
                 key = Identity.load_or_create(path)
-            self._record(key, DEFAULT_INVITE, expires_at)
+            with logging_store_errors():  # a full disk must not keep the first peer from serving
+                self._record(key, DEFAULT_INVITE, expires_at)
         return make_invite(owner, self.signed.run_id, addresses, expires_at, key)
 
     def _record(self, key: Identity, name: str, expires_at: int) -> InviteEntry:
