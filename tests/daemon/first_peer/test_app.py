@@ -14,17 +14,23 @@ import psutil
 import pytest
 
 from p2pdiloco.errors import NetworkError
+from p2pdiloco.protocol import wire
+from p2pdiloco.protocol.orders import Finish
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
-from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco_bootstrap.app import GenesisContent
 from p2pdiloco_bootstrap.discovery import Discovery
+from p2pdiloco_bootstrap.gate import Gate
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.peer_api import state_path
+from p2pdiloco_bootstrap.invite import read_invite
+from p2pdiloco_bootstrap.peer_api import exchange_application, state_path
+from p2pdiloco_bootstrap.ports import probe_port
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon import network
 from p2pdiloco_daemon.cli.bootstrap import announced_address
 from p2pdiloco_daemon.exchange import Exchange, Refused
-from p2pdiloco_daemon.first_peer import room
+from p2pdiloco_daemon.first_peer import courier, room
 from p2pdiloco_daemon.first_peer.app import run_first_peer
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.members_file import read_members
@@ -35,6 +41,7 @@ pytestmark = pytest.mark.loopback
 OWNER = Identity.generate()
 RELEASED = RunSpec(name="a", sync=SyncSpec(num_fragments=1))
 FOLLOWED = RELEASED.model_copy(update={"end": EndSpec(tokens=100)})
+MEMBERS_ONLY = RELEASED.model_copy(update={"security": SecuritySpec(members_only=True)})
 
 
 def options_of(draft: RunSpec, directory: Path) -> FirstPeerOptions:
@@ -174,6 +181,42 @@ def test_output_that_nobody_reads_is_not_taken_for_the_network(tmp_path: Path) -
 
     with pytest.raises(BrokenPipeError):
         asyncio.run(run_first_peer(replace(options_of(FOLLOWED, tmp_path), say=closed)))
+
+
+def test_a_first_peer_that_does_not_follow_is_reached_by_name_and_passes_orders_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = probe_port("127.0.0.1", 0)
+    options = replace(
+        options_of(MEMBERS_ONLY, tmp_path),
+        listen=("127.0.0.1", port),
+        announced=(announced_address(f"localhost:{port}"),),
+        follows=False,
+    )
+    files, messages = options.owner_files, asyncio.Queue[bytes]()
+
+    async def main() -> None:
+        async with running(options) as welcome:
+            invite = read_invite(welcome.split("\n\n")[1])
+            [address] = invite.bootstraps
+            assert address.startswith(f"/dns/localhost/tcp/{port}/p2p/")
+            me = Identity.load_or_create(key := tmp_path / "member.key")
+            gate = Gate(me, invite.owner, invite.certificate_for(me.peer_id), files.orders())
+            member = HostOptions(
+                identity_path=key, listen=("127.0.0.1", 0), bootstraps=(address,), gate=gate
+            )
+            content = GenesisContent(options.signed, {})
+            app = exchange_application(content, Traffic(), lambda _, m: not messages.put_nowait(m))
+            async with open_host(member) as host, host.serving(app):
+                assert await Discovery(host, invite.run_id).announce(["learner"])
+                order = files.issue(files.orders(), OWNER, Finish())
+                assert wire.unpack(await messages.get()) == wire.Ordered((order,))
+        assert [(m.peer, m.invite_name) for m in read_members(tmp_path).members] == [
+            (me.peer_id, "default")
+        ]
+
+    monkeypatch.setattr(courier, "ROUND_S", 0.2)
+    asyncio.run(main())
 
 
 def test_addresses_and_names_can_be_announced() -> None:
