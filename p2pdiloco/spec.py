@@ -491,6 +491,11 @@ class RunSpec(_Section):
                 f"genesis.state_digests must name {self.sync.num_fragments} fragments, "
                 f"got {len(self.genesis.state_digests)}"
             )
+        if self.security.robust and self.sync.gossips:
+            raise ValueError(
+                f"security.robust needs a synchronizer, which {self.sync.strategy} does not have; "
+                "leave out the key"
+            )
         if self.adapter and self.model.checkpoint is None:
             raise ValueError("an adapter needs model.checkpoint, the pretrained model to adapt")
         return self

@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import merge_rule_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import differences, parse_spec
@@ -90,3 +91,8 @@ def test_one_edit_of_the_written_file_gives_settings_that_belong_together(
     RunSpec.model_validate_json(spec.model_dump_json())
     assert (spec.sync.wire, spec.sync.merge) == (wire, merge)
     assert (spec.outer == draft().outer) == (wire != "sparse")
+
+
+def test_robust_merges_are_refused_where_nothing_would_enforce_them() -> None:
+    with pytest.raises(UserError, match="robust needs a synchronizer"):
+        draft('sync.strategy = "gossip"\nsecurity.robust = true')

@@ -64,7 +64,9 @@ class Auditor:
         node, maker = self.node, record.synchronizer
         if not node.config.is_robust or not node.ready or maker == node.me:
             return
-        others = [part.peer for part in record.contributors if part.peer != maker]
+        listed = (part.peer for part in record.contributors if part.peer != maker)
+        # A synchronizer can make up keys, which would never audit it.
+        others = [peer for peer in listed if peer == node.me or peer in node.membership.members]
         if is_news:
             self._judge_company(register, record, is_alone=not others)
         if others and node.me not in others:

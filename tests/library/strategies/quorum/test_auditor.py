@@ -5,6 +5,7 @@ from dataclasses import replace
 from protocol_builders import B, C, D, attested_record, make_node, protocol_4, sent, signed
 
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import Committed, Disputed, tag_of_peer
 
 RECORD = attested_record()
@@ -52,3 +53,11 @@ def test_a_record_that_its_synchronizer_did_not_sign_convicts_nobody() -> None:
     script = protocol_4(B, C, D)
     script.hear(D, Disputed(replace(RECORD, contributors=RECORD.contributors * 2)))
     assert not script.node.state.named and not script.node.state.cooled_down(D)
+
+
+def test_contributors_that_nobody_knows_do_not_keep_a_merge_from_being_audited() -> None:
+    script = protocol_4(B)
+    record = attested_record(tokens={B: 100, PeerId("made-up"): 100})
+    script.hear(B, Committed(record))
+    done = script.do(events.StateReached(0, 1, record.state_digest, record))
+    assert actions.AuditMerge(record, (B,)) in done
