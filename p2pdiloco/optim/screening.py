@@ -1,6 +1,6 @@
-"""Finds evidence of faults by comparing the contributions of a round; see docs/screening.md.
+"""Finds evidence of faults by comparing the contributions of a round.
 
-A test that cannot tell makes no finding.
+A test that cannot tell makes no finding. See docs/robust-merges.md.
 """
 
 import math
