@@ -19,6 +19,7 @@ from p2pdiloco.models.fit import Fit, Preferences, learner_bytes, smallest_fit
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge_payload import merge_density
 from p2pdiloco.pacing.adaptive import DENSITY_MAX, SYNCS_PER_PERIOD_MIN
+from p2pdiloco.protocol.lineage import ROLLBACK_MAX
 from p2pdiloco.run_files import SHARDS_AHEAD, RunFiles, listed, training_shards
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import (
@@ -26,6 +27,7 @@ from p2pdiloco.strategies.gossip.settings import (
 )
 from p2pdiloco_daemon.children.bound import bound_command
 from p2pdiloco_daemon.storage import scratch
+from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system_memory import free_host_bytes
 
@@ -92,7 +94,18 @@ def disk_bytes(spec: RunSpec) -> int:
     if _has_error_buffers(spec):
         merges = round(SPARSE_LOG_STATES * sum(sizes) * _state_width(spec))
         errors = (sum(sizes) + sum(sizes[: _num_in_flight(spec)])) * VECTOR_BYTES_PER_PARAMETER
-    return states + merges + errors + 2 * sum(sizes) * MOMENTS_BYTES_PER_PARAMETER
+    audits = _audit_bytes(spec, sum(sizes)) if spec.security.robust else 0
+    return states + merges + errors + audits + 2 * sum(sizes) * MOMENTS_BYTES_PER_PARAMETER
+
+
+def _audit_bytes(spec: RunSpec, num_values: int) -> int:
+    """The contributions that auditors may fetch, and a log that reaches back far enough to undo a
+    merge. A sparse log does so anyway. A node merges as many contributions as it makes."""
+    payload = _payload_bytes(spec, num_values)
+    inputs = min(2 * ROLLBACK_MAX * payload, RECENT_BYTES_MAX)
+    if _has_error_buffers(spec):
+        return inputs
+    return inputs + num_values * _state_width(spec) + MERGES_ON_DISK // 2 * payload
 
 
 def free_memory_bytes(device: str) -> int:
