@@ -1,6 +1,6 @@
 """What faulty members cost in held-out loss, and who is named.
 
-python -m benchmarks.convergence.faulty        15 minutes, one core; stored runs are not repeated
+python -m benchmarks.convergence.faulty        20 minutes, one core; stored runs are not repeated
 
 The nodes are those of `benchmarks.harness.virtual_swarm`, with the settings of a new run and real
 inner steps. Every run of a group lasts the same virtual time.
@@ -41,7 +41,7 @@ _INTRODUCTION = """# Faulty members
 
 Made by `python -m benchmarks.convergence.faulty`: the daemon's core, handlers and storage on a
 virtual clock, a Llama of 0.18 M parameters, and the settings of a new run (Muon, sparse, adaptive).
-A step takes 1 s unless the group says otherwise. Runs last 150 s, and those of 8 members 100 s.
+Unless the group says otherwise, a step takes 1 s, and a run 150 s, or 100 s with 8 members.
 
 Loss is in held-out nats per byte of the King James Bible, and is compared with the first row of its
 group. "Named" lists every member that an honest one ever named, with the second from which all
@@ -80,7 +80,10 @@ def cases() -> Iterator[tuple[str, str, Case]]:
         for name, fault in FAULTS.items():
             yield group, name, replace(alone, is_robust=True, fault=fault, num_faulty=num)
     one = replace(three, is_robust=True, num_faulty=1)
-    yield "1 of 4", "false merges from v10 on", replace(one, fault=Fault(lies_from=10))
+    late = replace(one, fault=Fault(lies_from=10))
+    yield "1 of 4", "false merges from v10 on", late
+    yield "1 of 4 for 450 s", "honest alone", replace(three, seconds=450)
+    yield "1 of 4 for 450 s", "false merges from v10 on", replace(late, seconds=450)
     flipped = replace(one, fault=FAULTS["sign flipped"], is_own_data=True)
     yield "1 of 4", "sign flipped, in a run on own data", flipped
     for name, fault in FAULTS.items():
