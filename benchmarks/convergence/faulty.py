@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from benchmarks.convergence.small_links_runs import MODELS
-from benchmarks.faults.faulty_member import FAULTS, Fault
+from benchmarks.harness.faulty_member import FAULTS, Fault
 from benchmarks.harness.reporting import RESULTS, read_json, table, write_json
 from benchmarks.harness.unsigned_run import made_up_spec
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm

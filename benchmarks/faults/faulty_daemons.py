@@ -3,7 +3,7 @@
 python -m benchmarks.faults.faulty_daemons "sign flipped" "false merge"     1 to 2 minutes for each
 
 A first peer and four nodes run on loopback, with the settings of a new run and a Llama of 0.18 M
-parameters. One node is a `benchmarks.faults.faulty_member`. It exits with 1 unless /api/status of
+parameters. One node is a `benchmarks.harness.faulty_member`. It exits with 1 unless /api/status of
 each honest node names exactly that one, and they go on to the same model.
 """
 
@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 from benchmarks.convergence.small_links_runs import MODELS
-from benchmarks.faults.faulty_member import FAULTS
+from benchmarks.harness.faulty_member import FAULTS
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import merged, running_swarm
 from p2pdiloco.recipes import with_defaults
@@ -28,7 +28,7 @@ MERGES_AFTERWARDS = 30
 async def measure(fault: str) -> dict[str, Any]:
     data, security = DataSpec(sequence_length=64), SecuritySpec(robust=True)
     spec = RunSpec(name="faulty", model=MODELS["0.18M"], data=data, security=security)
-    prefix = (sys.executable, "-m", "benchmarks.faults.faulty_member", fault)
+    prefix = (sys.executable, "-m", "benchmarks.harness.faulty_member", fault)
     async with running_swarm(with_defaults(spec)) as swarm:
         honest = [await swarm.join(f"h{m}") for m in (1, 2, 3)]
         faulty = await swarm.join("f1", Home(prefix=prefix))

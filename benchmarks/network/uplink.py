@@ -59,6 +59,9 @@ class _Source:
     async def state(self, fragment: int, version: int, digest: str) -> bytes:
         return BODY
 
+    async def audit_input(self, fragment: int, version: int, digest: str) -> None:
+        return None
+
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:

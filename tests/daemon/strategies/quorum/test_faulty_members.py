@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from drifting_trainer import NEW_RUN, distance, drifting_swarm, member
 
-from benchmarks.faults.faulty_member import FAULTS, Fault
+from benchmarks.harness.faulty_member import FAULTS, Fault
 from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol import actions, events

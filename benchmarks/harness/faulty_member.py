@@ -1,6 +1,6 @@
 """Makes a node faulty, by replacing methods of its shell. It follows the protocol otherwise.
 
-    python -m benchmarks.faults.faulty_member FAULT PYTHON -P -m p2pdiloco_daemon.cli.main join ...
+    python -m benchmarks.harness.faulty_member FAULT PYTHON -P -m p2pdiloco_daemon.cli.main join ...
 
 As a program it takes the place of the command that follows, as
 `p2pdiloco_daemon.demo.processes.Home.prefix` needs it.
