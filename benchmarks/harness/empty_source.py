@@ -19,6 +19,9 @@ class EmptySource:
     async def state(self, fragment: int, version: int, digest: str) -> Body | None:
         return None
 
+    async def audit_input(self, fragment: int, version: int, digest: str) -> None:
+        return None
+
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:
