@@ -67,7 +67,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(*_describe_rates(before, after, owned.spec), sep="\n")
     if end_tokens is not None:
         print(_describe_end(end_tokens, known))
-    owned.spread(order, log)
+    owned.spread(order)
     return 0
 
 

@@ -19,12 +19,12 @@ from p2pdiloco_daemon.cli.directories import bootstrap_directory
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.genesis import prepare_run, read_signed_spec, served_files
 from p2pdiloco_daemon.log import configure_logging
 from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.signals import add_supervisor_option
-from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
+from p2pdiloco_daemon.storage.files import logging_store_errors
 
 PORT = 8600
 """TCP port of the first peer: one fixed number to open or forward."""
@@ -95,7 +95,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def announced_address(text: str) -> str:
     """argparse type: turns HOST:PORT into a multiaddr. A name is resolved by whoever dials it."""
-    host, port = host_and_port(text)
+    host, port = host_and_port(text) if ":" in text else (text, 0)
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
@@ -120,7 +120,7 @@ def run(arguments: argparse.Namespace) -> int:
     if len(arguments.announce) > BOOTSTRAPS_MAX:
         raise UserError(f"an invite has room for {BOOTSTRAPS_MAX} addresses; --announce fewer")
     directory: Path = arguments.dir or bootstrap_directory(draft.name)
-    with lock_directory(directory):
+    with lock_after_commands(directory):
         started = read_signed_spec(directory)
         draft = with_defaults(draft, started.spec if started else None)
         if started:

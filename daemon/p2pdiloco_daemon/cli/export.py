@@ -127,6 +127,6 @@ def _require_model(node: Path, best: bool) -> None:
         )
     elif best:
         raise UserError(
-            f"the first peer in {node} has not scored a model; see its status page, or leave out "
-            "--best"
+            f"the first peer in {node} has not scored a model yet; its status page says why. "
+            "Leave out --best for the newest model"
         )

@@ -25,6 +25,6 @@ def run(arguments: argparse.Namespace) -> int:
         earlier = next((each for each in log.orders if isinstance(each.body, Finish)), None)
         order = earlier or owned.files.issue(log, owned.owner, Finish())
     print(f"the run {'was told to end before' if earlier else 'ends once the last work is merged'}")
-    owned.spread(order, log)
+    owned.spread(order)
     print("the first peer and each member say when they hold the final model, and how to export it")
     return 0

@@ -16,6 +16,8 @@ from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, InviteEntry, is_closed
 from p2pdiloco_daemon.status.figures import UNITS, JsonObject, plural
 
+UNCREDITED_SHARE = 0.01
+"""Rounding leaves less than this."""
 _PIPE_COLUMNS = 200
 
 
@@ -47,10 +49,12 @@ def listing_of(owned: OwnedRun) -> JsonObject:
         "run": {"name": owned.spec.name, "id": owned.files.signed.run_id},
         "members_only": owned.spec.security.members_only,
         "is_first_peer_running": is_current(known),
+        "has_first_peer_left": not known.is_running,
         "follows_merges": bool(known.versions),
         "written_at": known.written_at or None,
         "tokens_merged": known.tokens_merged,
         "is_finished": known.is_finished,
+        "has_finish": log.has_finish,
         "num_orders": len(log.orders),
         "members": [
             each.model_dump(exclude={"is_alive"}) | {"state": _member_state(each, known, log)}
@@ -88,7 +92,8 @@ def _invite_state(invite: InviteEntry, log: OrderLog) -> str:
 
 def _show(listing: JsonObject, now: float) -> None:
     members, invites = listing["members"], listing["invites"]
-    ended = "; finished" if listing["is_finished"] else ""
+    ended = "; told to finish" if listing["has_finish"] else ""
+    ended = "; finished" if listing["is_finished"] else ended
     merged = f", {listing['tokens_merged']:,} tokens merged" if listing["follows_merges"] else ""
     print(f"run {listing['run']['name']}: {plural(len(members), 'member')}{merged}{ended}")
     if members:
@@ -126,6 +131,11 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
         for m in listing["members"]
         if m["state"] == "faulty"
     ]
+    if any(m["contributions_refused"] for m in listing["members"]):
+        notes.append("refusals include contributions that came too late, which is no fault")
+    uncredited = listing["tokens_merged"] - sum(m["tokens_merged"] for m in listing["members"])
+    if listing["members"] and uncredited > UNCREDITED_SHARE * listing["tokens_merged"]:
+        notes.append(f"{uncredited:,} tokens are credited to nobody: their records are gone")
     if refused := listing["strangers_requests_refused"]:
         notes.append(f"the first peer has refused {plural(refused, 'request')} of strangers")
     if not listing["members_only"]:
@@ -133,7 +143,8 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     if not listing["is_first_peer_running"]:
         at = listing["written_at"]
         since = f"; this is what it knew {UNITS['ago'](max(1, now - at))}" if at else ""
-        notes.append(f"the first peer is not running{since}")
+        why = "is not running" if listing["has_first_peer_left"] else "was killed, or cannot write"
+        notes.append(f"the first peer {why}{since}")
     elif not listing["follows_merges"]:
         notes.append("the first peer does not follow the merges; a member's page lists who trains")
     return notes

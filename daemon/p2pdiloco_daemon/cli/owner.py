@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -73,9 +74,13 @@ class OwnedRun:
         if path is None or not Path(path).is_file():
             where = f" at {path}" if path else ""
             raise UserError(f"the owner's key is not found{where}; name its file with --key")
-        key = Identity.load_or_create(Path(path))
+        wrong = f"{path} is not the key that owns the run {self.spec.name}; `new` wrote that one"
+        try:
+            key = Identity.load_or_create(Path(path))
+        except UserError as error:
+            raise (error if error.__cause__ else UserError(wrong)) from None
         if key.public_key != self.files.signed.owner:
-            raise UserError(f"{path} is not the key that owns the run {self.spec.name}")
+            raise UserError(wrong)
         return key
 
     def members(self) -> MembersFile:
@@ -88,16 +93,15 @@ class OwnedRun:
                 "without [security] and [end]; export its model and start a new run from that"
             )
 
-    def spread(self, order: Order, log: OrderLog) -> None:
+    def spread(self, order: Order) -> None:
         """Sees the order to the members, and says how far it got."""
         print(f"order {order.number} of the run {self.spec.name} is signed", flush=True)
-        try:
-            lock = lock_directory(self.files.directory)
-        except DirectoryInUseError:
-            print(self._confirmation(len(log.orders)))
-        else:
-            with lock:
-                print(self._delivery(log))
+        with self.files.locked():
+            log = self.files.orders()
+            with suppress(DirectoryInUseError), lock_directory(self.files.directory):
+                print(self._delivery(log, order))
+                return
+        print(self._confirmation(len(log.orders)))
 
     def _confirmation(self, num_orders: int) -> str:
         deadline = time.monotonic() + CONFIRM_S
@@ -118,8 +122,9 @@ class OwnedRun:
             f"{num_told} of {plural(len(alive), 'live member')} confirmed it; others get it later"
         )
 
-    def _delivery(self, log: OrderLog) -> str:
+    def _delivery(self, log: OrderLog, order: Order) -> str:
         reached: list[str] = []
+        known = set(log.orders)
         if addresses := self.members().member_addresses:
             print("the first peer is not running; calling members ...", flush=True)
             # imported late: hivemind takes seconds
@@ -127,9 +132,16 @@ class OwnedRun:
 
             logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
             reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))
+        if unknown := set(log.orders) - known:  # the handshakes have brought them
+            self.files.keep(log)
+            raise UserError(
+                f"the members hold {plural(len(unknown), 'order')} that {self.files.directory} had "
+                f"lost, and that may override order {order.number}; they are restored now, so "
+                "give the command again"
+            )
         if reached:
             return f"it reached {plural(len(reached), 'member')}, and spreads from there"
-        return "no member has it yet: it goes out when `p2pdiloco bootstrap` runs again"
+        return "no member could be reached; it goes out when `p2pdiloco bootstrap` runs again"
 
 
 def is_current(members: MembersFile) -> bool:

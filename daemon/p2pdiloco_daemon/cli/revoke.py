@@ -59,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(line)
     if body.kept and not is_current(known):
         print("whoever joined by it while the first peer was down needs a new invite")
-    owned.spread(order, log)
+    owned.spread(order)
     return 0
 
 

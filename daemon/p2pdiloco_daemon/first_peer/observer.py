@@ -138,11 +138,15 @@ class Observer:
     async def _tell_of_end(self) -> None:
         """Speaks once the final model is scored, and again if an amendment has moved the end."""
         node, evaluator, options = self.shell.node, self._evaluator, self._peer.options
-        told_at_tokens = None
+        told_at_tokens = scoring_at_tokens = None
         while True:
             await asyncio.sleep(LOOK_S)
             tokens, is_scored = node.strategy.tokens_merged, evaluator.is_up_to_date
             is_over = self.shell.finished.is_set() and (is_scored or self.why_unscored)
+            if self.shell.finished.is_set() and not is_over and tokens != scoring_at_tokens:
+                scoring_at_tokens = tokens
+                with suppress(OSError):
+                    options.say("the run has ended; scoring the final model ...")
             if is_over and tokens != told_at_tokens:
                 await final_model_saved(self.shell)
                 told_at_tokens = tokens = node.strategy.tokens_merged

@@ -5,11 +5,14 @@ All calls block.
 """
 
 import fcntl
+import logging
+import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 from pydantic import BaseModel
 
@@ -19,13 +22,16 @@ from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import make_invite
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
-from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
+from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
 
 DEFAULT_INVITE = "default"
 """The name of the invite that `bootstrap` prints."""
 ID_CHARS = 8
 """People name a member by the end of its peer id, and an invite by the start of its key."""
+_LOCK = "owner.lock"
+
+logger = logging.getLogger(__name__)
 
 
 class InviteEntry(BaseModel, frozen=True):
@@ -72,16 +78,11 @@ class OwnerFiles:
             raise self._damaged(error) from error
         return log
 
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Excludes the other commands. Each holds the lock for one read and write."""
-        path = self._path("owner.lock")
-        with disk_access(path):
-            path.parent.mkdir(exist_ok=True)
-            file = path.open("ab")
-        with file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            yield
+    def locked(self) -> AbstractContextManager[None]:
+        """Excludes the other commands, for one read and write or for one delivery."""
+        with disk_access(folder := self.directory / FOLDER):
+            folder.mkdir(exist_ok=True)
+        return _flocked(folder / _LOCK)
 
     def issue(self, log: OrderLog, owner: Identity, body: Revocation | Amendment | Finish) -> Order:
         """Signs and saves an order. The caller has held the lock since it read `log`."""
@@ -89,8 +90,11 @@ class OwnerFiles:
             order = log.issue(body, time.time(), owner.sign)
         except PeerError as error:
             raise UserError(f"this order cannot be issued: {error}") from error
-        write_orders(self._path("issued.log"), log.orders)
+        self.keep(log)
         return order
+
+    def keep(self, log: OrderLog) -> None:
+        write_orders(self._path("issued.log"), log.orders)
 
     def remember_key(self, key_path: Path) -> None:
         with self.locked():
@@ -138,6 +142,26 @@ class OwnerFiles:
         )
 
 
+def lock_after_commands(directory: Path) -> BinaryIO:
+    """As `lock_directory`, but waits for a command that is standing in for the first peer."""
+    path = directory / FOLDER / _LOCK
+    with _flocked(path) if os.path.exists(path) else nullcontext():
+        return lock_directory(directory)
+
+
 def is_closed(orders: OrderLog, invite: str) -> bool:
     """Whether the invite admits no newcomers any more."""
     return orders.revocation_of("", invite) is not None
+
+
+@contextmanager
+def _flocked(path: Path) -> Iterator[None]:
+    with disk_access(path):
+        file = path.open("ab")
+    with file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            logger.warning("waiting for another of the owner's commands to end")
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield

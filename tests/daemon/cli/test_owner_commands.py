@@ -2,25 +2,28 @@
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.orders import Amendment, OrderLog
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import parse_invite, read_invite
 from p2pdiloco_daemon.cli.invite import addresses_to_invite_to, lifetime_s
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.first_peer import courier
 from p2pdiloco_daemon.first_peer.members_file import (
     MemberEntry,
     MembersFile,
     read_members,
     write_members,
 )
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.storage.files import lock_directory
 
 FIRST_PEER = Identity.generate().peer_id
 ADDRESS = f"/ip4/127.0.0.1/tcp/1/p2p/{FIRST_PEER}"
@@ -153,7 +156,7 @@ def test_the_default_invite_keeps_its_key_until_it_is_revoked(run: Run) -> None:
 def test_an_amendment_keeps_what_earlier_ones_have_changed(run: Run) -> None:
     said = run.say("amend", "--inner-lr", "1e-4")
     assert "from version 9 on" in said and "0.0001, was 0.003" in said
-    assert "no member has it yet" in said
+    assert "no member could be reached" in said
     run.say("amend", "--epochs", "2.5")
     assert run.files.orders().amendment == Amendment(1e-4, end_tokens=2500, from_version=9)
     assert "so it ends now" in run.say("amend", "--end-tokens", "100")
@@ -181,8 +184,37 @@ def test_orders_need_the_owners_key(run: Run, tmp_path: Path) -> None:
     Identity.load_or_create(tmp_path / "other.key")
     assert "name its file with --key" in run.say("finish", code=2)
     assert "not the key that owns" in run.say("finish", "--key", f"{tmp_path}/other.key", code=2)
+    (tmp_path / "text").write_text("name = 1")
+    assert "not the key that owns" in run.say("finish", "--key", f"{tmp_path}/text", code=2)
     assert not (tmp_path / "run.key").exists() and not run.files.orders().orders
     run.say("members"), run.say("finish", "--key", str(tmp_path / "stick.key"))
+
+
+def test_orders_that_only_the_members_hold_are_restored_and_named(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run.say("amend", "--outer-lr", "0.1"), run.say("amend", "--inner-lr", "0.2")
+    of_members = run.files.issued()
+    (run.files.directory / "first-peer" / "issued.log").unlink()
+    write_members(run.files.directory, MembersFile(member_addresses=(ADDRESS,)))
+
+    async def deliver(files: OwnerFiles, owner: Identity, log: OrderLog, _: object) -> list[str]:
+        for order in of_members:
+            log.add(order)
+        return ["member"]
+
+    monkeypatch.setattr(courier, "deliver_once", deliver)
+    assert "give the command again" in run.say("amend", "--outer-lr", "0.3", code=2)
+    assert "0.3, was 0.1" in run.say("amend", "--outer-lr", "0.3")
+    assert run.files.orders().amendment == Amendment(0.2, outer_learning_rate=0.3)
+
+
+def test_a_first_peer_waits_for_a_command_that_stands_in_for_it(run: Run) -> None:
+    with ThreadPoolExecutor(1) as thread:
+        with run.files.locked(), lock_directory(run.files.directory):
+            starting = thread.submit(lock_after_commands, run.files.directory)
+            assert not wait([starting], timeout=0.2).done
+        starting.result().close()
 
 
 def test_damaged_orders_are_never_overwritten(run: Run) -> None:
