@@ -207,7 +207,7 @@ class BootstrapProcess(Daemon):
         Identity.load_or_create(root / "run.key")
         directory.with_suffix(".log").unlink(missing_ok=True)
         where = ["--dir", str(directory), "--listen", listen_host(machine), "--port", str(port)]
-        arguments = ["bootstrap", str(described), *where, "--status-port", "0"]
+        arguments = ["bootstrap", str(described), *where, "--status-port", "0", "--no-evaluate"]
         super().__init__(directory, arguments, machine)
         self.invite = wait_until("the invite", self._read_invite)
         if spec not in _RUNS:

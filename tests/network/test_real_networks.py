@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 FIRST_PORT = 8600
 HOME_LINK = Rate(up=10, down=50)
 SLOW_LINK = Rate(up=5, down=5)
+SNAPSHOT_EVERY = 4
 BYTES_PER_VALUE = 8
 """Anchor and momentum: 6.6 MB in all, 11 s of the slow link, or 5 of a home's uplink."""
 STATE_SHARE_MAX = 3.0
@@ -201,6 +202,8 @@ def test_a_node_that_can_only_dial_and_one_in_town_take_part(swarm: Swarm) -> No
 def test_a_joiner_on_a_slow_link_reaches_the_head_and_fetches_little_more_than_the_state(
     swarm: Swarm,
 ) -> None:
+    for node in swarm.nodes.values():  # the first snapshot has no momentum, and is half the size
+        wait_until("a later snapshot", lambda n=node: min(newest(n).values()) > SNAPSHOT_EVERY)
     joiner = swarm.join(swarm.lab.behind_nat("slow", SLOW_LINK))
     wait_for_page(joiner, "all fragments", lambda s: s["state"] == "training")
     status = joiner.get()

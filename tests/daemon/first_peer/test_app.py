@@ -5,7 +5,7 @@ import asyncio
 import signal
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -144,8 +144,10 @@ def test_a_first_peer_whose_p2pd_does_not_stay_ends_with_the_reason(
 ) -> None:
     def kill_p2pd(welcome: str) -> None:
         key = f"-id={tmp_path / 'peer.key'}"
-        children = [child for child in psutil.Process().children(True) if child.name() == "p2pd"]
-        next(child for child in children if key in child.cmdline()).kill()
+        for child in psutil.Process().children(True):
+            with suppress(psutil.NoSuchProcess):  # earlier tests may have left zombies
+                if key in child.cmdline():
+                    child.kill()
 
     monkeypatch.setattr(network, "DEATHS_MAX", 1)
     with pytest.raises(NetworkError, match="times in a row"):
