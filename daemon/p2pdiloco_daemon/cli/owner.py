@@ -118,9 +118,8 @@ class OwnedRun:
             return "the first peer has not confirmed it yet; `p2pdiloco members` shows who has it"
         if not alive:
             return "the first peer has it, and passes it on"
-        return (
-            f"{num_told} of {plural(len(alive), 'live member')} confirmed it; others get it later"
-        )
+        later = "" if num_told == len(alive) else "; the others get it by gossip"
+        return f"{num_told} of {plural(len(alive), 'live member')} confirmed it{later}"
 
     def _delivery(self, log: OrderLog, order: Order) -> str:
         reached: list[str] = []
