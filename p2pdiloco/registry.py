@@ -51,9 +51,10 @@ TASKS: dict[str, TaskEntry] = {}
 TASKS["text"] = TaskEntry("tasks.text:TextTask", "text")
 TASKS["chat"] = TaskEntry("tasks.chat:ChatTask", "chat")
 TASKS["rl"] = TaskEntry("tasks.rl.task:RlTask", None)
+TASKS["script"] = TaskEntry("tasks.script:ScriptTask", None)
 
 DATA_TASKS = [name for name, entry in TASKS.items() if entry.data_format]
-"""The values of the spec's key `task`. The task rl is selected by its table instead."""
+"""The values of the spec's key `task`. The table rl and `model.module` select the others."""
 
 if TYPE_CHECKING:
     MergeRuleName = str

@@ -36,4 +36,4 @@ def payloads_of(spec: RunSpec) -> Payloads:
 def step_tokens_max(spec: RunSpec) -> int:
     """The most tokens that one inner step of an honest learner has."""
     rows = spec.rl.num_groups * spec.rl.group_size if spec.rl else spec.inner.batch_size
-    return rows * spec.data.sequence_length
+    return spec.limits.max_step_tokens or rows * spec.data.sequence_length

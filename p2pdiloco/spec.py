@@ -74,6 +74,9 @@ class ModelSpec(_Section):
     """The content of a transformers config.json, with its `model_type`."""
     checkpoint: str | None = None
     """A directory in Hugging Face format, or a name on the hub: the pretrained model."""
+    module: str | None = _added(None)
+    """In place of those, the first weights of a model that each member builds and trains in a
+    script of its own; `p2pdiloco.new_run` writes the file (docs/attach.md)."""
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Self:
@@ -357,6 +360,9 @@ class LimitsSpec(_Section):
     max_contributors: int = Field(default=64, ge=1, le=64)
     """Contributions that one merge admits; they are listed in its record, whose size is bounded.
     With sync.adaptive, more members than this are merged in two stages."""
+    max_step_tokens: int | None = _added(None, ge=1, le=1 << 24)
+    """The tokens that count of one step of an attached script, and so the most weight that a
+    member can claim. Left out, it is inner.batch_size times data.sequence_length."""
 
 
 class SecuritySpec(_Section):
@@ -389,6 +395,8 @@ class TensorLayout(_Section):
     name: str = Field(min_length=1, max_length=256)
     shape: tuple[Annotated[int, Field(ge=1)], ...] = Field(max_length=8)
     is_embedding: bool = False
+    is_buffer: bool = _added(False)
+    """It has no gradient, and is averaged as it is."""
 
 
 class RunFile(_Section):
@@ -427,7 +435,8 @@ class Manifest(_Section):
 
     task: registry.TaskName
     files: tuple[RunFile, ...]
-    footprint: Footprint
+    footprint: Footprint | None
+    """None where the learners are the members' scripts."""
     hub: HubSource | None = None
     versions: dict[str, str]
     """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
@@ -447,6 +456,10 @@ class GenesisSpec(_Section):
     """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
     epoch_tokens: int | None = _added(None, ge=1)
     """The tokens that learners count in one pass over the training data, where that is known."""
+
+    @property
+    def has_buffers(self) -> bool:
+        return any(tensor.is_buffer for tensor in self.tensors)
 
     @model_validator(mode="after")
     def _counts_agree(self) -> Self:
@@ -495,6 +508,11 @@ class RunSpec(_Section):
             raise ValueError(
                 f"security.robust needs a synchronizer, which {self.sync.strategy} does not have; "
                 "leave out the key"
+            )
+        if self.genesis and self.genesis.has_buffers and self.sync.gossips:
+            raise ValueError(
+                f"sync.strategy {self.sync.strategy} cannot merge buffers, such as the statistics "
+                "of batch normalization; choose quorum"
             )
         if self.adapter and self.model.checkpoint is None:
             raise ValueError("an adapter needs model.checkpoint, the pretrained model to adapt")
@@ -547,6 +565,10 @@ class RunSpec(_Section):
         return self.genesis.manifest if self.genesis else None
 
     @property
+    def footprint(self) -> Footprint | None:
+        return self.manifest.footprint if self.manifest else None
+
+    @property
     def needs_manifest(self) -> bool:
         """Whether the draft asks for more than what every node of protocol 1 has by itself."""
         built_in = DataSpec(sequence_length=self.data.sequence_length)
@@ -557,11 +579,13 @@ class RunSpec(_Section):
         """What the run learns."""
         if self.rl:
             return "rl"
+        if self.model.module:
+            return "script"
         return self.manifest.task if self.manifest else self.task or "text"
 
     @property
     def data_format(self) -> registry.DataFormat | None:
-        """How the task's data is tokenized. None in rl, which reads no data."""
+        """How the task's data is tokenized. None where a node reads no data."""
         return registry.TASKS[self.task_name].data_format
 
     @property

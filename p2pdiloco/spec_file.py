@@ -23,6 +23,7 @@ SPEC_NESTING_MAX = 32
 
 _PATH_KEYS = (
     "model.checkpoint",
+    "model.module",
     "data.paths",
     "data.dataset",
     "data.tokenizer",

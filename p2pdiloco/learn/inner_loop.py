@@ -1,11 +1,11 @@
-"""A learner of text or chats: inner steps on its own stream, in micro-batches that fit.
+"""Inner steps on a learner's own stream, in micro-batches that fit; and those of text or chats.
 
 Shapes: B sequences, S tokens, V vocabulary.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Protocol
+from typing import Generic, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -24,6 +24,10 @@ BF16_MIN_PARAMETERS = 5_000_000
 """Below this many parameters bf16 autocast won nothing on any machine tried."""
 
 
+E = TypeVar("E")
+"""One example of a batch."""
+
+
 class Stream(Protocol):
     """Where batches come from; `text.TextStream` and `data.stream.ShardStream` are two."""
 
@@ -33,8 +37,8 @@ class Stream(Protocol):
         """Examples, or int64 [B, S + 1] in which every token is a target."""
 
 
-class InnerLoop(LocalModel):
-    """It never waits and knows no network. Without a `fit` it starts with whole batches."""
+class MicroBatchLoop(LocalModel, Generic[E]):
+    """It never waits and knows no network. A subclass supplies the examples and their loss."""
 
     model: PreTrainedModel
     fit: Fit
@@ -42,45 +46,42 @@ class InnerLoop(LocalModel):
     def __init__(
         self,
         model: torch.nn.Module,
-        stream: Stream,
         spec: InnerSpec,
         fragments: Sequence[Fragment],
-        device: torch.device | str = "cpu",
-        *,
-        bf16: bool = False,
-        fit: Fit | None = None,
+        device: torch.device | str,
+        fit: Fit,
     ) -> None:
         super().__init__(model, spec, fragments, device)
-        self._stream = stream
-        self._adopt(fit or Fit("bf16" if bf16 else "float32", spec.batch_size))
+        self._adopt(fit)
 
-    @property
-    def cursor(self) -> int:
-        """The position in the stream."""
-        return self._stream.cursor
+    def _next_examples(self, batch_size: int) -> Sequence[E]:
+        """The next batch, in the order in which it is cut into micro-batches."""
+        raise NotImplementedError
 
-    @cursor.setter
-    def cursor(self, value: int) -> None:
-        self._stream.cursor = value
+    def _loss(self, examples: Sequence[E]) -> torch.Tensor:
+        """The mean over their targets."""
+        raise NotImplementedError
+
+    def _num_targets(self, examples: Sequence[E]) -> int:
+        raise NotImplementedError
 
     def step(self) -> StepResult:
         """One inner step; a step with a gradient that is not finite is skipped, not counted."""
-        examples = _as_examples(self._stream.next_batch(self._spec.batch_size))
+        examples = self._next_examples(self._spec.batch_size)
         self._begin_step()
         while (loss := self._accumulate(examples)) is None:
             self._shrink()
-        return StepResult(loss, self._end_step(_num_targets(examples)))
+        return StepResult(loss, self._end_step(self._num_targets(examples)))
 
-    def _accumulate(self, examples: Sequence[Example]) -> float | None:
+    def _accumulate(self, examples: Sequence[E]) -> float | None:
         """The batch's loss and its gradient; None if memory ran out. Each micro-batch is weighted
         by its target tokens, so the gradient does not depend on how the batch is split."""
-        by_length = sorted(examples, key=lambda example: -len(example.tokens))  # least padding
-        size, num_targets, total = self.fit.micro_batch_size, _num_targets(examples), 0.0
+        size, num_targets, total = self.fit.micro_batch_size, self._num_targets(examples), 0.0
         try:
-            for first in range(0, len(by_length), size):
-                part = by_length[first : first + size]
+            for first in range(0, len(examples), size):
+                part = examples[first : first + size]
                 with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocasts):
-                    loss = target_loss(self.model, part) * (_num_targets(part) / num_targets)
+                    loss = self._loss(part) * (self._num_targets(part) / num_targets)
                 loss.backward()  # type: ignore[no-untyped-call]
                 total += loss.item()
         except (MemoryError, RuntimeError) as error:
@@ -112,6 +113,44 @@ class InnerLoop(LocalModel):
             self.fit = replace(fit, gradient_checkpointing=False)
 
 
+class InnerLoop(MicroBatchLoop[Example]):
+    """The loop of text and chats. Without a `fit` it starts with whole batches."""
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        stream: Stream,
+        spec: InnerSpec,
+        fragments: Sequence[Fragment],
+        device: torch.device | str = "cpu",
+        *,
+        bf16: bool = False,
+        fit: Fit | None = None,
+    ) -> None:
+        fit = fit or Fit("bf16" if bf16 else "float32", spec.batch_size)
+        super().__init__(model, spec, fragments, device, fit)
+        self._stream = stream
+
+    @property
+    def cursor(self) -> int:
+        """The position in the stream."""
+        return self._stream.cursor
+
+    @cursor.setter
+    def cursor(self, value: int) -> None:
+        self._stream.cursor = value
+
+    def _next_examples(self, batch_size: int) -> Sequence[Example]:
+        examples = _as_examples(self._stream.next_batch(batch_size))
+        return sorted(examples, key=lambda example: -len(example.tokens))  # least padding
+
+    def _loss(self, examples: Sequence[Example]) -> torch.Tensor:
+        return target_loss(self.model, examples)
+
+    def _num_targets(self, examples: Sequence[Example]) -> int:
+        return sum(example.num_targets for example in examples)
+
+
 def is_out_of_memory(error: Exception) -> bool:
     """Only CUDA has an error type for it; the CPU's and Apple's allocators say it in words."""
     words = ("can't allocate memory", "out of memory", "std::bad_alloc")
@@ -123,10 +162,6 @@ def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[E
     if isinstance(batch, np.ndarray):
         return [Example(row, np.ones(len(row), np.bool_)) for row in batch]
     return batch
-
-
-def _num_targets(examples: Sequence[Example]) -> int:
-    return sum(example.num_targets for example in examples)
 
 
 def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor:

@@ -6,21 +6,21 @@ or the run's. Decoupled DiLoCo (arXiv 2604.21428) leaves both open.
 
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer
+from p2pdiloco.learn.local_fragments import LocalFragments
 from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import InnerSpec
 
 COSINE_FLOOR = 0.1
@@ -35,8 +35,8 @@ class StepResult:
     tokens: int
 
 
-class LocalModel:
-    """`steps[p]` and `tokens[p]` count since fragment p was last received."""
+class LocalModel(LocalFragments):
+    """Its fragments hold the trained parameters, and the buffers that the run lists."""
 
     cursor: int = 0
     """The position in the subclass's data stream, which is saved in the checkpoint."""
@@ -52,9 +52,6 @@ class LocalModel:
     ) -> None:
         self.model = model.to(device)
         self.num_steps = 0
-        self.steps = [0] * len(fragments)
-        self.tokens = [0] * len(fragments)
-        self.fragments = tuple(fragments)
         self.learning_rate = 0.0
         """AdamW's rate in the last step."""
         self._spec = spec
@@ -62,7 +59,11 @@ class LocalModel:
         self._steps_behind = 0
         """By how many steps the schedule is ahead of `num_steps`."""
         self._parameters = trained_parameters(model)
-        _check_plan(self.fragments, self._parameters)
+        merged = {slot.name for each in fragments for slot in each.slots if slot.is_buffer}
+        buffers = {name: each for name, each in model.named_buffers() if name in merged}
+        state = {**self._parameters, **buffers}
+        _check_plan(fragments, state)
+        super().__init__(FragmentTensors(state, fragments))
         self._optimizer = InnerOptimizer(model, spec, self._device)
 
     def step(self) -> StepResult:
@@ -92,50 +93,8 @@ class LocalModel:
             return 0
         self._optimizer.step(self.learning_rate)
         self._optimizer.zero_grad()  # leaves their memory to snapshots
-        self._count(num_tokens)
+        self.count_step(num_tokens)
         return num_tokens
-
-    def _count(self, num_tokens: int) -> None:
-        for p in range(len(self.fragments)):
-            self.steps[p] += 1
-            self.tokens[p] += num_tokens
-
-    def read_fragment(self, p: int, out: Vector) -> None:
-        """Copies fragment p into `out`, f32 [n]."""
-        for parameter, view in self._views(p, out):
-            view.copy_(parameter)
-
-    def overwrite_fragment(self, p: int, values: Vector) -> None:
-        """Sets fragment p to `values`, f32 [n], and its counters to zero."""
-        for parameter, view in self._views(p, values):
-            parameter.copy_(view)
-        self.steps[p] = self.tokens[p] = 0
-
-    def rebase_fragment(self, p: int, base: Vector, share: float, steps: int, tokens: int) -> None:
-        """Sets fragment p to `base`, f32 [n], plus `share` times itself, and sets its counters."""
-        for parameter, view in self._views(p, base):
-            if share:
-                parameter.mul_(share).add_(view.to(parameter.device))
-            else:
-                parameter.copy_(view)  # zero times NaN would stay NaN
-        self.steps[p], self.tokens[p] = steps, tokens
-
-    def add_to_fragment(self, p: int, values: Vector) -> None:
-        """Adds `values`, f32 [n], to fragment p; its counters go on."""
-        for parameter, view in self._views(p, values):
-            parameter.add_(view.to(parameter.device))
-
-    def _views(self, p: int, values: Vector) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Pairs each detached parameter of fragment p with its view of `values`."""
-        fragment = self.fragments[p]
-        if values.shape != (fragment.size,) or values.dtype != np.float32:
-            raise ValueError(
-                f"fragment {fragment.index} is float32 [{fragment.size}], got {values.dtype}"
-                f" {list(values.shape)}"
-            )
-        flat = torch.from_numpy(values)
-        for slot in fragment.slots:
-            yield self._parameters[slot.name].detach(), flat[slot.span].view(slot.shape)
 
     def save(self, path: Path) -> None:
         """Atomically writes the moments, the step count and the cursor, but not the weights."""
@@ -176,7 +135,7 @@ def learning_rate_at(spec: InnerSpec, step: int) -> float:
     return spec.learning_rate * warmup * (COSINE_FLOOR + (1 - COSINE_FLOOR) * cosine)
 
 
-def _check_plan(fragments: tuple[Fragment, ...], parameters: dict[str, torch.nn.Parameter]) -> None:
+def _check_plan(fragments: Sequence[Fragment], parameters: dict[str, torch.Tensor]) -> None:
     planned = {slot.name: slot.shape for fragment in fragments for slot in fragment.slots}
     actual = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
     if planned != actual:

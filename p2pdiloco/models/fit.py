@@ -97,9 +97,8 @@ def learner_bytes(spec: RunSpec, fit: Fit) -> int:
     manifest, which says how large they are."""
     assert spec.genesis, "a draft has no size yet"
     trained = spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER
-    if spec.manifest is None:
+    if (footprint := spec.footprint) is None:
         return trained
-    footprint = spec.manifest.footprint
     return trained + _frozen_bytes(footprint, fit.precision) + _activation_bytes(footprint, fit)
 
 
@@ -109,10 +108,10 @@ def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
 
 
 def _useful_size(spec: RunSpec, device: Device) -> int:
-    if device.cpu_threads is None or spec.manifest is None:
+    if device.cpu_threads is None or spec.footprint is None:
         return spec.inner.batch_size
     num_tokens = device.cpu_threads * CPU_MICRO_BATCH_TOKENS
-    return max(1, num_tokens // spec.manifest.footprint.example_tokens_max)
+    return max(1, num_tokens // spec.footprint.example_tokens_max)
 
 
 def _frozen_bytes(footprint: Footprint, precision: Precision) -> int:

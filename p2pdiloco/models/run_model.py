@@ -93,7 +93,8 @@ def set_weights(model: PreTrainedModel, spec: RunSpec, anchors: Sequence[Vector]
     """Sets the trained tensors from one float32 vector per fragment."""
     for fragment, anchor in zip(fragments_of(spec), anchors, strict=True):
         for slot in fragment.slots:
-            model.get_parameter(slot.name).copy_(torch.tensor(anchor[slot.span]).view(slot.shape))
+            find = model.get_buffer if slot.is_buffer else model.get_parameter
+            find(slot.name).copy_(torch.tensor(anchor[slot.span]).view(slot.shape))
 
 
 def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:

@@ -5,6 +5,8 @@ tensor; tensors are sorted by size, descending, and each goes into the currently
 keeps the largest bin within 4/3 of the optimum (the classic bound of
 longest-processing-time-first). Ours differs in one point: the embedding tensors form fragment 0,
 because the paper merges the embedding component by plain mean and the rest by RDA (see rda.py).
+Buffers, such as the statistics of batch normalization, form the last fragment: they have no
+gradient, so they are averaged exactly, without compression or outer optimizer.
 
 Every node computes the plan itself from names and shapes, so it depends on nothing else: ties go by
 name, and inside a fragment tensors stand in order of their names. A fragment's value is one flat
@@ -30,6 +32,7 @@ class TensorSlot:
     """The index of its first element in the fragment vector."""
     is_embedding: bool
     """Whether it has a row per token or position."""
+    is_buffer: bool = False
 
     @property
     def size(self) -> int:
@@ -54,16 +57,25 @@ class Fragment:
         """Number of elements of the flat vector."""
         return sum(slot.size for slot in self.slots)
 
+    @property
+    def holds_buffers(self) -> bool:
+        return self.slots[0].is_buffer
+
 
 def plan_fragments(
-    shapes: Mapping[str, tuple[int, ...]], num_fragments: int, embeddings: Collection[str]
+    shapes: Mapping[str, tuple[int, ...]],
+    num_fragments: int,
+    embeddings: Collection[str],
+    buffers: Collection[str] = (),
 ) -> tuple[Fragment, ...]:
     """Cut a model into `num_fragments` fragments; the same on every node.
 
     With one fragment everything is in it. With more, fragment 0 holds the `embeddings` and the
     others share the rest; a model without embeddings shares all its tensors over all fragments.
-    UserError if some fragment would stay empty.
+    The `buffers` have the last fragment to themselves. UserError if one would stay empty.
     """
+    if buffers:
+        return _plan_with_buffers(shapes, num_fragments, embeddings, buffers)
     assert set(embeddings) <= set(shapes), f"not tensors: {set(embeddings) - set(shapes)}"
     rest = [name for name in shapes if name not in embeddings]
     own_fragment = [sorted(embeddings)] if embeddings and num_fragments > 1 else []
@@ -88,7 +100,8 @@ def fragments_of(spec: RunSpec) -> tuple[Fragment, ...]:
     tensors = spec.genesis.tensors
     shapes = {tensor.name: tensor.shape for tensor in tensors}
     embeddings = [tensor.name for tensor in tensors if tensor.is_embedding]
-    return plan_fragments(shapes, spec.sync.num_fragments, embeddings)
+    buffers = {tensor.name for tensor in tensors if tensor.is_buffer}
+    return plan_fragments(shapes, spec.sync.num_fragments, embeddings, buffers)
 
 
 def lay_out(index: int, slots: Iterable[TensorSlot]) -> Fragment:
@@ -97,6 +110,25 @@ def lay_out(index: int, slots: Iterable[TensorSlot]) -> Fragment:
     for slot in slots:
         placed.append(replace(slot, offset=placed[-1].span.stop if placed else 0))
     return Fragment(index, tuple(placed))
+
+
+def _plan_with_buffers(
+    shapes: Mapping[str, tuple[int, ...]],
+    num_fragments: int,
+    embeddings: Collection[str],
+    buffers: Collection[str],
+) -> tuple[Fragment, ...]:
+    trained = {name: shape for name, shape in shapes.items() if name not in buffers}
+    largest = 1 + bool(embeddings) + len(trained) - len(embeddings)
+    if not 2 <= num_fragments <= largest:
+        raise UserError(
+            f"This model cannot be cut into {num_fragments} fragments: its buffers, such as "
+            f"{min(buffers)}, take one for themselves. "
+            f"Set sync.num_fragments to a number from 2 to {largest}."
+        )
+    slots = [TensorSlot(name, tuple(shapes[name]), 0, False, True) for name in sorted(buffers)]
+    last = num_fragments - 1
+    return (*plan_fragments(trained, last, embeddings), lay_out(last, slots))
 
 
 def _balance(

@@ -18,7 +18,7 @@ CLIP_TARGETS = (0.999, 0.99, 0.9, 0.5)
 """Shares of the limit that are tried in turn, because quantizing can lengthen a vector."""
 RMS_MAX = 0.39
 """Replicas accept a merge with this root mean square whatever their anchor, so no merge is longer.
-Honest ones stay far below it."""
+Honest ones stay far below it, except those of buffers, which have the scale of the data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,8 @@ def robust_merge(
     ]
     payload = merge_payload(bounded, [b.weight for b in bounds], fragment, rule, wire, density)
     discounted = sum(max(0, c.tokens - b.tokens) for c, b in zip(counters, bounds, strict=True))
-    limit = min(norm_limit or math.inf, RMS_MAX * math.sqrt(fragment.size))
+    rms_max = math.inf if fragment.holds_buffers else RMS_MAX
+    limit = min(norm_limit or math.inf, rms_max * math.sqrt(fragment.size))
     return RobustMerge(*_clip(payload, fragment.size, wire, density, limit), discounted)
 
 

@@ -14,7 +14,7 @@ from p2pdiloco_daemon.memory import free_memory_bytes
 def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
     """Returns how this learner computes, and why. Each earlier OOM kill makes it use less."""
     assert spec.genesis
-    frozen = spec.manifest.footprint.num_frozen_parameters if spec.manifest else 0
+    frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
     on_cpu = torch.device(start.device).type == "cpu"
     clock = time.process_time if on_cpu else time.perf_counter  # other programs must not decide
     device = Device(

@@ -135,7 +135,7 @@ class NodeStorage:
         """Encodes anchor - local; returns the number of bytes. Replaces an older contribution.
         A sparse one includes the error buffer, and has the spec's density by default."""
         p, base = round_id.fragment, round_id.version - 1
-        if self.replica.is_sparse:
+        if self.replica.wire_of(p) == "sparse":
             payload = await self._offer_sparse(round_id, local, tokens, density)
         else:
             payload = await self.compute(self.replica.encode_outer_gradient, p, base, local)

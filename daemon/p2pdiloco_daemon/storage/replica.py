@@ -53,6 +53,9 @@ can exceed. The margin covers the quantization error."""
 ANCHOR_RMS_MIN = 0.01
 """For that limit an anchor counts as having at least this RMS, since biases start at zero."""
 
+BUFFER_NORM_MAX = 1e18
+"""Buffers have the scale of the data, which no anchor predicts. Squares must fit float32."""
+
 NO_MOMENTUM: Vector = np.empty(0, np.float32)
 
 _MAGIC = b"PDS1"
@@ -119,7 +122,8 @@ class Replica:
         is_robust: bool = False,
     ) -> None:
         """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
-        outer gradient, which is normal for rollouts with equal rewards and a fault elsewhere."""
+        outer gradient, which is normal for rollouts with equal rewards and for a script's unused
+        layers, and a fault elsewhere."""
         assert stores_momentum or outer_momentum == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
@@ -153,13 +157,20 @@ class Replica:
             )
         self._states[state.fragment] = state
 
+    def wire_of(self, fragment: int) -> WireFormat:
+        """Buffers travel exactly and merge by plain mean, so a variance stays positive."""
+        return "float32" if self.fragments[fragment].holds_buffers else self.wire
+
+    def _rule_of(self, fragment: int) -> MergeRule:
+        return "mean" if self.fragments[fragment].holds_buffers else self._merge_rule
+
     def state_bytes(self, fragment: int) -> int:
         """Returns the length of the fragment's packed state."""
         return packed_state_bytes(self.fragments[fragment].size, self.stores_momentum)
 
     def payload_bytes_max(self, fragment: int) -> int:
         """Returns the size limit for downloading a contribution or merge of the fragment."""
-        return max_encoded_bytes(self.fragments[fragment].size, self.wire)
+        return max_encoded_bytes(self.fragments[fragment].size, self.wire_of(fragment))
 
     def encode_outer_gradient(self, fragment: int, base_version: int, local: Vector) -> bytes:
         """Returns anchor - local, clipped and encoded; `local` started from `base_version`.
@@ -169,11 +180,11 @@ class Replica:
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
         length = norm_of_parts(differences(base.anchor, local))
-        if length == 0 and not self._allows_zero:
+        if length == 0 and not self._may_be_zero(fragment):
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         factor = self._clip_factor(length, base)
         clipped = (delta * factor for delta in differences(base.anchor, local))
-        return encode_parts(clipped, local.size, self.wire, self._density)
+        return encode_parts(clipped, local.size, self.wire_of(fragment), self._density)
 
     def encode_with_error(
         self,
@@ -200,7 +211,7 @@ class Replica:
 
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
         """Opens a peer's outer gradient; PayloadError if it is too large or a disallowed zero."""
-        delta = EncodedVector(payload, self.fragments[fragment].size, self.wire)
+        delta = EncodedVector(payload, self.fragments[fragment].size, self.wire_of(fragment))
         self._check_contributed_norm(fragment, norm_of_parts(delta.sent_values()))
         return delta
 
@@ -213,15 +224,18 @@ class Replica:
         self._check_contributed_norm(fragment, norm(delta))
 
     def _check_contributed_norm(self, fragment: int, length: float) -> None:
-        if length == 0 and not self._allows_zero:
+        if length == 0 and not self._may_be_zero(fragment):
             raise PayloadError(f"an outer gradient of fragment {fragment} that is zero")
         self._check_norm(length, self._newest(fragment))
+
+    def _may_be_zero(self, fragment: int) -> bool:
+        return self._allows_zero or self.fragments[fragment].holds_buffers
 
     def merge(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float | None = None
     ) -> bytes:
         """Merges (outer gradient, weight) pairs and encodes the result once for all replicas."""
-        if self._merge_rule == "senders":  # it can be sqrt(n) times as long as its longest part
+        if self._rule_of(fragment) == "senders":  # up to sqrt(n) times as long as its longest part
             return self.aggregate(fragment, parts, density)
         return self._merged(fragment, parts, self._merge_density(density, len(parts)))
 
@@ -230,12 +244,12 @@ class Replica:
     ) -> bytes:
         """Like `merge`, but always clipped, so that the result passes as a contribution."""
         size, density = self.fragments[fragment].size, self._merge_density(density, len(parts))
-        payload = self._merged(fragment, parts, density)
-        merged = EncodedVector(payload, size, self.wire)
+        payload, wire = self._merged(fragment, parts, density), self.wire_of(fragment)
+        merged = EncodedVector(payload, size, wire)
         factor = self._clip_factor(norm_of_parts(merged.sent_values()), self._newest(fragment))
         if factor == 1:
             return payload
-        return encode_parts((p * factor for p in merged.pieces()), size, self.wire, density)
+        return encode_parts((p * factor for p in merged.pieces()), size, wire, density)
 
     def merge_robustly(
         self,
@@ -248,8 +262,8 @@ class Replica:
         """Like `merge`, but bounds the parts and keeps `norm_limit`, unless that is 0. It reads no
         state, so that an audit can repeat it later."""
         layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
-        rule = self._merge_rule
-        return robust_merge(deltas, parts, layout, rule, self.wire, density, norm_limit)
+        rule, wire = self._rule_of(fragment), self.wire_of(fragment)
+        return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit)
 
     def aggregate_robustly(
         self,
@@ -266,14 +280,15 @@ class Replica:
         """Says how the merge is false, if it is; see `flaw_of_merge`."""
         layout, density = self.fragments[record.fragment], record.density or None
         cut_to = self._merge_density(density, len(inputs))
-        return flaw_of_merge(record, payload, inputs, layout, self._merge_rule, self.wire, cut_to)
+        rule, wire = self._rule_of(record.fragment), self.wire_of(record.fragment)
+        return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to)
 
     def _merged(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float
     ) -> bytes:
         deltas, weights = [delta for delta, _ in parts], [weight for _, weight in parts]
-        layout = self.fragments[fragment]
-        return merge_payload(deltas, weights, layout, self._merge_rule, self.wire, density)
+        layout, rule = self.fragments[fragment], self._rule_of(fragment)
+        return merge_payload(deltas, weights, layout, rule, self.wire_of(fragment), density)
 
     def _merge_density(self, wanted: float | None, num_parts: int) -> float:
         return _clamped(wanted or merge_density(self._density, num_parts))
@@ -314,17 +329,18 @@ class Replica:
         declared_norm: float | None = None,
     ) -> FragmentState:
         fragment, version = base.fragment, base.version + 1
-        delta = EncodedVector(payload, base.anchor.size, self.wire)
+        delta = EncodedVector(payload, base.anchor.size, self.wire_of(fragment))
         length = norm_of_parts(delta.sent_values())
         self._check_norm(length / 2, base)  # quantizing twice may lengthen it
         if declared_norm is not None and not is_declared_norm(length, declared_norm):
             raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
-        rate = self._outer_learning_rate if rate is None else rate
+        holds_buffers = self.fragments[fragment].holds_buffers
+        rate = 1.0 if holds_buffers else self._outer_learning_rate if rate is None else rate
         if not self.stores_momentum:
             parts = descended(base.anchor, delta, np.float32(rate))
             anchor = self.scratch.collect(parts, base.anchor.size)
             return make_state(fragment, version, anchor, NO_MOMENTUM)
-        step = self._outer_step(period_steps, rate)
+        step = OuterStep.usual(rate, 0.0) if holds_buffers else self._outer_step(period_steps, rate)
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
         inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
@@ -383,6 +399,8 @@ class Replica:
     def _norm_limit(self, base: FragmentState, length: float) -> float:
         """Returns the limit. For a sparse payload its floor will do if that admits `length`: a pass
         over the anchor would cost several times the rest of the check."""
+        if self.fragments[base.fragment].holds_buffers:
+            return BUFFER_NORM_MAX
         floor = self._norm_ratio_max * (ANCHOR_RMS_MIN * math.sqrt(base.anchor.size))
         if self.is_sparse and length <= floor:
             return floor
@@ -407,7 +425,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         wire=spec.sync.wire,
         merge_rule=spec.sync.merge,
         paced_inner_steps=spec.sync.inner_steps if spec.sync.slack_steps else None,
-        allows_zero=spec.rl is not None,
+        allows_zero=spec.task_name in ("rl", "script"),
         stores_momentum=spec.stores_momentum,
         density=spec.sync.density,
         error_decay=spec.sync.error_decay,

@@ -33,9 +33,11 @@ class StrategyHandlers(ABC):
             return
         if action.progress is not None:
             learner.follow(action.progress)
-        if (lookahead := self._storage.lookahead(p)) or action.keep:
+        # A kept difference could make a variance negative.
+        keep = 0.0 if self._storage.replica.fragments[p].holds_buffers else action.keep
+        if (lookahead := self._storage.lookahead(p)) or keep:
             start = learners.Weights(state.anchor, lookahead)
-            learner.rebase(p, state.version, start, action.keep, offered)
+            learner.rebase(p, state.version, start, keep, offered)
         else:
             learner.install(p, state.version, state.anchor)
 

@@ -59,13 +59,13 @@ class RlLoop(LocalModel):
             self._update_reference()
         self._begin_step()
         if not part.chosen:
-            self._count(part.num_tokens)
+            self.count_step(part.num_tokens)
             self.shares.record_step(part, None)
             return StepResult(0.0, part.num_tokens)
         gradient = self._accumulate(part, totals_of(part.chosen, self._num_tokens_max))
         num_tokens = self._end_step(part.num_tokens)
         if not num_tokens:
-            self._count(0)
+            self.count_step(0)
         self.shares.record_step(part, gradient if num_tokens else None)
         return StepResult(gradient.loss, num_tokens)
 

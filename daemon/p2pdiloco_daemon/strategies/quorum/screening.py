@@ -20,9 +20,11 @@ class Screener:
         self._is_busy = False
 
     def start(self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]) -> None:
-        """Returns at once. It abstains in rl, where an honest step may have no gradient."""
-        rolls_out = self._shell.node.state.config.rolls_out
-        if self._is_busy or rolls_out or len(action.parts) <= OTHERS_MIN:
+        """Returns at once. It abstains in rl, where an honest step may have no gradient, and for
+        buffers, whose change follows the data and not the steps."""
+        fragment = self._shell.storage.replica.fragments[action.round.fragment]
+        abstains = self._shell.node.state.config.rolls_out or fragment.holds_buffers
+        if self._is_busy or abstains or len(action.parts) <= OTHERS_MIN:
             return
         self._is_busy = True
         self._shell.start(self._screen(action.parts, deltas), f"screen {action.round}")

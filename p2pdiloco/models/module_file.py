@@ -1,0 +1,124 @@
+"""What a run knows of a model that its members build in their own scripts.
+
+The owner's file (`model.module` in the spec) is safetensors, with a `ModuleLayout` as metadata. The
+run carries that layout and the small fixed tensors. Of a large fixed tensor, such as a pretrained
+base, it has only the digest.
+"""
+
+import hashlib
+from pathlib import Path
+
+import torch
+from pydantic import BaseModel, ValidationError
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models.fragment_tensors import whole
+from p2pdiloco.models.module_state import ModuleState, Role, unwrapped
+
+LAYOUT_FILE = "module.json"
+FIXED_FILE = "fixed.safetensors"
+
+CARRIED_BYTES_MAX = 64 << 20
+"""The fixed tensors that a run carries, smallest first: two minutes at 5 Mbit/s."""
+
+_METADATA_KEY = "p2pdiloco"
+
+
+class ModuleTensor(BaseModel, frozen=True):
+    shape: tuple[int, ...]
+    role: Role
+    is_embedding: bool = False
+    digest: str | None = None
+    """Set for a fixed tensor whose values the run does not carry."""
+
+
+class ModuleLayout(BaseModel, frozen=True):
+    class_name: str
+    tensors: dict[str, ModuleTensor]
+    aliases: dict[str, str]
+    """The other names of tied tensors."""
+    config: str | None = None
+    """The config.json of a transformers model."""
+
+    def names(self, *roles: Role) -> list[str]:
+        return [name for name, tensor in self.tensors.items() if tensor.role in roles]
+
+
+def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:
+    """The layout, and CPU copies of the values for its file. If sharded, all ranks call it."""
+    state, module = ModuleState(model), unwrapped(model)
+    roles = {name: state.role(name) for name in state}
+    if "trained" not in roles.values():
+        raise UserError("the model has no parameter that requires a gradient")
+    too_large, tensors, values = _too_large(state, roles), {}, {}
+    for name, tensor in state.items():
+        if name not in too_large:
+            dtype = tensor.dtype if roles[name] == "fixed" else torch.float32
+            values[name] = whole(tensor).to("cpu", dtype, copy=True).contiguous()
+        tensors[name] = ModuleTensor(
+            shape=tuple(tensor.shape),
+            role=roles[name],
+            is_embedding=roles[name] == "trained" and state.is_embedding(name),
+            digest=digest_of(tensor) if name in too_large else None,
+        )
+    name = type(module).__name__.removeprefix("FSDP")
+    layout = ModuleLayout(
+        class_name=name, tensors=tensors, aliases=state.aliases, config=_config_of(module)
+    )
+    return layout, values
+
+
+def digest_of(tensor: Tensor) -> str:
+    """Floats are rounded to bf16 first, since members load a base in either precision."""
+    values = whole(tensor).cpu()
+    values = values.bfloat16() if values.is_floating_point() else values
+    return hashlib.sha256(values.reshape(-1).view(torch.uint8).numpy().data).hexdigest()
+
+
+def write_module_file(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> None:
+    """Raises UserError."""
+    try:
+        save_file(values, path, {_METADATA_KEY: layout.model_dump_json()})
+    except (OSError, SafetensorError) as error:
+        raise UserError(f"{path} cannot be written: {one_line(error)}") from error
+
+
+def read_module_file(path: Path) -> tuple[ModuleLayout, dict[str, Tensor]]:
+    """The inverse of `write_module_file`. Raises UserError."""
+    try:
+        with safe_open(path, "pt") as file:
+            layout = ModuleLayout.model_validate_json((file.metadata() or {})[_METADATA_KEY])
+            carried = [name for name, tensor in layout.tensors.items() if tensor.digest is None]
+            return layout, {name: file.get_tensor(name) for name in carried}
+    except (KeyError, ValidationError):
+        problem = "it was not written by p2pdiloco.new_run"
+    except (OSError, SafetensorError) as error:
+        problem = one_line(error)
+    raise UserError(f"model.module: {path} cannot be read: {problem}")
+
+
+def read_layout(folder: Path) -> ModuleLayout:
+    """Reads the layout that a run carries in this folder. Raises UserError."""
+    try:
+        return ModuleLayout.model_validate_json((folder / LAYOUT_FILE).read_bytes())
+    except (OSError, ValidationError) as error:
+        raise UserError(f"{folder / LAYOUT_FILE} cannot be read: {one_line(error)}") from error
+
+
+def _too_large(state: ModuleState, roles: dict[str, Role]) -> set[str]:
+    sizes = {n: state[n].numel() * state[n].element_size() for n in state if roles[n] == "fixed"}
+    total, names = 0, set()
+    for name in sorted(sizes, key=lambda name: (sizes[name], name)):
+        total += sizes[name]
+        if total > CARRIED_BYTES_MAX:
+            names.add(name)
+    return names
+
+
+def _config_of(module: nn.Module) -> str | None:
+    """Under an adapter the tensors are not those of the config."""
+    render = getattr(getattr(module, "config", None), "to_json_string", None)
+    return None if render is None or hasattr(module, "peft_config") else str(render())

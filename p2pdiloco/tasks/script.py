@@ -1,0 +1,55 @@
+"""The task `script`: each member's own program builds and trains the model (docs/attach.md)."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NoReturn
+
+import torch
+from safetensors.torch import load_file, save_file
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.module_file import FIXED_FILE, read_layout
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.run_files import listed
+from p2pdiloco.tasks.base import Task
+
+WEIGHTS_FILE = "model.safetensors"
+NEEDS_A_SCRIPT = (
+    "its members bring the model in a training script; call p2pdiloco.attach(model, optimizer, "
+    "invite=...) in that script, which you get from the run's owner"
+)
+
+
+class ScriptTask(Task):
+    """A node has no code for the model, so all that it can do is export the tensors."""
+
+    def model(self, precision: Precision = "float32", device: str = "cpu") -> NoReturn:
+        raise UserError(f"a node cannot build the model of this run: {NEEDS_A_SCRIPT}")
+
+    def trainer(self, *_arguments: object, **_options: object) -> NoReturn:
+        self.model()
+
+    def export(
+        self,
+        anchors: Sequence[Vector],
+        folder: Path,
+        precision: Precision = "float32",
+        *,
+        adapter_only: bool = False,
+    ) -> None:
+        """Writes a state dict. It lacks the large fixed tensors, which the run does not carry."""
+        layout, dtype = read_layout(self.files.model), _DTYPES[precision]
+        has_fixed = listed(self.spec, f"model/{FIXED_FILE}")
+        state = load_file(self.files.model / FIXED_FILE) if has_fixed else {}
+        for fragment, anchor in zip(fragments_of(self.spec), anchors, strict=True):
+            for slot in fragment.slots:
+                state[slot.name] = torch.tensor(anchor[slot.span]).view(slot.shape).to(dtype)
+        state |= {name: state[to].clone() for name, to in layout.aliases.items() if to in state}
+        save_file(state, folder / WEIGHTS_FILE, {"format": "pt"})
+        if layout.config and state.keys() >= layout.tensors.keys():
+            (folder / "config.json").write_text(layout.config, encoding="utf-8")
+
+
+_DTYPES = {"float32": torch.float32, "bf16": torch.bfloat16}
