@@ -456,6 +456,8 @@ def _learner_options(
         node_key=context.identity.peer_id,
         preferences=context.options.preferences,
         device=context.options.device,
+        more_devices=context.options.more_devices,
+        is_sharded=context.options.is_sharded,
         threads=context.options.threads,
         forkserver=context.options.forkserver,
     )

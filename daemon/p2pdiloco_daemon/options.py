@@ -21,6 +21,12 @@ class NodeOptions:
     listen: tuple[str, int]
     device: str
     threads: int
+    more_devices: tuple[str, ...] = ()
+    """The devices of further ranks, which train with `device` as one learner."""
+    is_sharded: bool = False
+    """Whether the ranks share out the model between them."""
+    attaches: bool = False
+    """Whether a script is the learner, and the node starts none."""
     via: tuple[str, ...] = ()
     """Addresses of members to try, beside those of the invite."""
     rollouts: bool = False

@@ -3,6 +3,7 @@
 The learner process, `check` and `export` know tasks by this interface alone.
 """
 
+import math
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -32,6 +33,8 @@ class Score:
     """The unit of the training loss."""
     nats_per_byte: float
     """Comparable between tokenizers."""
+    accuracy: float = math.nan
+    """The share of examples that a classifier gets right."""
 
 
 class Task(ABC):

@@ -5,6 +5,7 @@ import asyncio
 import glob
 import os
 import time
+from contextlib import nullcontext
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -93,6 +94,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="also try this member, for when the peers of the invite are down; its status page "
         "and `p2pdiloco status` show its addresses; may be repeated",
     )
+    parser.add_argument(
+        "--attach",
+        action="store_true",
+        help="start no learner, and wait for a script that calls p2pdiloco.attach; such a script "
+        "starts a node by itself, but this one outlives it",
+    )
     _add_file_options(parser)
     _add_fit_options(parser)
     add_supervisor_option(parser)
@@ -161,7 +168,7 @@ def run(arguments: argparse.Namespace) -> int:
     from p2pdiloco_daemon.learner.device import choose_device
     from p2pdiloco_daemon.options import NodeOptions
 
-    with running_forkserver() as forkserver:
+    with nullcontext() if arguments.attach else running_forkserver() as forkserver:
         options = NodeOptions(
             directory=directory,
             invite=arguments.invite,
@@ -170,6 +177,7 @@ def run(arguments: argparse.Namespace) -> int:
             listen=(host, port),
             device=choose_device(arguments.device),
             threads=arguments.threads,
+            attaches=arguments.attach,
             rollouts=arguments.rollouts,
             rollout_backend=arguments.rollout_backend,
             supervisor_fd=arguments.supervisor_fd,

@@ -9,22 +9,14 @@ from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.children.shared_memory import Vector
 
 
-class Trainer(Protocol):
-    """What the process needs of `p2pdiloco.learn.inner_loop.InnerLoop`."""
-
-    @property
-    def num_steps(self) -> int: ...
+class Fragments(Protocol):
+    """What the exchange needs of `p2pdiloco.learn.local_fragments.LocalFragments`."""
 
     @property
     def steps(self) -> Sequence[int]: ...
 
     @property
     def tokens(self) -> Sequence[int]: ...
-
-    @property
-    def learning_rate(self) -> float: ...
-
-    def step(self) -> StepResult: ...
 
     def read_fragment(self, p: int, out: Vector) -> None: ...
 
@@ -34,11 +26,23 @@ class Trainer(Protocol):
         self, p: int, base: Vector, share: float, steps: int, tokens: int
     ) -> None: ...
 
+    def add_to_fragment(self, p: int, values: Vector) -> None: ...
+
+
+class Trainer(Fragments, Protocol):
+    """What the process needs of `p2pdiloco.learn.inner_loop.InnerLoop`."""
+
+    @property
+    def num_steps(self) -> int: ...
+
+    @property
+    def learning_rate(self) -> float: ...
+
+    def step(self) -> StepResult: ...
+
     def follow(self, step: int) -> None: ...
 
     def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None: ...
-
-    def add_to_fragment(self, p: int, values: Vector) -> None: ...
 
     def save(self, path: Path) -> None: ...
 

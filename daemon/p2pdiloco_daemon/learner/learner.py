@@ -160,6 +160,8 @@ class LearnerOptions:
     directory: Path
     node_key: str
     device: str = "cpu"
+    more_devices: tuple[str, ...] = ()
+    is_sharded: bool = False
     threads: int = 1
     """Torch threads; two on a busy machine are slower than one."""
     forkserver: Forkserver | None = None
@@ -382,6 +384,8 @@ class Learner(ChildKeeper[Command, Message]):
             eval_every_steps=options.eval_every_steps,
             preferences=options.preferences.model_dump_json(),
             num_oom_kills=self._num_oom_kills,
+            more_devices=",".join(options.more_devices),
+            is_sharded=options.is_sharded,
         )
 
     async def _deliver(self, child: Child[Command], message: Message) -> None:

@@ -37,6 +37,10 @@ class Start:
     """A `p2pdiloco.models.fit.Preferences` as JSON."""
     num_oom_kills: int = 0
     """How many learners before this one the system has killed for lack of memory."""
+    more_devices: str = ""
+    """The devices of further ranks, separated by commas."""
+    is_sharded: bool = False
+    """Whether those ranks each hold a part of the model (FSDP2) and not all of it (DDP)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,21 +157,21 @@ class Stop:
     """Makes the learner save the inner checkpoint and exit."""
 
 
+TrainingCommand = SetProgress | SetPeaks | Evaluate | Learn
+"""The commands that concern the trainer and not the exchange of fragments."""
+
 Command = (
     Start
     | Install
     | ExpectInstall
     | SetEager
-    | SetProgress
-    | SetPeaks
     | EndRound
     | Blend
     | TakeSnapshot
     | ReleaseSnapshot
     | SetPaused
-    | Evaluate
-    | Learn
     | Stop
+    | TrainingCommand
 )
 
 
@@ -273,6 +277,8 @@ class Evaluated:
     """Gossip runs send these, packed by `p2pdiloco.learn.predictions`."""
     loss_per_token: float = math.nan
     """Nats per predicted token, the unit of the training loss."""
+    accuracy: float = math.nan
+    """The share of held-out examples that a classifier gets right."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, memory_bytes, open_memory_file
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import (
     Blend,
     Blended,
@@ -49,7 +50,6 @@ from p2pdiloco_daemon.learner.messages import (
     TakeSnapshot,
     pieces_of_share,
 )
-from p2pdiloco_daemon.learner.process import LearnerProcess
 
 SIZES = (3, 2)
 STEP_TOKENS = 10

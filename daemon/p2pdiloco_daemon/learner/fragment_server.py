@@ -1,0 +1,196 @@
+"""The learner's side of the exchange of fragments, at the boundaries between its steps.
+
+The learner process and an attached script both use it: it installs what has arrived, then takes
+the snapshots that were asked for.
+"""
+
+from collections.abc import Callable
+
+from p2pdiloco.optim.mixing import Continuation
+from p2pdiloco.protocol.ledger import kept_counters
+from p2pdiloco_daemon.children.channel import ChannelError
+from p2pdiloco_daemon.children.shared_memory import SharedTensors
+from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.interface import Fragments
+from p2pdiloco_daemon.learner.messages import TakeSnapshot
+from p2pdiloco_daemon.learner.stopwatch import Clock
+
+EXPECTED_INSTALL_S = 2.0
+"""The longest wait for an announced install, which is a copy within this machine."""
+
+
+class FragmentServer:
+    """Every call raises EOFError once the daemon is gone."""
+
+    def __init__(
+        self,
+        control: Control,
+        memory: SharedTensors,
+        local: Fragments,
+        on_command: Callable[[messages.TrainingCommand], None],
+        clock: Clock,
+    ) -> None:
+        self.on_installed: Callable[[int], None] = lambda _version: None
+        self.is_paused = False
+        self.is_stopping = False
+        self._control = control
+        self._memory = memory
+        self._local = local
+        self._on_command = on_command
+        self._clock = clock
+        num_fragments = len(memory.incoming)
+        self._versions: list[int | None] = [None] * num_fragments
+        self._serials = [0] * num_fragments
+        self._arrivals: dict[int, messages.Install] = {}
+        self._expected: set[int] = set()
+        self._is_eager = False
+        self._endings: dict[int, messages.EndRound] = {}
+        self._held: set[int] = set()
+        """Fragments for which training blocks between the snapshot and the next install."""
+        self._requests: dict[int, TakeSnapshot] = {}
+        self._unreleased: set[int] = set()
+
+    @property
+    def has_model(self) -> bool:
+        return None not in self._versions
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the daemon wants no step now."""
+        return self.is_paused or bool(self._held)
+
+    def receive(self, expected_s: float = EXPECTED_INSTALL_S) -> None:
+        """Handles what has arrived. It waits at most `expected_s`, for an announced install."""
+        self._receive()
+        if self._expected:
+            deadline = self._clock() + expected_s
+            while self._expected and not self.is_stopping and (now := self._clock()) < deadline:
+                self._control.wait(deadline - now)
+                self._receive()
+            self._expected.clear()
+
+    def answer(self) -> None:
+        self._end_rounds()
+        self._answer_snapshots()
+
+    def send_eager_snapshots(self) -> None:
+        """Call it after a step and `answer`."""
+        if not self._is_eager:
+            return
+        for p, version in enumerate(self._versions):
+            if version is not None and self._local.tokens[p] and p not in self._unreleased:
+                self._send_snapshot(
+                    TakeSnapshot(messages.UNREQUESTED, p, version, self._serials[p])
+                )
+
+    def _receive(self) -> None:
+        for command in self._control.commands():
+            self._handle(command)
+        self._install_arrivals()
+
+    def _handle(self, command: messages.Command) -> None:  # noqa: C901 (one case for each command)
+        match command:
+            case messages.Install():
+                self._arrivals[command.fragment] = command
+                self._endings.pop(command.fragment, None)
+                self._expected.discard(command.fragment)
+            case messages.ExpectInstall():
+                self._expected.add(command.fragment)
+            case messages.SetEager():
+                self._is_eager = command.eager
+            case messages.EndRound():
+                self._endings[command.fragment] = command
+            case messages.Blend():
+                self._blend(command)
+            case TakeSnapshot():
+                if superseded := self._requests.get(command.fragment):
+                    self._refuse(superseded, "a newer request for the same fragment came")
+                self._requests[command.fragment] = command
+            case messages.ReleaseSnapshot():
+                self._unreleased.discard(command.fragment)
+            case messages.SetPaused():
+                self.is_paused = command.paused
+            case messages.Stop():
+                self.is_stopping = True
+            case messages.Start():
+                raise ChannelError("a learner is started once, got Start again")
+            case _:
+                self._on_command(command)
+
+    def _install_arrivals(self) -> None:
+        for p, arrival in sorted(self._arrivals.items()):
+            steps, tokens = self._local.steps[p], self._local.tokens[p]
+            in_flight = steps - arrival.offered_steps, tokens - arrival.offered_tokens
+            kept = kept_counters(arrival.keep, *in_flight)
+            if arrival.keep:
+                self._local.rebase_fragment(p, self._memory.incoming[p], arrival.keep, *kept)
+            else:
+                self._local.overwrite_fragment(p, self._memory.incoming[p])
+            self._versions[p], self._serials[p] = arrival.version, arrival.serial
+            self._held.discard(p)
+            self._control.post(messages.Installed(p, arrival.version, steps, tokens, *kept))
+            self.on_installed(arrival.version)
+        self._arrivals.clear()
+
+    def _blend(self, request: messages.Blend) -> None:
+        p = request.fragment
+        done = self._versions[p] == request.version and p not in self._arrivals
+        if done:
+            self._local.add_to_fragment(p, self._memory.incoming[p])
+        self._control.post(messages.Blended(p, done))
+
+    def _end_rounds(self) -> None:
+        for p, ending in sorted(self._endings.items()):
+            if not self._local.steps[p] or p in self._unreleased:
+                continue
+            del self._endings[p]
+            steps, tokens = self._local.steps[p], self._local.tokens[p]
+            local = self._memory.outgoing[p]
+            self._local.read_fragment(p, local)
+            start = Continuation(self._memory.incoming[p], ending.share).start(local)
+            self._local.overwrite_fragment(p, start)
+            self._unreleased.add(p)
+            self._versions[p], self._serials[p] = ending.version, ending.serial
+            self._control.post(messages.RoundEnded(p, ending.version, steps, tokens))
+
+    def _answer_snapshots(self) -> None:
+        for p, request in sorted(self._requests.items()):
+            version = self._versions[p]
+            if (
+                version is None
+                or self._serials[p] < request.serial
+                or version < request.base_version
+            ):
+                continue
+            if version > request.base_version:
+                del self._requests[p]
+                self._refuse(
+                    request, f"the learner has version {version}, not {request.base_version}"
+                )
+            elif (self._local.steps[p] or self.is_paused) and p not in self._unreleased:
+                del self._requests[p]
+                if self._local.tokens[p]:
+                    self._send_snapshot(request)
+                else:
+                    self._refuse(request, "the learner had nothing to learn from")
+
+    def _send_snapshot(self, request: TakeSnapshot) -> None:
+        p = request.fragment
+        self._local.read_fragment(p, self._memory.outgoing[p])
+        self._unreleased.add(p)
+        if request.hold:
+            self._held.add(p)
+        self._control.post(
+            messages.SnapshotTaken(
+                request_id=request.request_id,
+                fragment=p,
+                base_version=request.base_version,
+                serial=self._serials[p],
+                steps=self._local.steps[p],
+                tokens=self._local.tokens[p],
+            )
+        )
+
+    def _refuse(self, request: TakeSnapshot, reason: str) -> None:
+        self._control.post(messages.SnapshotRefused(request.request_id, request.fragment, reason))

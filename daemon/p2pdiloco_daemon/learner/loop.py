@@ -1,0 +1,205 @@
+"""The learner's main loop: it takes inner steps, and handles the daemon's commands between them.
+
+It waits only while it is paused, lacks a fragment, or has no episodes in an rl run.
+"""
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import assert_never
+
+from p2pdiloco.errors import StoreError
+from p2pdiloco.tasks.rl.episodes import unpack
+from p2pdiloco.tasks.rl.shares import Shares
+from p2pdiloco_daemon.children.channel import ChannelError
+from p2pdiloco_daemon.children.shared_memory import SharedTensors
+from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.fragment_server import FragmentServer
+from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
+from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
+
+CHECKPOINT_PERIOD_S = 60.0
+"""A crash loses this much of Adam's history. A write takes tens of ms for 10 M parameters."""
+
+CHECKPOINT_SHARE_MAX = 0.02
+"""The fraction of time that checkpoints may take, so a large model is saved less often."""
+
+EVALUATION_AGE_S = 120.0
+"""Where steps are slow, an evaluation is due after this long, however few there were."""
+
+EVALUATION_SHARE_MAX = 0.05
+"""The fraction of time that scheduled evaluations may take, whatever their interval."""
+
+
+class LearnerProcess:
+    """The main loop and its schedule of evaluations and checkpoints."""
+
+    def __init__(
+        self,
+        control: Control,
+        memory: SharedTensors,
+        trainer: Trainer,
+        evaluator: Evaluator,
+        checkpoint: Path,
+        eval_every_steps: int,
+        clock: Clock = time.perf_counter,
+        queued: Clock = lambda: 0.0,
+        shares: Shares | None = None,
+        after_step: Callable[[], None] = lambda: None,
+        evaluates_first: bool = False,
+    ) -> None:
+        self._control = control
+        self._server = FragmentServer(control, memory, trainer, self._handle, clock)
+        if shares:
+            self._server.on_installed = shares.set_version
+        self._trainer = trainer
+        self._evaluator = evaluator
+        self._checkpoint = checkpoint
+        self._eval_every_steps = eval_every_steps
+        self._clock = clock
+        self._shares = shares
+        """What the trainer learns from, in an rl run."""
+        self._share_pieces = bytearray()
+        self._is_idle = False
+        self._after_step = after_step
+        self._evaluation_wanted = evaluates_first
+        self._evaluated_at = clock()
+        self._evaluated_step = trainer.num_steps
+        self._next_evaluation = clock()
+        self._next_checkpoint = clock() + CHECKPOINT_PERIOD_S
+        self._steps = Stopwatch(clock, queued)
+        self._stalls = Stopwatch(clock, queued)
+
+    def run(self) -> None:
+        """Runs until `Stop` or until the daemon is gone, then saves the inner checkpoint."""
+        try:
+            stepped = False
+            while not self._server.is_stopping:
+                if not stepped:
+                    self._report_idle()
+                    self._control.wait()
+                with self._stalls.running():
+                    self._between_steps()
+                    if stepped:
+                        self._server.send_eager_snapshots()
+                self._evaluate_if_due()
+                if stepped := self._may_step():
+                    self._step()
+        except EOFError:
+            pass
+        with suppress(EOFError):
+            if self._server.has_model:
+                self._save()
+            self._control.drain()
+
+    def _may_step(self) -> bool:
+        return self._is_free() and (self._shares is None or self._shares.has_part)
+
+    def _is_free(self) -> bool:
+        return self._server.has_model and not (self._server.is_blocked or self._server.is_stopping)
+
+    def _report_idle(self) -> None:
+        if not self._is_idle and self._is_free() and not self._may_step():
+            self._is_idle = True
+            self._control.post(messages.Idle())
+
+    def _between_steps(self) -> None:
+        self._server.receive()
+        self._report_shares()
+        self._server.answer()
+        if self._may_step() and self._clock() >= self._next_checkpoint:
+            self._control.post(messages.Saving(True))
+            self._save()
+            self._control.post(messages.Saving(False))
+
+    def _handle(self, command: messages.TrainingCommand) -> None:
+        match command:
+            case messages.SetProgress():
+                self._trainer.follow(command.step)
+            case messages.SetPeaks():
+                self._trainer.set_peaks(command.learning_rate, command.muon_learning_rate)
+            case messages.Evaluate():
+                self._evaluation_wanted = True
+            case messages.Learn():
+                self._receive_share(command)
+            case _:
+                assert_never(command)
+
+    def _receive_share(self, command: messages.Learn) -> None:
+        if self._shares is None:
+            raise ChannelError("a share of a step, in a run that learns from text")
+        self._share_pieces += command.piece
+        if command.is_last:
+            episodes = map(unpack, messages.episodes_in(bytes(self._share_pieces)))
+            self._share_pieces.clear()
+            self._shares.add(command.step, episodes)
+            self._is_idle = False
+
+    def _report_shares(self) -> None:
+        for result in self._shares.take_ended() if self._shares else ():
+            self._control.post(messages.ShareProcessed(**asdict(result)))
+
+    def _save(self) -> None:
+        started = self._clock()
+        try:
+            self._trainer.save(self._checkpoint)
+        except StoreError as error:
+            self._control.post(messages.CheckpointFailed(str(error)))
+        period_s = max(CHECKPOINT_PERIOD_S, (self._clock() - started) / CHECKPOINT_SHARE_MAX)
+        self._next_checkpoint = started + period_s
+
+    def _evaluate_if_due(self) -> None:
+        """Evaluates where asked or due; not counted as stall."""
+        is_ready = self._server.has_model and not self._server.is_stopping
+        if is_ready and (self._evaluation_wanted or self._evaluation_due()):
+            self._evaluate()
+
+    def _evaluation_due(self) -> bool:
+        now, steps = self._clock(), self._trainer.num_steps - self._evaluated_step
+        is_stale = steps >= self._eval_every_steps or now >= self._evaluated_at + EVALUATION_AGE_S
+        return self._may_step() and is_stale and now >= self._next_evaluation
+
+    def _evaluate(self) -> None:
+        started = self._clock()
+        score, predictions = self._evaluator.score(), self._evaluator.predictions()
+        ended = self._clock()
+        if not self._evaluation_wanted:  # the one at the start does not put off the next
+            self._next_evaluation = ended + (ended - started) * (1 / EVALUATION_SHARE_MAX - 1)
+        self._evaluation_wanted = False
+        self._evaluated_step, self._evaluated_at = self._trainer.num_steps, ended
+        if score is not None:
+            step, seconds = self._trainer.num_steps, ended - started
+            self._control.post(
+                messages.Evaluated(
+                    score.nats_per_byte,
+                    step,
+                    seconds,
+                    predictions,
+                    score.nats_per_token,
+                    score.accuracy,
+                )
+            )
+
+    def _step(self) -> None:
+        self._is_idle = False
+        with self._steps.running():
+            result = self._trainer.step()
+        step_s, step_queued_s = self._steps.take()
+        stall_s, stall_queued_s = self._stalls.take()
+        self._control.post(
+            messages.StepsDone(
+                step=self._trainer.num_steps,
+                steps=1,
+                tokens=result.tokens,
+                step_s=step_s,
+                stall_s=stall_s,
+                loss=result.loss,
+                step_queued_s=step_queued_s,
+                stall_queued_s=stall_queued_s,
+                learning_rate=self._trainer.learning_rate,
+            )
+        )
+        self._after_step()
