@@ -4,14 +4,21 @@
 draft, with them a run.
 """
 
-import json
 import math
-from typing import Annotated, Any, Literal, Self, TypeAlias
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from p2pdiloco import registry
+from p2pdiloco.genesis_spec import Digest as Digest
+from p2pdiloco.genesis_spec import Footprint as Footprint
+from p2pdiloco.genesis_spec import GenesisSpec as GenesisSpec
+from p2pdiloco.genesis_spec import HubSource as HubSource
+from p2pdiloco.genesis_spec import Manifest as Manifest
+from p2pdiloco.genesis_spec import RunFile as RunFile
+from p2pdiloco.genesis_spec import TensorLayout as TensorLayout
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX, HELD_MAX, PROTOCOL_VERSION
+from p2pdiloco.spec_section import ModelConfig, Section, added
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
@@ -25,17 +32,7 @@ ADAPTIVE_PROTOCOL_VERSION = 3
 ORDERS_PROTOCOL_VERSION = 4
 """The same for a run with admission, robust merges or an end. Only it takes the owner's orders."""
 
-Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 Share = Annotated[float, Field(ge=0, lt=1)]
-
-
-def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
-    """Checks the nested numbers, which pydantic's `allow_inf_nan` does not reach."""
-    try:
-        json.dumps(table, allow_nan=False)
-    except ValueError:
-        raise ValueError("numbers must be finite, got NaN or infinity") from None
-    return table
 
 
 def _known_environment(text: str) -> str:
@@ -43,39 +40,18 @@ def _known_environment(text: str) -> str:
     return text
 
 
-_ModelConfig: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
-
-
-def _added(default: object, **bounds: Any) -> Any:
-    """A key that 0.1.0 does not know. It is written only where it differs from its default, so that
-    older nodes can join a run that does not use it."""
-    return Field(default=default, exclude_if=lambda value: value == default, **bounds)
-
-
-class _Section(BaseModel):
-    """One table of the spec: frozen, no unknown keys, no conversions ("3" is not 3), no NaN."""
-
-    model_config = ConfigDict(
-        extra="forbid",
-        frozen=True,
-        strict=True,
-        allow_inf_nan=False,
-        use_attribute_docstrings=True,  # `p2pdiloco new` writes them as the file's comments
-    )
-
-
-class ModelSpec(_Section):
+class ModelSpec(Section):
     """Which model: exactly one of a preset, a transformers config, a checkpoint to start from."""
 
     preset: Literal["tiny", "small", "tiny-moe"] | None = None
     """Llamas over 256 byte tokens. `tiny`: 128 wide, 5 layers, 4 heads, 1.02 M parameters; `small`:
     384 wide, 6 layers, 6 heads, 10.7 M parameters. `tiny-moe` is a mixture of experts as wide as
     `tiny` (docs/experts.md)."""
-    config: _ModelConfig | None = None
+    config: ModelConfig | None = None
     """The content of a transformers config.json, with its `model_type`."""
     checkpoint: str | None = None
     """A directory in Hugging Face format, or a name on the hub: the pretrained model."""
-    module: str | None = _added(None)
+    module: str | None = added(None)
     """In place of those, the first weights of a model that each member builds and trains in a
     script of its own; `p2pdiloco.new_run` writes the file (docs/attach.md)."""
 
@@ -90,7 +66,7 @@ class ModelSpec(_Section):
         return self
 
 
-class AdapterSpec(_Section):
+class AdapterSpec(Section):
     """LoRA (arXiv 2106.09685): the checkpoint is frozen; only the adapter is trained and sent."""
 
     kind: Literal["lora"] = "lora"
@@ -105,7 +81,7 @@ class AdapterSpec(_Section):
     """Train only the B matrices, whose mean is exact: for many members, or unlike data."""
 
 
-class DataSpec(_Section):
+class DataSpec(Section):
     """Which data. Every node draws its own deterministic stream from it."""
 
     source: Literal["kjv", "files", "datasets", "own"] = "kjv"
@@ -122,21 +98,21 @@ class DataSpec(_Section):
     split: str = "train"
     text_column: str = "text"
     """The column of a table that holds documents."""
-    messages_column: str | None = _added(None)
+    messages_column: str | None = added(None)
     """The column that holds conversations, where its name is not a usual one."""
-    prompt_column: str | None = _added(None)
+    prompt_column: str | None = added(None)
     """With completion_column: the columns of question and answer, where they are not recognized."""
-    completion_column: str | None = _added(None)
-    encoding: str | None = _added(None)
+    completion_column: str | None = added(None)
+    encoding: str | None = added(None)
     """The encoding of files that are not UTF-8 and have no byte order mark, such as "cp1252"."""
     tokenizer: str = "bytes"
     """A Hugging Face tokenizer, as a directory or a hub name, or `bytes`: one token per byte. Left
     out, a checkpoint's own."""
-    chat_template: str | None = _added(None)
+    chat_template: str | None = added(None)
     """A Jinja file, for a tokenizer that has no chat template or in place of its own."""
     sequence_length: int = Field(default=128, ge=8, le=1 << 20)
     """Tokens per sequence of text; the maximum length of a conversation or an rl trajectory."""
-    long_rows: Literal["truncate", "skip"] = _added("truncate")
+    long_rows: Literal["truncate", "skip"] = added("truncate")
     """What becomes of a conversation that is longer."""
 
     @model_validator(mode="after")
@@ -150,13 +126,13 @@ class DataSpec(_Section):
         return self
 
 
-class InnerSpec(_Section):
+class InnerSpec(Section):
     """The inner optimizer, as every learner runs it between merges."""
 
-    optimizer: Literal["adamw", "muon"] = _added("adamw")
+    optimizer: Literal["adamw", "muon"] = added("adamw")
     """`muon`: Muon for the hidden matrices and AdamW for the rest. It learns more per step, but its
     step is slow for wide models with small batches."""
-    muon_learning_rate: float = _added(0.01, gt=0, le=1)
+    muon_learning_rate: float = added(0.01, gt=0, le=1)
     """Muon's peak; it follows the same schedule."""
     learning_rate: float = Field(default=3e-3, gt=0, le=1)
     """AdamW's peak, reached after the warm-up."""
@@ -185,7 +161,7 @@ class InnerSpec(_Section):
         return self
 
 
-class OuterSpec(_Section):
+class OuterSpec(Section):
     """The outer optimizer, SGD with Nesterov momentum, as every replica applies it to a merge."""
 
     learning_rate: float = Field(default=0.5, gt=0, le=10)
@@ -193,7 +169,7 @@ class OuterSpec(_Section):
     """0 merges by plain steps."""
 
 
-class SyncSpec(_Section):
+class SyncSpec(Section):
     """When and how learners are merged (Decoupled DiLoCo; the symbols are the paper's)."""
 
     strategy: Literal["quorum", "gossip", "factored", "diloco"] = "quorum"
@@ -201,7 +177,7 @@ class SyncSpec(_Section):
     every node mixes its parameters with partners (`mix`) and takes its own outer step; `factored`:
     gossip in which learners also wait for a quorum of outer gradients, plus the grace window;
     `diloco`: the baseline, in which all learners block and merge at once."""
-    adaptive: bool = _added(False)
+    adaptive: bool = added(False)
     """For quorum, except in rl: H, tau, the grace window and the density follow the measured links
     and step times. inner_steps and overlap_steps are then minimums."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
@@ -220,15 +196,15 @@ class SyncSpec(_Section):
     `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
     wire: registry.CodecName = "int8"
     """The codec of outer gradients, applied before zstd."""
-    density: float = _added(1 / 32, ge=1 / 256, le=1 / 4)
+    density: float = added(1 / 32, ge=1 / 256, le=1 / 4)
     """For the codec `sparse`: the share of the values that a contribution carries, from 0.004 to
     0.25. With adaptive, each member raises or lowers it to suit its uplink."""
-    error_decay: float = _added(0.95, ge=0, le=1)
+    error_decay: float = added(0.95, ge=0, le=1)
     """For the codec `sparse`: the share of the unsent rest that enters the next contribution."""
-    error_lookahead: float = _added(0.0, ge=0, le=1)
+    error_lookahead: float = added(0.0, ge=0, le=1)
     """For quorum with the codec `sparse`: the share of that rest which stays in the learner's
     weights, so that it is not learnt a second time. It is 0 in SparseLoCo."""
-    keep_in_flight: float = _added(0.0, ge=0, le=1)
+    keep_in_flight: float = added(0.0, ge=0, le=1)
     """For quorum: the share that a learner keeps of what it learns while a merge is under way.
     0 overwrites it, as in the paper."""
     term_merges: int = Field(default=4, ge=1, le=10_000)
@@ -310,7 +286,7 @@ class SyncSpec(_Section):
         return self
 
 
-class RlSpec(_Section):
+class RlSpec(Section):
     """Reinforcement learning in place of text: the rollouts and the loss.
 
     The swarm rolls out step s with version s of the model and divides the episodes into shares.
@@ -355,18 +331,18 @@ class RlSpec(_Section):
         return self
 
 
-class LimitsSpec(_Section):
+class LimitsSpec(Section):
     """Bounds that all nodes of a run must share."""
 
     max_contributors: int = Field(default=64, ge=1, le=64)
     """Contributions that one merge admits; they are listed in its record, whose size is bounded.
     With sync.adaptive, more members than this are merged in two stages."""
-    max_step_tokens: int | None = _added(None, ge=1, le=1 << 24)
+    max_step_tokens: int | None = added(None, ge=1, le=1 << 24)
     """The tokens that count of one step of an attached script, and so the most weight that a
     member can claim. Left out, it is inner.batch_size times data.sequence_length."""
 
 
-class SecuritySpec(_Section):
+class SecuritySpec(Section):
     """What the run defends itself against; see docs/security.md."""
 
     members_only: bool = False
@@ -375,7 +351,7 @@ class SecuritySpec(_Section):
     """Contributions are bounded and screened, counts are signed, and merges are audited."""
 
 
-class EndSpec(_Section):
+class EndSpec(Section):
     """When the run ends. Without either key it goes on until `p2pdiloco finish`."""
 
     tokens: int | None = Field(default=None, ge=1, lt=1 << 62)
@@ -390,87 +366,7 @@ class EndSpec(_Section):
         return self
 
 
-class TensorLayout(_Section):
-    """A trained tensor of the model: with all of them every node can tell the fragments apart."""
-
-    name: str = Field(min_length=1, max_length=256)
-    shape: tuple[Annotated[int, Field(ge=1)], ...] = Field(max_length=8)
-    is_embedding: bool = False
-    is_buffer: bool = _added(False)
-    """It has no gradient, and is averaged as it is."""
-
-
-class RunFile(_Section):
-    """A file that the run carries; any peer that has it serves it."""
-
-    name: str = Field(
-        pattern=r"^(base|model|tokenizer|data)(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}){1,2}$"
-    )
-    """Its path in a peer's folder of run files; `p2pdiloco.run_files` has the layout."""
-    num_bytes: int = Field(ge=1, le=1 << 40)
-    sha256: Digest
-
-
-class HubSource(_Section):
-    """Where on the Hugging Face hub the files of `base/` are, under the same names."""
-
-    repository: str = Field(pattern=r"^[\w.-]{1,96}(/[\w.-]{1,96})?$")
-    revision: str = Field(pattern=r"^[\w.-]{1,96}$")
-
-
-class Footprint(_Section):
-    """What the owner measured of a learner's memory, so that a node can plan without the model."""
-
-    num_frozen_parameters: int = Field(ge=0)
-    num_quantizable_parameters: int = Field(ge=0)
-    """The frozen parameters of linear layers, which can be held in 4 bits."""
-    activation_bytes_per_token: int = Field(ge=1)
-    """In float32, logits included."""
-    checkpointed_bytes_per_token: int = Field(ge=1)
-    """The same with gradient checkpointing."""
-    example_tokens_max: int = Field(ge=1)
-
-
-class Manifest(_Section):
-    """All that a node needs beside the trained weights."""
-
-    task: registry.TaskName
-    files: tuple[RunFile, ...]
-    footprint: Footprint | None
-    """None where the learners are the members' scripts."""
-    hub: HubSource | None = None
-    versions: dict[str, str]
-    """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
-
-
-class GenesisSpec(_Section):
-    """The weights everybody starts from; written by `p2pdiloco bootstrap`, never by hand."""
-
-    num_parameters: int = Field(ge=1)
-    tensors: tuple[TensorLayout, ...] = Field(min_length=1)
-    """Their layout, so that a daemon needs no model code to follow the run."""
-    config: _ModelConfig | None = None
-    """The config of the initial checkpoint, so that only the owner needs the checkpoint itself."""
-    state_digests: tuple[Digest, ...]
-    """The digest of each fragment's version 0, in fragment order."""
-    manifest: Manifest | None = _added(None)
-    """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
-    epoch_tokens: int | None = _added(None, ge=1)
-    """The tokens that learners count in one pass over the training data, where that is known."""
-
-    @property
-    def has_buffers(self) -> bool:
-        return any(tensor.is_buffer for tensor in self.tensors)
-
-    @model_validator(mode="after")
-    def _counts_agree(self) -> Self:
-        counted = sum(math.prod(tensor.shape) for tensor in self.tensors)
-        if counted != self.num_parameters:
-            raise ValueError(f"num_parameters must be {counted}, got {self.num_parameters}")
-        return self
-
-
-class RunSpec(_Section):
+class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
 
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
@@ -478,19 +374,19 @@ class RunSpec(_Section):
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
-    task: registry.DataTaskName | None = _added(None)
+    task: registry.DataTaskName | None = added(None)
     """`text`: predict every token of documents; `chat`: predict the answers of conversations. Left
     out, it follows from the data."""
     model: ModelSpec = ModelSpec(preset="tiny")
-    adapter: AdapterSpec | None = _added(None)
+    adapter: AdapterSpec | None = added(None)
     data: DataSpec = DataSpec()
     inner: InnerSpec = InnerSpec()
     outer: OuterSpec = OuterSpec()
     sync: SyncSpec = SyncSpec()
     rl: RlSpec | None = None
     limits: LimitsSpec = LimitsSpec()
-    security: SecuritySpec = _added(SecuritySpec())
-    end: EndSpec = _added(EndSpec())
+    security: SecuritySpec = added(SecuritySpec())
+    end: EndSpec = added(EndSpec())
     genesis: GenesisSpec | None = None
 
     @model_validator(mode="after")
