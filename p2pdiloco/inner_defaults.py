@@ -15,7 +15,7 @@ MUON_LEARNING_RATE = 0.02
 _ADAM_RATE_TIMES_WIDTH = 1.2e-3 * 128
 _ADAM_RATE_MIN, _ADAM_RATE_MAX = 2e-4, 3e-3
 
-_PRESET_WIDTHS = {"tiny": 128, "small": 384}
+_PRESET_WIDTHS = {"tiny": 128, "small": 384, "tiny-moe": 128}
 _WIDTH_KEYS = ("hidden_size", "n_embd", "d_model")
 _USUAL_WIDTH = 768
 """This is assumed where a config leaves the width to its architecture's default."""

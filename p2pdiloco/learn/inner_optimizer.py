@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.learn import muon
+from p2pdiloco.models.experts import mixture_names, stack_names
 from p2pdiloco.models.presets import embedding_names, trained_parameters
 from p2pdiloco.spec import InnerSpec
 
@@ -83,9 +84,11 @@ class InnerOptimizer:
 
 
 def hidden_matrix_names(model: torch.nn.Module) -> frozenset[str]:
-    """The trained tensors of two dimensions, other than embeddings and head."""
-    matrices = frozenset(name for name, each in trained_parameters(model).items() if each.ndim == 2)
-    return matrices - embedding_names(model)
+    """The trained matrices and stacks of experts, but no embedding, head, router or bias."""
+    trained = trained_parameters(model)
+    matrices = frozenset(name for name, each in trained.items() if each.ndim == 2)
+    stacks = stack_names(model).intersection(trained)
+    return (matrices - embedding_names(model) - mixture_names(model)) | stacks
 
 
 def _make_adam(parameters: Sequence[Tensor], spec: InnerSpec, fused: bool) -> torch.optim.AdamW:

@@ -1,7 +1,8 @@
 """Muon: Nesterov momentum whose update is orthogonalized by Newton-Schulz iterations.
 
 `torch.optim.Muon` iterates in bf16, which is slow where the hardware has to emulate it.
-`Float32Muon` is the same algorithm with the same state, so a checkpoint fits either.
+`Float32Muon` is the same algorithm with the same state, so a checkpoint fits either. It also
+takes stacks of experts, [N, R, C], and treats each expert's matrix by itself.
 
 Shapes: N matrices, R rows, C columns.
 """
@@ -29,8 +30,10 @@ _BATCH_VALUES_MAX = 1 << 17
 def make_muon(
     matrices: Sequence[Tensor], learning_rate: float, weight_decay: float
 ) -> torch.optim.Optimizer:
-    """Returns the faster implementation for the matrices' device. Older torch has no Muon."""
-    if hasattr(torch.optim, "Muon") and has_native_bf16(matrices[0].device):
+    """Returns the faster implementation for the matrices' device. Older torch has no Muon, and
+    none takes stacks."""
+    torch_can = hasattr(torch.optim, "Muon") and all(each.ndim == 2 for each in matrices)
+    if torch_can and has_native_bf16(matrices[0].device):
         return torch.optim.Muon(matrices, learning_rate, weight_decay, MOMENTUM)
     return Float32Muon(matrices, learning_rate, weight_decay, MOMENTUM)
 
@@ -56,11 +59,14 @@ class Float32Muon(torch.optim.Optimizer):
         """Updates the matrices that have a gradient."""
         for group in self.param_groups:
             for batch in _batches(group["params"]):
-                rows, columns = batch[0].shape
-                rate = group["lr"] * math.sqrt(max(1, rows / columns))
+                rate = group["lr"] * _shape_factor(batch[0])
                 directions = torch.stack([self._advance(each, group["momentum"]) for each in batch])
                 for matrix, update in zip(batch, orthogonalize(directions), strict=True):
                     matrix.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=rate)
+            for stack in group["params"]:
+                if stack.ndim == 3 and stack.grad is not None:
+                    directions = self._advance(stack, group["momentum"])
+                    _step_experts(stack, directions, group["lr"], group["weight_decay"])
 
     def _advance(self, matrix: Tensor, momentum: float) -> Tensor:
         """Adds the gradient to the moving average, and returns Nesterov's direction."""
@@ -84,10 +90,33 @@ def orthogonalize(x_nrc: Tensor) -> Tensor:
     return x_nrc
 
 
+def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: float) -> None:
+    """An expert that got no token stays exactly as it is, while its momentum fades.
+
+    Orthogonalizing ignores length, so the fading momentum would move it at full speed for dozens of
+    steps. Weight decay alone would shrink it to zero, where it gets no gradient ever again.
+    """
+    assert stack_nrc.grad is not None
+    used = stack_nrc.grad.flatten(1).any(dim=1).nonzero().flatten()
+    dtype = torch.bfloat16 if has_native_bf16(stack_nrc.device) else torch.float32
+    is_cpu = stack_nrc.device.type == "cpu"
+    size = max(1, _BATCH_VALUES_MAX // stack_nrc[0].numel()) if is_cpu else len(stack_nrc)
+    for first in range(0, len(used), size):
+        experts = used[first : first + size]
+        updates = orthogonalize(directions_nrc[experts].to(dtype))
+        decayed = stack_nrc[experts].mul_(1 - lr * decay)
+        stack_nrc[experts] = decayed.sub_(updates, alpha=lr * _shape_factor(stack_nrc))
+
+
+def _shape_factor(matrix: Tensor) -> float:
+    rows, columns = matrix.shape[-2:]
+    return math.sqrt(max(1, rows / columns))
+
+
 def _batches(matrices: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     by_shape: defaultdict[torch.Size, list[Tensor]] = defaultdict(list)
     for matrix in matrices:
-        if matrix.grad is not None:
+        if matrix.ndim == 2 and matrix.grad is not None:
             by_shape[matrix.shape].append(matrix)
     for shape, equal in by_shape.items():
         size = max(1, _BATCH_VALUES_MAX // shape.numel())

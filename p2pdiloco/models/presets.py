@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import torch
 from huggingface_hub.errors import StrictDataclassError
 from pydantic import JsonValue
-from transformers import AutoConfig, AutoModelForCausalLM, LlamaConfig, PretrainedConfig
+from transformers import AutoConfig, AutoModelForCausalLM, PretrainedConfig
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_checkpoint, load_config
@@ -17,21 +17,36 @@ from p2pdiloco.spec import ModelSpec
 
 BYTE_VOCABULARY = 256
 
-_PRESETS: Mapping[str, Mapping[str, int]] = {
+_PRESETS: Mapping[str, Mapping[str, JsonValue]] = {
     "tiny": {
+        "model_type": "llama",
         "hidden_size": 128,
         "num_hidden_layers": 5,
         "num_attention_heads": 4,
         "intermediate_size": 344,
     },
     "small": {
+        "model_type": "llama",
         "hidden_size": 384,
         "num_hidden_layers": 6,
         "num_attention_heads": 6,
         "intermediate_size": 1024,
     },
+    "tiny-moe": {
+        "model_type": "qwen3_moe",
+        "hidden_size": 128,
+        "num_hidden_layers": 5,
+        "num_attention_heads": 4,
+        "num_key_value_heads": 4,
+        "num_experts": 8,
+        "num_experts_per_tok": 2,
+        "moe_intermediate_size": 176,
+        "norm_topk_prob": True,
+        "router_aux_loss_coef": 0.01,
+    },
 }
-"""Byte-level Llamas with tied embeddings: 1.02 and 10.7 million parameters."""
+"""Byte-level models with tied embeddings. The Llamas have 1.02 and 10.7 million parameters. The
+mixture of experts has 3.07 million, of which a token uses 1.04."""
 
 
 _NOT_ARCHITECTURE = ("architectures", "dtype", "transformers_version", "_name_or_path")
@@ -64,14 +79,14 @@ def build_config(spec: ModelSpec, sequence_length: int) -> PretrainedConfig:
         )
         _check_positions(config, sequence_length)
         return config
-    return LlamaConfig(
-        vocab_size=BYTE_VOCABULARY,
-        max_position_embeddings=sequence_length,
-        tie_word_embeddings=True,
-        bos_token_id=None,
-        eos_token_id=None,
-        **_PRESETS[spec.preset],
-    )
+    shared = {
+        "vocab_size": BYTE_VOCABULARY,
+        "max_position_embeddings": sequence_length,
+        "tie_word_embeddings": True,
+        "bos_token_id": None,
+        "eos_token_id": None,
+    }
+    return _config_from_table({**shared, **_PRESETS[spec.preset]})
 
 
 def config_table(model: torch.nn.Module) -> dict[str, JsonValue]:

@@ -1,0 +1,43 @@
+"""Finds the parts of a mixture of experts in a model, by the conventions of transformers 5.
+
+A module whose class is named `...Experts` holds the experts of one layer. Each of its weights is a
+*stack*: one tensor of shape [experts, rows, columns].
+"""
+
+import torch
+
+_MIXTURE_PARTS = frozenset({"gate", "router", "experts"})
+_COEFFICIENT_KEYS = ("router_aux_loss_coef", "aux_loss_coef")
+
+
+def expert_modules(model: torch.nn.Module) -> dict[str, torch.nn.Module]:
+    """The modules that hold experts, by name and in the order of the layers."""
+    modules = model.named_modules()
+    return {name: each for name, each in modules if type(each).__name__.endswith("Experts")}
+
+
+def stack_names(model: torch.nn.Module) -> frozenset[str]:
+    """The tensors that hold one matrix for each expert."""
+    return frozenset(
+        name
+        for prefix, module in expert_modules(model).items()
+        for name, parameter in module.named_parameters(prefix, recurse=False)
+        if parameter.ndim == 3
+    )
+
+
+def mixture_names(model: torch.nn.Module) -> frozenset[str]:
+    """All tensors of routers and routed experts; none in a dense model."""
+    names = [name for name, _ in model.named_parameters()] if expert_modules(model) else []
+    return frozenset(name for name in names if _MIXTURE_PARTS.intersection(name.split(".")))
+
+
+def balancing_coefficient(model: torch.nn.Module) -> float:
+    """The weight that transformers gives the routers' balancing loss; 0 if there is none."""
+    config = getattr(model, "config", None)
+    holders = (model, getattr(config, "text_config", config))
+    values = (getattr(holder, key, None) for holder in holders for key in _COEFFICIENT_KEYS)
+    coefficient = next((float(value) for value in values if value is not None), 0.0)
+    # Some architectures with a coefficient can also be configured without experts.
+    is_mixture = coefficient and (getattr(config, "is_moe", False) or expert_modules(model))
+    return coefficient if is_mixture else 0.0
