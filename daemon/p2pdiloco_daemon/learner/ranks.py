@@ -5,6 +5,7 @@ they do the same, until it sends a signal of the caller's own. All of that trave
 of its own, so it never waits for a GPU's queue.
 """
 
+from datetime import timedelta
 from enum import IntEnum
 
 import numpy as np
@@ -13,6 +14,12 @@ import torch.distributed as dist
 
 from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.optim.merge import Vector
+
+PATIENCE = timedelta(minutes=30)
+"""How long rank 0 waits for the others by default, as in any gloo group."""
+
+_NO_LIMIT = timedelta(days=3650)
+"""The others sleep for as long as rank 0 is paused or waits for the first weights."""
 
 
 class _Operation(IntEnum):
@@ -26,9 +33,9 @@ class Ranks:
     When a rank dies, the calls of the others raise RuntimeError.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, patience: timedelta = PATIENCE) -> None:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
-        self._group = dist.new_group(backend="gloo")
+        self._group = dist.new_group(backend="gloo", timeout=_NO_LIMIT if self.rank else patience)
         self._header = torch.zeros(3, dtype=torch.float64, device="cpu")
 
     def send(self, signal: int, index: int = 0, value: float = 0.0) -> None:

@@ -1,0 +1,67 @@
+"""Runs a function of a test module on two gloo ranks, which are forked and so import little."""
+
+import importlib
+import json
+import os
+import select
+import sys
+import tempfile
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.distributed.fsdp
+from forked import FORK_S, ForkedDaemon, _server
+
+from p2pdiloco_daemon.children.bound import bind_to
+from p2pdiloco_daemon.children.forkserver import order
+
+PATIENCE = timedelta(seconds=120)
+
+
+def on_two_ranks(function: Callable[..., None], *arguments: object) -> None:
+    """Fails with their output unless both return. The arguments travel as JSON."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        tempfile.TemporaryFile() as job,
+        tempfile.TemporaryFile() as output,
+    ):
+        module = Path(function.__code__.co_filename).stem
+        job.write(json.dumps([module, function.__name__, arguments, folder]).encode())
+        job.seek(0)
+        told, pid_fd = os.pipe()
+        with open(told, "rb") as answer:
+            order(_server()[1], "two_ranks", [pid_fd, output.fileno(), job.fileno()])
+            os.close(pid_fd)
+            assert select.select([answer], [], [], FORK_S)[0], "no rank was forked"
+            first = ForkedDaemon(int(answer.read()))
+        try:
+            code = first.wait()
+        finally:
+            first.kill()
+        output.seek(0)
+        assert code == 0, output.read().decode(errors="replace")
+
+
+def _main(job_fd: int) -> None:
+    with open(job_fd, "rb") as job:
+        module, name, arguments, folder = json.load(job)
+    function = getattr(importlib.import_module(module), name)
+    first, second = os.getpid(), os.fork()
+    assert second or bind_to(first)
+    torch.set_num_threads(1)
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    store = dist.FileStore(f"{folder}/store", 2)
+    dist.init_process_group(
+        "gloo", store=store, rank=int(not second), world_size=2, timeout=PATIENCE
+    )
+    function(*arguments)
+    dist.barrier()
+    if second:
+        sys.exit(os.waitstatus_to_exitcode(os.waitpid(second, 0)[1]))
+
+
+if __name__ == "__main__":
+    _main(int(sys.argv[1]))
