@@ -20,27 +20,33 @@ def socket_prefix(identity_path: Path) -> Iterator[str]:
     They are beside the identity file, so the next start finds those that a `kill -9` left. If that
     path is too long for a socket, a short directory derived from it is used.
     """
-    directory = identity_path.parent.resolve()
+    directory = socket_directory(identity_path)
     with ExitStack() as stack:
-        if len(str(directory / identity_path.stem).encode()) > _SOCKET_PREFIX_BYTES_MAX:
-            directory = stack.enter_context(_short_directory(directory))
+        if directory != identity_path.parent.resolve():
+            stack.enter_context(_private_directory(directory))
         prefix = f"{identity_path.stem}-"
         _remove_sockets(directory, prefix)
         stack.callback(_remove_sockets, directory, prefix)
         yield f"{directory}/{prefix}"
 
 
+def socket_directory(identity_path: Path) -> Path:
+    """The identity's directory, or else one in /tmp (macOS's own has a long name)."""
+    directory = identity_path.parent.resolve()
+    if len(bytes(directory / identity_path.stem)) <= _SOCKET_PREFIX_BYTES_MAX:
+        return directory
+    name = blake2b(bytes(directory), digest_size=6).hexdigest()
+    return Path(f"/tmp/p2pdiloco-{os.getuid()}-{name}")
+
+
 @contextmanager
-def _short_directory(long: Path) -> Iterator[Path]:
-    """A private directory in /tmp (macOS's own has a long name), the same for the same `long`."""
-    name = blake2b(str(long).encode(), digest_size=6).hexdigest()
-    directory = Path(f"/tmp/p2pdiloco-{os.getuid()}-{name}")
+def _private_directory(directory: Path) -> Iterator[None]:
     directory.mkdir(mode=0o700, exist_ok=True)
     found = directory.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
         raise UserError(f"{directory} is not this user's alone; have its owner remove it")
     try:
-        yield directory
+        yield
     finally:
         with suppress(OSError):  # another host of the same directory is still there
             directory.rmdir()

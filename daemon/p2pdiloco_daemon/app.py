@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
@@ -43,9 +43,12 @@ from p2pdiloco_daemon.background_tasks import (
 from p2pdiloco_daemon.board import StatusBoard
 from p2pdiloco_daemon.exchange import Exchange, ExchangeError, Unreachable
 from p2pdiloco_daemon.finish import export_command, leave_when_finished
+from p2pdiloco_daemon.first_peer.room import require_room_to_follow
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner.attached import attached_learner, require_attachable
 from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_learner
+from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
 from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.log import configure_logging
 from p2pdiloco_daemon.machine import ServedLog, measure_machine
@@ -108,6 +111,8 @@ class NodeContext:
     served: ServedLog
     completions: Completions | None
     """None if this node does not answer any."""
+    scripts: ScriptListener | None
+    """None if this node starts a learner of its own."""
     stop: asyncio.Event
 
 
@@ -136,9 +141,19 @@ async def run_node(options: NodeOptions) -> None:
                 if signed.spec.security.members_only and context.gate is None:
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
-                machine = options.device, options.preferences, options.directory
-                await asyncio.to_thread(require_room, signed.spec, *machine)
+                require_attachable(signed.spec, options)
+                await asyncio.to_thread(_require_room, signed.spec, options)
                 await _take_part(context, signed)
+
+
+def _require_room(spec: RunSpec, options: NodeOptions) -> None:
+    if not options.attaches:
+        require_room(spec, options.device, options.preferences, options.directory)
+        return
+    try:
+        require_room_to_follow(spec, options.directory)
+    except UserError as error:
+        raise UserError(f"this machine has no room for the node of a script: {error}") from error
 
 
 @asynccontextmanager
@@ -164,6 +179,9 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
         )
         board.page_url = await stack.enter_async_context(serving_page(page, options.status_port))
         logger.info("the status page is at %s", board.page_url)
+        scripts = ScriptListener(board.doing, board.page_url) if options.attaches else None
+        if scripts:
+            await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
         network = await stack.enter_async_context(
             running_network(partial(_host_options, options, node_dir, gate), on_end=stop.set)
         )
@@ -181,6 +199,7 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
             settle=settle,
             served=served,
             completions=completions,
+            scripts=scripts,
             stop=stop,
         )
 
@@ -281,9 +300,7 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
         lag = LagMonitor(partial(tell_of_sleep, shell, run.look_again))
         context.board.reporter = _reporter(context, run, lag)
         owner = tasks.create_task(shell.run(), name="owner of the core")
-        options = _learner_options(context, signed.spec, fragments)
-        on_learner = partial(_on_learner, run)
-        learner = await stack.enter_async_context(running_learner(options, on_learner, worker))
+        learner = await stack.enter_async_context(_learning(context, run, worker))
         shell.learner = learner
         rollouts = None
         if context.options.rollouts or rl:
@@ -399,6 +416,7 @@ def _background_tasks(
     context: NodeContext, run: RunContext, learner: Learner, lag: LagMonitor
 ) -> dict[str, Coroutine[None, None, None]]:
     """What runs beside the core until the node leaves."""
+    stays = context.options.stays or context.options.attaches  # a script takes the final model
     background = {
         "lag monitor": lag.run(),
         "saving": save_periodically(run.storage, run.shell, context.node_dir.directory),
@@ -410,7 +428,7 @@ def _background_tasks(
         "settling": settle_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),
         "the end": leave_when_finished(
-            run.shell, context.options.say, None if context.options.stays else context.stop.set
+            run.shell, context.options.say, None if stays else context.stop.set
         ),
         "first fetch": show_first_fetch(
             run.storage.replica, context.exchange, context.board.provision
@@ -444,6 +462,16 @@ async def _leave(
             stops.create_task(rollouts.stop())
     await shell.leave(GOODBYE_S)
     await owner
+
+
+def _learning(
+    context: NodeContext, run: RunContext, worker: Executor
+) -> AbstractAsyncContextManager[Learner]:
+    options = _learner_options(context, run.signed.spec, run.storage.replica.fragments)
+    on_event, anchors = partial(_on_learner, run), run.storage.replica.anchors
+    if context.scripts is None:
+        return running_learner(options, on_event, worker)
+    return attached_learner(options, on_event, worker, context.scripts, anchors, run.shell.finished)
 
 
 def _learner_options(

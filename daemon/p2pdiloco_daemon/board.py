@@ -38,6 +38,12 @@ class StatusBoard:
         status = self.reporter.status() if self.reporter else self._starting()
         return replace(status, files=self.provision.files, progress=self.provision.progress())
 
+    def doing(self) -> str:
+        """The page's sentence, with what is being fetched or is in the way."""
+        status = self.read()
+        problem = status.files.problem if status.files else None
+        return " ".join(filter(None, [status.sentence, problem]))
+
     def _starting(self) -> view.Status:
         return view.Status(
             protocol_version=PROTOCOL_VERSION,

@@ -29,6 +29,8 @@ class Exported:
     """Of each fragment."""
     scored: ScoredModel | None = None
     """Set for the best model."""
+    is_state_dict: bool = False
+    """Whether only a member's script can build the model."""
 
 
 def export_checkpoint(
@@ -56,7 +58,7 @@ def export_checkpoint(
     else:
         states = newest_states(spec, fragments, node_directory)
         anchors = [state.anchor for state in states]
-        exported = Exported(tuple(state.version for state in states))
+        exported = Exported(tuple(s.version for s in states), None, bool(spec.model.module))
     with _atomic_directory(directory) as folder:
         open_task(spec, files).export(anchors, folder, precision, adapter_only=adapter_only)
     return exported

@@ -6,18 +6,26 @@ sets, so they are data that everybody fetches, not a seed.
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Protocol
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec_file import differences
 from p2pdiloco_bootstrap.identity import Identity, verify_with_key
 from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
-from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.storage.files import write_whole
 
 SIGNED_SPEC_FILE = "run.spec"
+
+
+class AnyReport(Protocol):
+    """What was found of a draft, for people and for programs."""
+
+    def lines(self) -> list[str]: ...
+
+    def model_dump_json(self) -> str: ...
 
 
 def prepare_run(
@@ -25,19 +33,30 @@ def prepare_run(
     owner: Identity,
     directory: Path,
     base: Path = Path(),
-    on_checked: Callable[[Report], None] = lambda _: None,
+    on_checked: Callable[[AnyReport], None] = lambda _: None,
 ) -> SignedSpec:
     """The run of this draft in `directory`: the one that is there, or a new one."""
     existing = read_signed_spec(directory)
     if existing is not None:
         _require_same_run(existing, draft, owner, directory)
         return existing
-    checked = check_draft(TrialRequest(draft=draft, directory=directory, base=base))
-    on_checked(checked.report)
-    spec_bytes = canonical_bytes(draft.with_genesis(checked.genesis))
+    genesis, report = build_draft(TrialRequest(draft=draft, directory=directory, base=base))
+    on_checked(report)
+    spec_bytes = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
     write_whole(directory / SIGNED_SPEC_FILE, signed.pack(), ())
     return signed
+
+
+def build_draft(request: TrialRequest) -> tuple[GenesisSpec, AnyReport]:
+    """Builds the run in the request's directory; UserError if it cannot be trained."""
+    if request.draft.model.module:
+        # imported late: torch takes seconds
+        from p2pdiloco_daemon.preflight.module_run import build_module_run
+
+        return build_module_run(request.draft, request.base, request.directory)
+    checked = check_draft(request)
+    return checked.genesis, checked.report
 
 
 def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:

@@ -36,20 +36,15 @@ C = TypeVar("C", bound="DataclassInstance")
 logger = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class Child(Generic[C]):
-    """A process, the daemon's end of its control socket, and the tail of its stderr."""
+@dataclass(slots=True, kw_only=True)
+class Connection(Generic[C]):
+    """The daemon's end of a control socket."""
 
-    name: str
-    """The subject of log messages, such as "the learner process"."""
-    process: asyncio.subprocess.Process | ForkedProcess
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     is_ready: bool = False
     installing: set[int] = field(default_factory=set)
     """Fragments whose `incoming` vector the process has yet to read."""
-    was_killed_here: bool = False
-    stderr_tail: bytes = b""
 
     @property
     def num_unsent(self) -> int:
@@ -59,6 +54,17 @@ class Child(Generic[C]):
     def send(self, command: C) -> None:
         if not self.writer.is_closing():
             self.writer.write(pack(command))
+
+
+@dataclass(slots=True)
+class Child(Connection[C]):
+    """A process, the connection to it, and the tail of its stderr."""
+
+    name: str
+    """The subject of log messages, such as "the learner process"."""
+    process: asyncio.subprocess.Process | ForkedProcess
+    was_killed_here: bool = False
+    stderr_tail: bytes = b""
 
     async def keep_last_words(self) -> None:
         assert self.process.stderr is not None
@@ -118,8 +124,9 @@ async def start_child(
     try:
         with theirs:
             fds = (theirs.fileno(), memory_fd)
-            process = await _forked(name, module, fds, forkserver)
-            return Child(name, process or await _executed(module, threads, fds), reader, writer)
+            forked = await _forked(name, module, fds, forkserver)
+            process = forked or await _executed(module, threads, fds)
+            return Child(name, process, reader=reader, writer=writer)
     except BaseException:
         writer.close()
         raise

@@ -20,9 +20,8 @@ from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
-from p2pdiloco_daemon.genesis import prepare_run, read_signed_spec, served_files
+from p2pdiloco_daemon.genesis import AnyReport, prepare_run, read_signed_spec, served_files
 from p2pdiloco_daemon.log import configure_logging
-from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.signals import add_supervisor_option
 from p2pdiloco_daemon.storage.files import logging_store_errors
 
@@ -135,7 +134,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _show(report: Report) -> None:
+def _show(report: AnyReport) -> None:
     print(*report.lines(), "", sep="\n", file=sys.stderr, flush=True)
 
 

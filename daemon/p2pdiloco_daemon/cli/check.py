@@ -13,8 +13,9 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import read_spec_file
 from p2pdiloco_daemon.cli.numbers import count_of
+from p2pdiloco_daemon.genesis import build_draft
 from p2pdiloco_daemon.libraries import quiet_libraries
-from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
+from p2pdiloco_daemon.preflight.launch import TrialRequest
 
 IGNORED_LABEL = -100
 """The label of a token without loss, as in transformers."""
@@ -48,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
             return 0
         with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
             request = TrialRequest(draft=draft, base=base, directory=Path(scratch), is_kept=False)
-            report = check_draft(request).report
+            _, report = build_draft(request)
     except UserError as error:
         print(f"p2pdiloco: {error}", file=sys.stderr)
         return 1

@@ -79,7 +79,11 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"held-out loss: {scored.loss:.4f} nats per token, at {scored.tokens:,} tokens")
     else:
         _tell_how_recent(node)
-    print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
+    if exported.is_state_dict:
+        weights = str(arguments.directory / "model.safetensors")
+        print(f"load it: model.load_state_dict(safetensors.torch.load_file({weights!r}))")
+    else:
+        print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
     return 0
 
 

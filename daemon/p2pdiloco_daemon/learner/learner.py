@@ -20,7 +20,7 @@ from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.child import Child
+from p2pdiloco_daemon.children.child import Child, Connection
 from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.children.keeper import ChildKeeper, kept_alive
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
@@ -63,6 +63,7 @@ from p2pdiloco_daemon.system_memory import count_oom_kills
 __all__ = [
     "Blended",
     "CheckpointFailed",
+    "Detached",
     "Died",
     "Evaluated",
     "Fitted",
@@ -122,6 +123,13 @@ class Died:
 
     reason: str
     restart_in_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Detached(Died):
+    """No script is attached, which is no error."""
+
+    restart_in_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,7 +396,7 @@ class Learner(ChildKeeper[Command, Message]):
             is_sharded=options.is_sharded,
         )
 
-    async def _deliver(self, child: Child[Command], message: Message) -> None:
+    async def _deliver(self, child: Connection[Command], message: Message) -> None:
         match message:
             case SnapshotTaken():
                 snapshot = await self._fetch_snapshot(child, message)
@@ -409,14 +417,14 @@ class Learner(ChildKeeper[Command, Message]):
                 self._was_read(child, message.fragment)
         self._on_event(message)
 
-    def _was_read(self, child: Child[Command], fragment: int) -> None:
+    def _was_read(self, child: Connection[Command], fragment: int) -> None:
         child.installing.discard(fragment)
         if self._memory.incoming[fragment].nbytes > LOOP_COPY_BYTES_MAX:
             self._to_discard.add(fragment)
         self._installable.set()
 
     async def _fetch_snapshot(
-        self, child: Child[Command], taken: SnapshotTaken
+        self, child: Connection[Command], taken: SnapshotTaken
     ) -> Snapshot | SnapshotRefused:
         p = taken.fragment
         values = await self._take_out(child, p)
@@ -425,7 +433,7 @@ class Learner(ChildKeeper[Command, Message]):
             return SnapshotRefused(taken.request_id, p, reason)
         return Snapshot(taken.request_id, p, taken.base_version, taken.steps, taken.tokens, values)
 
-    async def _take_out(self, child: Child[Command], fragment: int) -> Vector:
+    async def _take_out(self, child: Connection[Command], fragment: int) -> Vector:
         shared = self._memory.outgoing[fragment]
         if shared.nbytes <= LOOP_COPY_BYTES_MAX:
             values = shared.copy()
@@ -435,7 +443,7 @@ class Learner(ChildKeeper[Command, Message]):
         child.send(ReleaseSnapshot(fragment))
         return values
 
-    async def _run_alongside(self, child: Child[Command]) -> None:
+    async def _run_alongside(self, child: Connection[Command]) -> None:
         """Moves what waits into shared memory, unless the process has yet to read what is there."""
         loop = asyncio.get_running_loop()
         while await self._installable.wait():
@@ -447,7 +455,7 @@ class Learner(ChildKeeper[Command, Message]):
                 child.installing.add(p)
                 await self._write(child, self._to_install.pop(p))
 
-    async def _write(self, child: Child[Command], delivery: Delivery) -> None:
+    async def _write(self, child: Connection[Command], delivery: Delivery) -> None:
         target = self._memory.incoming[delivery.command.fragment]
         if delivery.is_plain_copy and target.nbytes <= LOOP_COPY_BYTES_MAX:
             delivery.write(target)
@@ -460,5 +468,5 @@ class Learner(ChildKeeper[Command, Message]):
         if child := self._ready_child():
             child.send(SetPaused(paused))
 
-    def _ready_child(self) -> Child[Command] | None:
+    def _ready_child(self) -> Connection[Command] | None:
         return self._child if self._child and self._child.is_ready else None

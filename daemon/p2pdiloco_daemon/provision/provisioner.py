@@ -37,11 +37,12 @@ class Provisioner:
         self._options = options
         self._report = report
         self._files = RunFiles.in_directory(options.directory)
-        self._is_own = spec.data.source == "own"
+        self._reads_data = not options.attaches
+        self._is_own = self._reads_data and spec.data.source == "own"
         self.store = FileStore(self._files.root, report)
         self._peers = PeerFetcher(exchange, donors, self.store, report)
         self.shards: ShardKeeper | None = None
-        if not self._is_own and (shards := training_shards(spec)):
+        if self._reads_data and not self._is_own and (shards := training_shards(spec)):
             first = first_shard(spec.seed, node_key, len(shards))
             self.shards = ShardKeeper(shards, first, self.store, self._peers, report)
 
@@ -74,6 +75,8 @@ class Provisioner:
             paths = await asyncio.to_thread(own_paths, self._files, self._options.data)
             self._report.set_data_source(f"{', '.join(paths)}, which never leaves this machine")
             return paths
+        if not self._reads_data:
+            self._report.set_data_source("read by the attached script")
         if self.shards:
             self._report.set_data_source("carried by the run, fetched from peers as needed")
         return []

@@ -146,6 +146,11 @@ class Replica:
         """The held state; None before the first `put`."""
         return self._states[fragment]
 
+    def anchors(self) -> list[Vector] | None:
+        """The whole model, once every fragment is held."""
+        held = [state.anchor for state in self._states if state]
+        return held if len(held) == len(self._states) else None
+
     def put(self, state: FragmentState) -> None:
         """Hold this state from now on; PayloadError if it has another size than the fragment."""
         size = self.fragments[state.fragment].size

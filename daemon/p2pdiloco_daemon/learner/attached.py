@@ -1,0 +1,152 @@
+"""The daemon's handle on a learner that is somebody's script (docs/attach.md).
+
+The daemon neither starts nor ends the script. `Stop` therefore has another meaning: the run is
+finished, and `incoming` holds its final model.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from concurrent.futures import Executor
+from contextlib import AbstractAsyncContextManager, suppress
+
+import numpy as np
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.children.channel import ChannelError, MessageReader
+from p2pdiloco_daemon.children.child import Connection
+from p2pdiloco_daemon.children.keeper import READ_BYTES, kept_alive
+from p2pdiloco_daemon.children.shared_memory import Vector
+from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
+from p2pdiloco_daemon.learner.listener import Opening, ScriptListener
+from p2pdiloco_daemon.learner.messages import Command, Message, Stop
+from p2pdiloco_daemon.options import NodeOptions
+
+UNREAD_BYTES_MAX = 1 << 20
+"""A script that takes no steps reads no commands. After so many it must attach again."""
+
+LOOK_S = 0.2
+"""How often the backlog and the end of the run are looked at."""
+
+
+def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
+    """UserError unless the run suits the kind of learner that this node has."""
+    if not options.attaches:
+        if spec.model.module:
+            raise UserError(
+                f"the members of the run {spec.name} bring its model in a training script; get "
+                "that from the owner, and give the invite to its call of p2pdiloco.attach"
+            )
+        return
+    if options.data or (options.rollouts and spec.model.module):
+        flag = "--data" if options.data else "--rollouts"
+        raise UserError(f"{flag} needs a learner of the node's own; leave it out")
+    if reason := why_not_attachable(spec):
+        raise UserError(f"no script can attach to the run {spec.name}: {reason}")
+
+
+def why_not_attachable(spec: RunSpec) -> str | None:
+    sync = spec.sync
+    if spec.rl:
+        return "it learns from the swarm's own rollouts"
+    if sync.strategy in ("diloco", "factored") or (sync.gossips and sync.mix == "GlobalM1LocalM2"):
+        return f"its sync.strategy {sync.strategy} makes learners wait, which a script never does"
+    return None
+
+
+def attached_learner(
+    options: LearnerOptions,
+    on_event: OnEvent,
+    executor: Executor,
+    listener: ScriptListener,
+    anchors: Callable[[], list[Vector] | None],
+    finished: asyncio.Event,
+) -> AbstractAsyncContextManager["AttachedLearner"]:
+    """Like `running_learner`. `anchors` returns the swarm's model once the node holds all of it."""
+    return kept_alive(
+        lambda fd: AttachedLearner(options, on_event, executor, fd, listener, anchors, finished),
+        [fragment.size for fragment in options.fragments],
+    )
+
+
+class AttachedLearner(Learner):
+    def __init__(
+        self,
+        options: LearnerOptions,
+        on_event: OnEvent,
+        executor: Executor,
+        memory_fd: int,
+        listener: ScriptListener,
+        anchors: Callable[[], list[Vector] | None],
+        finished: asyncio.Event,
+    ) -> None:
+        super().__init__(options, on_event, executor, memory_fd)
+        self._listener = listener
+        self._anchors = anchors
+        self._finished = finished
+        self._script: Connection[Command] | None = None
+
+    async def keep_alive(self) -> None:
+        self._on_event(Detached("no script has attached yet"))
+        self._listener.opening = Opening(
+            self._memory_fd, lambda: bool(self._anchors()), self._serve
+        )
+        await self._stopping.wait()
+
+    async def stop(self) -> None:
+        self._listener.opening = None
+        self._stopping.set()
+        if self._script:
+            self._script.writer.transport.abort()
+
+    def _ready_child(self) -> Connection[Command] | None:
+        return self._script if self._script and self._script.is_ready else None
+
+    async def _serve(self, connection: socket.socket) -> None:
+        reader, writer = await asyncio.open_unix_connection(sock=connection)
+        self._script = script = Connection(reader=reader, writer=writer)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                beside = [
+                    tasks.create_task(self._run_alongside(script), name="installs for the script"),
+                    tasks.create_task(self._end(script), name="the end for the script"),
+                ]
+                reason = await self._listen_to(script)
+                for task in beside:
+                    task.cancel()
+        finally:
+            self._script = None
+            writer.transport.abort()
+            self._on_exit("")
+        if not self._stopping.is_set():
+            self._on_event(Detached(reason))
+
+    async def _listen_to(self, script: Connection[Command]) -> str:
+        """Delivers messages, and returns why there are no more."""
+        reader: MessageReader[Message] = MessageReader(self.messages)
+        try:
+            with suppress(ConnectionError):
+                while data := await script.reader.read(READ_BYTES):
+                    for message in reader.feed(data):
+                        await self._deliver(script, message)
+        except ChannelError as error:
+            return f"the script sent garbage: {error}"
+        return "the script has left"
+
+    async def _end(self, script: Connection[Command]) -> None:
+        """Hands over the final model once the script has read all else, or drops an idle script."""
+        while not (self._finished.is_set() and self._is_up_to_date(script)):
+            if script.num_unsent > UNREAD_BYTES_MAX:
+                script.writer.transport.abort()
+                return
+            await asyncio.sleep(LOOK_S)
+        script.is_ready = False  # nothing more is installed
+        loop, anchors = asyncio.get_running_loop(), self._anchors() or []
+        for target, anchor in zip(self._memory.incoming, anchors, strict=True):
+            await loop.run_in_executor(self._executor, np.copyto, target, anchor)
+        script.send(Stop())
+
+    def _is_up_to_date(self, script: Connection[Command]) -> bool:
+        is_busy = script.installing or self._to_install or self._to_discard
+        return script.is_ready and not is_busy and bool(self._anchors())

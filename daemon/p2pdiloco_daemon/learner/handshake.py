@@ -1,0 +1,41 @@
+"""What a daemon says to a script that connects to its socket, before the script is its learner.
+
+After `Welcome` the two speak `learner.messages`, beginning with the script's `Ready`.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pdiloco_bootstrap.control_sockets import socket_directory
+
+SOCKET_OWNER = "attach"
+"""The name under which `control_sockets` keeps the socket."""
+SOCKET_NAME = "p2pdiloco.sock"
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """The node does not hold the model yet."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Welcome:
+    """The descriptor of the shared memory comes with it. Spec and run files are on disk."""
+
+    version: str
+    page_url: str
+
+
+Greeting = Waiting | Refused | Welcome
+
+
+def socket_path(directory: Path) -> Path:
+    """Where the node in this directory listens for a script."""
+    return socket_directory(directory / SOCKET_OWNER) / f"{SOCKET_OWNER}-{SOCKET_NAME}"

@@ -1,0 +1,94 @@
+"""The socket on which a node waits for a script, from its start on. It takes one at a time."""
+
+import asyncio
+import select
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.control_sockets import socket_prefix
+from p2pdiloco_daemon.children.channel import pack
+from p2pdiloco_daemon.learner.handshake import (
+    SOCKET_OWNER,
+    Refused,
+    Waiting,
+    Welcome,
+    socket_path,
+)
+
+LOOK_S = 0.2
+"""How often a waiting script's node is looked at."""
+
+
+@dataclass(frozen=True, slots=True)
+class Opening:
+    """The place of a learner. `serve` returns when the script at the socket has left it."""
+
+    memory_fd: int
+    has_model: Callable[[], bool]
+    serve: Callable[[socket.socket], Awaitable[None]]
+
+
+class ScriptListener:
+    """Tells a script what the node is `doing` until there is an `opening` with a model."""
+
+    def __init__(self, doing: Callable[[], str], page_url: str) -> None:
+        self.opening: Opening | None = None
+        self._doing = doing
+        self._welcome = pack(Welcome(version("p2pdiloco"), page_url))
+
+    async def run(self, listening: socket.socket) -> None:
+        loop, serving = asyncio.get_running_loop(), None
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                connection, _ = await loop.sock_accept(listening)
+                if serving is None or serving.done():
+                    serving = tasks.create_task(self._serve(connection), name="attached script")
+                    continue
+                with connection, suppress(OSError):
+                    connection.send(pack(Refused("another script is attached to its node")))
+
+    async def _serve(self, connection: socket.socket) -> None:
+        with connection:
+            try:
+                opening = await self._wait_for_model(connection)
+                socket.send_fds(connection, [self._welcome], [opening.memory_fd])
+            except OSError:  # it has left, or reads nothing
+                return
+            await opening.serve(connection)
+
+    async def _wait_for_model(self, connection: socket.socket) -> Opening:
+        told = None
+        while not (self.opening and self.opening.has_model()):
+            if select.select([connection], [], [], 0)[0]:  # a waiting script says nothing
+                raise ConnectionAbortedError
+            if (reason := self._doing()) != told:
+                connection.sendall(pack(Waiting(told := reason)))
+            await asyncio.sleep(LOOK_S)
+        return self.opening
+
+
+@asynccontextmanager
+async def listening_for_scripts(directory: Path, listener: ScriptListener) -> AsyncIterator[None]:
+    """Only this user can connect. Raises UserError if the socket cannot be made."""
+    with socket_prefix(directory / SOCKET_OWNER), socket.socket(socket.AF_UNIX) as listening:
+        path = socket_path(directory)
+        try:
+            listening.bind(str(path))
+            path.chmod(0o600)
+        except OSError as error:
+            raise UserError(
+                f"the socket {path} cannot be made ({error.strerror}); choose another directory"
+            ) from error
+        listening.listen()
+        listening.setblocking(False)
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(listener.run(listening), name="listening for scripts")
+            try:
+                yield
+            finally:
+                running.cancel()

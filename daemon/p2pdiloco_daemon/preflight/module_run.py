@@ -1,0 +1,139 @@
+"""Builds a run of a model that members bring in their scripts, from the owner's file alone."""
+
+import shutil
+from importlib.metadata import version
+from pathlib import Path
+
+import numpy as np
+from pydantic import BaseModel, ValidationError
+from rich.filesize import decimal
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from p2pdiloco.data.paths import locate
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models.module_file import FIXED_FILE, LAYOUT_FILE, ModuleLayout, read_module_file
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.run_files import RunFiles, listed, sha256_of
+from p2pdiloco.signed_spec import MAX_SPEC_BYTES, canonical_bytes
+from p2pdiloco.spec import DataSpec, GenesisSpec, Manifest, RunFile, RunSpec, TensorLayout
+from p2pdiloco.spec_file import describe_errors
+from p2pdiloco_daemon.learner.attached import why_not_attachable
+from p2pdiloco_daemon.memory import DAEMON_FIXED_BYTES, daemon_bytes, disk_bytes
+from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.storage.genesis_states import write_genesis
+
+
+class ModuleReport(BaseModel):
+    """What `check` and `bootstrap` say of such a run."""
+
+    name: str
+    task: str = "script"
+    class_name: str
+    num_trained_parameters: int
+    num_buffer_values: int
+    num_carried_tensors: int
+    num_compared_tensors: int
+    codec: str
+    memory_bytes: int
+    disk_bytes: int
+
+    def lines(self) -> list[str]:
+        return [
+            f"run {self.name}: each member's script builds and trains a {self.class_name}",
+            f"merged: {self.num_trained_parameters:,} parameters by the codec {self.codec}, and "
+            f"{self.num_buffer_values:,} values of buffers by their mean",
+            f"fixed tensors: {self.num_carried_tensors} are sent to the members, and "
+            f"{self.num_compared_tensors} compared by digest",
+            f"beside its script, a node needs about {decimal(self.memory_bytes)} of memory and "
+            f"{decimal(self.disk_bytes)} of disk",
+        ]
+
+
+def build_module_run(
+    draft: RunSpec, base: Path, directory: Path
+) -> tuple[GenesisSpec, ModuleReport]:
+    """Writes genesis states and run files. UserError if the draft cannot be trained."""
+    _require_meaningful(draft)
+    if (path := locate(str(draft.model.module), base)) is None:
+        raise UserError(f"model.module: {draft.model.module!r:.100} is no file in {base}")
+    layout, values = read_module_file(path)
+    try:
+        genesis = _write_states(draft, layout, values, directory)
+        manifest = _write_files(layout, values, RunFiles.in_directory(directory))
+        genesis = genesis.model_copy(update={"manifest": manifest})
+        spec = draft.with_genesis(genesis)
+    except ValidationError as error:
+        raise UserError(describe_errors(error, str(path))) from error
+    if len(canonical_bytes(spec)) > MAX_SPEC_BYTES:
+        raise UserError(f"a run's spec has no room for the names of {len(genesis.tensors)} tensors")
+    return genesis, _report(spec, layout, values)
+
+
+def _require_meaningful(draft: RunSpec) -> None:
+    if reason := why_not_attachable(draft):
+        raise UserError(f"no script could attach to this run: {reason}")
+    if draft.task or dict(draft.data) != dict(DataSpec(source="own")):
+        raise UserError(
+            'with model.module each script reads its own data; [data] needs source = "own" and '
+            "nothing else, and there is no task"
+        )
+
+
+def _write_states(
+    draft: RunSpec, layout: ModuleLayout, values: dict[str, Tensor], directory: Path
+) -> GenesisSpec:
+    merged = {name: layout.tensors[name] for name in layout.names("trained", "buffer")}
+    if broken := [name for name in merged if not values[name].isfinite().all()]:
+        raise UserError(f"the first weights are not finite in {broken[0]}")
+    shapes = {name: tensor.shape for name, tensor in merged.items()}
+    embeddings = [name for name, tensor in merged.items() if tensor.is_embedding]
+    digests = []
+    for p in plan_fragments(shapes, draft.sync.num_fragments, embeddings, layout.names("buffer")):
+        anchor = np.concatenate([values[slot.name].numpy() for slot in p.slots], axis=None)
+        with disk_access(directory):
+            digests.append(write_genesis(directory, p.index, anchor, draft.stores_momentum))
+    return GenesisSpec(
+        num_parameters=sum(values[name].numel() for name in merged),
+        tensors=tuple(
+            TensorLayout(
+                name=name, shape=t.shape, is_embedding=t.is_embedding, is_buffer=t.role == "buffer"
+            )
+            for name, t in merged.items()
+        ),
+        state_digests=tuple(digests),
+    )
+
+
+def _write_files(layout: ModuleLayout, values: dict[str, Tensor], files: RunFiles) -> Manifest:
+    shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
+    with disk_access(files.model):
+        files.model.mkdir(parents=True)
+    write_whole(files.model / LAYOUT_FILE, layout.model_dump_json().encode(), ())
+    if fixed := {name: values[name] for name in layout.names("fixed") if name in values}:
+        try:
+            save_file(fixed, files.model / FIXED_FILE)
+        except (OSError, SafetensorError) as error:
+            raise UserError(f"{files.model} cannot be written: {one_line(error)}") from error
+    carried = [
+        RunFile(name=f"model/{path.name}", num_bytes=path.stat().st_size, sha256=sha256_of(path))
+        for path in sorted(files.model.iterdir())
+    ]
+    versions = {name: version(name) for name in ("p2pdiloco", "torch")}
+    return Manifest(task="script", files=tuple(carried), footprint=None, versions=versions)
+
+
+def _report(spec: RunSpec, layout: ModuleLayout, values: dict[str, Tensor]) -> ModuleReport:
+    fixed = layout.names("fixed")
+    return ModuleReport(
+        name=spec.name,
+        class_name=layout.class_name,
+        num_trained_parameters=sum(values[name].numel() for name in layout.names("trained")),
+        num_buffer_values=sum(values[name].numel() for name in layout.names("buffer")),
+        num_carried_tensors=sum(name in values for name in fixed),
+        num_compared_tensors=sum(name not in values for name in fixed),
+        codec=spec.sync.wire,
+        memory_bytes=daemon_bytes(spec) + DAEMON_FIXED_BYTES,
+        disk_bytes=disk_bytes(spec) + sum(file.num_bytes for file in listed(spec)),
+    )
