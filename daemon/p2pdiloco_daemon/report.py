@@ -85,38 +85,42 @@ class Reporter:
         status, state, learner = self._common_status(), self.node.state, self.learner
         if learner is None:
             return replace(status, overview=self._overview(status.members))
+        unit = f"{status.run.unit}-fragments"
         return replace(
             status,
             learner=self._learner(learner),
             loss_curve=learner.losses.points(),
             held_out_curve=learner.held_out.points(),
             held_out_per_token_curve=learner.held_out_per_token.points(),
+            held_out_accuracy_curve=learner.accuracies.points(),
+            experts=learner.experts,
             reward_curve=learner.shares.rewards.points(),
-            tokens=view.snapshot(view.TokenLedger, state.ledger.totals(), unit="token-fragments"),
+            tokens=view.snapshot(view.TokenLedger, state.ledger.totals(), unit=unit),
             learning=learner.shares.status() if self.spec.rl else None,
             plan=view.Plan.of(state.plan, state.step_s) if state.plan else None,
             pacing=self._pacing() if state.config.times.slack_steps else None,
         )
 
     def _common_status(self) -> view.Status:
-        state = self.node.state
+        state, task, unit = self.node.state, self.spec.task_name, run_report.unit_of(self.spec)
+        is_script = task == "script" or bool(self.learner and self.learner.is_script)
         synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
         return view.Status(
             protocol_version=self.spec.protocol_version,
             app_version=version("p2pdiloco"),
             peer_id=state.me,
             node_name=state.config.name,
-            run=view.Run(id=self.run_id, name=self.spec.name),
+            run=view.Run(id=self.run_id, name=self.spec.name, task=task, unit=unit),
             state=self._state(),
             sentence=self._sentence(),
             uptime_s=self.now() - self.started,
             page_url=self.page_url,
             completion=run_report.completion(
-                self.node, self._rate, self.now(), self.export_command
+                self.node, self._rate, self.now(), self.export_command, unit
             ),
             access=run_report.access(self.spec, self.addresses(), self.admission_refusals()),
-            orders=run_report.orders(state, self._label),
-            learning_rates=run_report.learning_rates(state, self.spec),
+            orders=run_report.orders(state, self._label, unit),
+            learning_rates=run_report.learning_rates(state, self.spec, is_script),
             defences=run_report.defences(state, self._label),
             rollouts=self.rollouts.status(self.now()) if self.rollouts else None,
             dispatching=self.dispatched() if self.dispatched else None,
@@ -225,6 +229,8 @@ class Reporter:
         state = self.node.state
         others, idle = len(state.membership.ready(state.now)), self._why_idle(learner)
         swarm = plural(others, "other node")
+        if learner.state is view.LearnerState.DETACHED and not state.settling:
+            return _waiting_for_script(learner.why_detached, others)
         if self._state() is view.NodeState.ISOLATED:
             if idle:
                 return f"No other node can be reached; {idle}."
@@ -250,7 +256,12 @@ class Reporter:
             view.LearnerState.TRAINING,
             view.LearnerState.IDLE,
         ):
-            return "waiting for the learner to start"
+            return f"waiting for the {'script' if learner.is_script else 'learner'} to start"
+        if self._stands_still(learner) and learner.is_script:
+            return (
+                f"the script has taken no step for more than {STILL_S:.0f} s, as when it evaluates "
+                "or sleeps"
+            )
         if self._stands_still(learner):
             return (
                 f"the learner has taken no step for more than {STILL_S:.0f} s: its process hangs, "
@@ -283,7 +294,8 @@ class Reporter:
 
     def _learner(self, learner: LearnerReport) -> view.Learner:
         state = self.node.state
-        is_still = state.is_ending or self._stands_still(learner)
+        is_detached = learner.state is view.LearnerState.DETACHED
+        is_still = state.is_ending or is_detached or self._stands_still(learner)
         return view.snapshot(
             view.Learner,
             learner,
@@ -371,7 +383,8 @@ class Reporter:
                 max(0, r.newest_seen - r.version) for r in state.registers if r.chain
             ),
             step_s=state.step_s or None,
-            tokens_per_s=None if state.is_ending else state.tokens_per_s or None,
+            tokens_per_s=(state.learner_alive and not state.is_ending and state.tokens_per_s)
+            or None,
             last_heard_s=0.0,
             is_synchronizer=state.me in synchronizers,
             invite_name=self.invite_name_of(state.me),
@@ -420,6 +433,14 @@ def traffic_status(traffic: Traffic) -> view.Traffic:
             for kind in sorted(up.keys() | down.keys())
         },
     )
+
+
+def _waiting_for_script(reason: str, num_others: int) -> str:
+    why = f" {reason[0].upper()}{reason[1:].rstrip('.')}." if reason else ""
+    go_on = (
+        f" {plural(num_others, 'other node')} {'goes' if num_others == 1 else 'go'} on meanwhile."
+    )
+    return f"Waiting for a script: call p2pdiloco.attach in it.{why}{go_on if num_others else ''}"
 
 
 def _describe_sync(sync: view.NextSync) -> str:

@@ -20,15 +20,20 @@ Label = Callable[[PeerId], str]
 """Identifies a member to people."""
 
 
+def unit_of(spec: RunSpec) -> str:
+    """What the run counts as a token."""
+    return "image" if spec.task_name == "vision" else "token"
+
+
 def completion(
-    node: Node, rate: MergeRate, now: float, export_command: str
+    node: Node, rate: MergeRate, now: float, export_command: str, unit: str = "token"
 ) -> whole_run.Completion:
     merged, end, speed = node.strategy.tokens_merged, node.state.end_tokens, rate.tokens_per_s(now)
     is_finished = node.ending.is_finished
     percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
-    words = f"{merged:,} tokens merged"
+    words = f"{merged:,} {unit}s merged"
     if end:
-        words = f"{percent:g} %, {merged:,} of {end:,} tokens merged"
+        words = f"{percent:g} %, {merged:,} of {end:,} {unit}s merged"
     left_s = None
     if node.condition is Condition.FETCHING:
         percent, words = None, "not known until the model is here"
@@ -69,24 +74,28 @@ def access(
     )
 
 
-def orders(state: CoreState, label: Label) -> list[whole_run.Order] | None:
+def orders(state: CoreState, label: Label, unit: str = "token") -> list[whole_run.Order] | None:
     if state.orders is None:
         return None
     return [
-        view.snapshot(whole_run.Order, each, kind=each.body.kind, words=_describe(each.body, label))
+        view.snapshot(
+            whole_run.Order, each, kind=each.body.kind, words=_describe(each.body, label, unit)
+        )
         for each in reversed(state.orders.orders[-ORDERS_SHOWN:])
     ]
 
 
-def learning_rates(state: CoreState, spec: RunSpec) -> whole_run.LearningRates:
+def learning_rates(
+    state: CoreState, spec: RunSpec, is_script: bool = False
+) -> whole_run.LearningRates:
     amended, newest = state.amendment, state.orders.amendment if state.orders else Amendment()
     source = "the owner's amendment" if _rates_in(amended) else "the run spec"
     if _rates_in(newest) != _rates_in(amended):
         source += f", until version {newest.from_version}"
     muon = amended.muon_learning_rate or spec.inner.muon_learning_rate
     return whole_run.LearningRates(
-        inner=amended.inner_learning_rate or spec.inner.learning_rate,
-        muon=muon if spec.inner.optimizer == "muon" else None,
+        inner=None if is_script else amended.inner_learning_rate or spec.inner.learning_rate,
+        muon=muon if spec.inner.optimizer == "muon" and not is_script else None,
         outer=amended.outer_learning_rate or spec.outer.learning_rate,
         source=source,
     )
@@ -120,7 +129,7 @@ def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_
     return view.snapshot(whole_run.NamedMember, why, peer=peer, is_self=is_self, words=words)
 
 
-def _describe(body: Revocation | Amendment | Finish, label: Label) -> str:
+def _describe(body: Revocation | Amendment | Finish, label: Label, unit: str) -> str:
     match body:
         case Revocation(members, invites, kept):
             parts = [f"member {label(peer)}" for peer in members]
@@ -131,7 +140,7 @@ def _describe(body: Revocation | Amendment | Finish, label: Label) -> str:
             rates = ", ".join(_rates_in(body)) or "as in the run spec"
             words = f"Learning rates from version {body.from_version}: {rates}."
             if body.end_tokens:
-                return f"{words} End after {body.end_tokens:,} tokens."
+                return f"{words} End after {body.end_tokens:,} {unit}s."
             return words if body.end_tokens is None else f"{words} The run has no end."
         case Finish():
             return "Finish the run."

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 from memory_swarm import (
     BOOT,
@@ -34,6 +35,7 @@ from p2pdiloco_daemon.report import Reporter
 from p2pdiloco_daemon.rollouts import worker as rollouts
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.metrics import metrics_text
 
 
 class FakeNetwork:
@@ -318,6 +320,53 @@ def test_a_learner_adds_up() -> None:
 
 
 STEP = learners.StepsDone(step=1, steps=1, tokens=8, step_s=1.0, stall_s=0.0, loss=1.0)
+
+
+def test_only_a_classifier_has_an_accuracy() -> None:
+    report = LearnerReport()
+    report.take(learners.Evaluated(1.0, 10, 0.1), 0.0)
+    assert (report.held_out_accuracy, report.accuracies.points()) == (None, ())
+    report.take(learners.Evaluated(1.0, 20, 0.1, accuracy=0.5), 0.0)
+    assert (report.held_out_accuracy, report.accuracies.points()) == (0.5, ((20, 0.5),))
+
+
+def test_a_script_may_be_away_report_no_loss_and_pause(tmp_path: Path) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(60)
+        reporter = report_of(swarm.nodes[A])
+        reporter.learner.take(learners.Detached("the script has ended"), 0.0)
+        status = reporter.status()
+        assert status.sentence == (
+            "Waiting for a script: call p2pdiloco.attach in it. The script has ended. "
+            "1 other node goes on meanwhile."
+        )
+        assert status.learner == replace(
+            view.Learner(), state="detached", is_script=True, step_s=status.learner.step_s
+        )
+        reporter.learner.take(replace(STEP, loss=float("nan")), reporter.now())
+        status = reporter.status()
+        assert status.sentence.startswith("Training with") and not status.loss_curve
+        assert "NaN" not in metrics_text(status)
+        await swarm.train(2 * STILL_S)
+        assert "as when it evaluates or sleeps" in reporter.status().sentence
+
+    play_swarm(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    "packed", [b"\xc1", *map(msgpack.packb, ([1], {"a": [-1]}, {"a": ["x"]}, {b"a": [1]}))]
+)
+def test_invalid_counts_of_experts_are_an_error_of_the_learner(packed: bytes) -> None:
+    report = LearnerReport()
+    report.take(learners.Routed(1, 1, 1, packed), 0.0)
+    assert report.experts is None and "experts" in report.last_error
+
+
+def test_of_too_many_experts_the_first_layers_are_listed() -> None:
+    report = LearnerReport()
+    report.take(learners.Routed.of(1, 1, {f"layers.{n}": [7] * 512 for n in range(100)}), 0.0)
+    assert (len(report.experts.layers), report.experts.num_layers) == (64, 100)
 
 
 @pytest.mark.parametrize("loss", [float("nan"), float("inf")])

@@ -112,7 +112,7 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
         facts = (
             f"{member['name']} ({member['peer'][-8:]})",
             member.get("invite_name") and f"invite {member['invite_name']}",
-            f"{member['tokens_merged']:,} tokens merged"
+            f"{member['tokens_merged']:,} {figures.unit_of(status)}s merged"
             if overview
             else not member["alive"] and "silent",
             member.get("is_revoked") and "revoked",
@@ -127,6 +127,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
     """A node of version 0.1.0 reports no files or progress, and held-out loss only per byte."""
     learner, files, traffic = status["learner"] or {}, status.get("files", {}), status["traffic"]
     per_byte = None if learner.get("held_out_loss_per_token") else learner.get("held_out_loss")
+    unit = figures.unit_of(status)
     sent, received = decimal(traffic["sent_bytes"]), decimal(traffic["received_bytes"])
     is_restarting = learner.get("state") == LearnerState.RESTARTING
     ledger = (
@@ -137,11 +138,11 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("run", f"{status['run']['name']} ({status['run']['id']})"),
         ("node", f"{status['node_name']} ({status['peer_id']})"),
         ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
-        ("held out", per_byte and f"{per_byte:.3f} nats per byte"),
+        ("held out", per_byte and unit == "token" and f"{per_byte:.3f} nats per byte"),
         ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
         ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
-        ("tokens", status["tokens"] and ledger.format_map(status["tokens"])),
+        (f"{unit}s", status["tokens"] and ledger.format_map(status["tokens"])),
         ("traffic", f"{sent} sent, {received} received"),
         *(("data", note) for note in files.get("data_notes", ())),
         *(("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ())),

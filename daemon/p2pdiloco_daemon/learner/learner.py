@@ -43,6 +43,7 @@ from p2pdiloco_daemon.learner.messages import (
     Ready,
     ReleaseSnapshot,
     RoundEnded,
+    Routed,
     Saving,
     SetEager,
     SetPaused,
@@ -74,6 +75,7 @@ __all__ = [
     "LearnerOptions",
     "Ready",
     "RoundLeft",
+    "Routed",
     "Saving",
     "ShardOpened",
     "ShareProcessed",
@@ -148,6 +150,7 @@ LearnerEvent = (
     | Evaluated
     | ShardOpened
     | Fitted
+    | Routed
     | Idle
     | ShareProcessed
     | Saving

@@ -5,8 +5,9 @@ be written again; nothing else guards the memory.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, starmap
 
 import msgpack
 
@@ -14,6 +15,9 @@ from p2pdiloco_daemon.children.channel import ChannelError
 
 PIECE_BYTES_MAX = 1 << 18
 """The largest piece of a share; the learner reads one between two steps."""
+
+EXPERTS_MAX = 1 << 15
+"""Experts in one `Routed`: 64 layers of 512, and 250 KB of the status."""
 
 UNREQUESTED = 0
 """The request id of an eager learner's own snapshots."""
@@ -299,6 +303,36 @@ class Fitted:
 
 
 @dataclass(frozen=True, slots=True)
+class Routed:
+    """How the routers of a mixture of experts chose in the `steps` up to `step`."""
+
+    step: int
+    steps: int
+    num_layers: int
+    packed_counts: bytes
+
+    @classmethod
+    def of(cls, step: int, steps: int, counts: Mapping[str, Sequence[int]]) -> "Routed":
+        """Packs the tokens by layer and expert, of as many layers as `EXPERTS_MAX` allows."""
+        totals = accumulate(map(len, counts.values()))
+        kept = {
+            n: counts[n] for n, total in zip(counts, totals, strict=True) if total <= EXPERTS_MAX
+        }
+        return cls(step, steps, len(counts), bytes(msgpack.packb(kept)))
+
+    def counts(self) -> dict[str, list[int]]:
+        """The layers that had a token. Raises ChannelError unless `of` could have made them."""
+        try:
+            counts = msgpack.unpackb(self.packed_counts)
+        except (ValueError, msgpack.UnpackException) as error:
+            raise ChannelError("the counts of the experts are not msgpack") from error
+        is_table = isinstance(counts, dict) and all(starmap(_is_layer, counts.items()))
+        if not is_table or sum(map(len, counts.values())) > EXPERTS_MAX:
+            raise ChannelError(f"expected counts of at most {EXPERTS_MAX} experts, by layer")
+        return {name: row for name, row in counts.items() if any(row)}
+
+
+@dataclass(frozen=True, slots=True)
 class Idle:
     """The learner of an rl run is out of episodes. It is not sent again before the next step."""
 
@@ -341,6 +375,7 @@ Message = (
     | Evaluated
     | ShardOpened
     | Fitted
+    | Routed
     | Idle
     | ShareProcessed
     | Saving
@@ -362,3 +397,7 @@ def episodes_in(share: bytes) -> list[bytes]:
         case [*episodes] if all(type(episode) is bytes for episode in episodes):
             return episodes
     raise ChannelError(f"a share of {len(share)} bytes is no list of episodes")
+
+
+def _is_layer(name: object, row: object) -> bool:
+    return type(name) is str and type(row) is list and all(type(n) is int and n >= 0 for n in row)

@@ -4,11 +4,16 @@ from dataclasses import asdict, dataclass
 
 import torch
 
+from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
+
+ROUTING_STEPS = 20
+"""The load of the experts is counted over so many steps, so that few are idle by chance. The first
+windows are shorter, so that a slow learner has something to show."""
 
 
 @dataclass
@@ -27,7 +32,7 @@ class TaskEvaluator:
 
 @dataclass
 class ChangeReporter:
-    """Tells the daemon how the trainer fits the machine and which shard it reads."""
+    """Tells the daemon the trainer's fit, the shard that it reads, and its experts' load."""
 
     _control: Control
     _task: Task
@@ -36,7 +41,12 @@ class ChangeReporter:
     _fit: Fit | None = None
     _shard: int | None = None
 
+    def __post_init__(self) -> None:
+        self._experts = ExpertCounter(self._trainer.model)
+        self._counted_from, self._window = self._trainer.num_steps, 1
+
     def report(self) -> None:
+        self._report_routing()
         fit, shard = self._trainer.fit, self._task.shard
         if fit and fit != self._fit:
             reason = "a step ran out of memory" if self._fit else self._why_fit
@@ -44,3 +54,11 @@ class ChangeReporter:
         if shard is not None and shard != self._shard:
             self._control.post(messages.ShardOpened(shard))
         self._fit, self._shard = fit, shard
+
+    def _report_routing(self) -> None:
+        step = self._trainer.num_steps
+        if (steps := step - self._counted_from) < self._window:
+            return
+        if counts := self._experts.take():
+            self._control.post(messages.Routed.of(step, steps, counts))
+        self._counted_from, self._window = step, min(ROUTING_STEPS, 2 * self._window)

@@ -2,8 +2,9 @@
 
 import logging
 from dataclasses import asdict, dataclass, field
-from math import isfinite
+from math import isfinite, isnan
 
+from p2pdiloco_daemon.children.channel import ChannelError
 from p2pdiloco_daemon.curve import Curve
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.share_report import ShareReport
@@ -26,6 +27,9 @@ class LearnerReport(view.Learner):
     losses: Curve = field(default_factory=Curve)
     held_out: Curve = field(default_factory=Curve)
     held_out_per_token: Curve = field(default_factory=Curve)
+    accuracies: Curve = field(default_factory=Curve)
+    experts: view.Experts | None = None
+    why_detached: str = ""
     shares: ShareReport = field(default_factory=ShareReport)
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
@@ -39,6 +43,9 @@ class LearnerReport(view.Learner):
                 self.state = view.LearnerState.IDLE
             case learners.ShareQueued() if self.state is view.LearnerState.IDLE:
                 self.state, self.stepped_at = view.LearnerState.TRAINING, now
+            case learners.Detached():
+                self.state, self.why_detached = view.LearnerState.DETACHED, event.reason
+                self.is_script, self.saving = True, False
             case learners.Died():
                 self.state, self.last_error = view.LearnerState.RESTARTING, event.reason
                 self.restarts += 1
@@ -60,8 +67,9 @@ class LearnerReport(view.Learner):
         stall_s = self.stall_s - self.stall_queued_s
         total_s = self.compute_s - self.compute_queued_s + stall_s
         self.stall_share = stall_s / total_s if total_s > 0 else 0.0
-        self.loss = _smoothed(self.loss, event.loss)
-        self.losses.add(event.step, event.loss)
+        if not (self.is_script and isnan(event.loss)):  # a script need not report its loss
+            self.loss = _smoothed(self.loss, event.loss)
+            self.losses.add(event.step, event.loss)
 
     def _take_result(self, event: learners.LearnerEvent) -> None:
         match event:
@@ -71,6 +79,11 @@ class LearnerReport(view.Learner):
                 self.held_out.add(event.step, event.loss)
                 self.held_out_loss_per_token = event.loss_per_token
                 self.held_out_per_token.add(event.step, event.loss_per_token)
+                if not isnan(event.accuracy):
+                    self.held_out_accuracy = event.accuracy
+                    self.accuracies.add(event.step, event.accuracy)
+            case learners.Routed():
+                self._take_routing(event)
             case learners.Fitted():
                 self.fit = _fit(event)
                 logger.info("the learner computes in %s (%s)", self.fit.words, event.reason)
@@ -78,6 +91,15 @@ class LearnerReport(view.Learner):
                 self.shares.take(event)
             case _:
                 pass
+
+    def _take_routing(self, event: learners.Routed) -> None:
+        try:
+            counts = event.counts()
+        except ChannelError as error:
+            self.last_error = str(error)
+            return
+        if counts:
+            self.experts = view.Experts.of(counts, event.num_layers, event.step, event.steps)
 
     def stands_still(self, now: float, step_s: float) -> bool:
         """Whether the learner should be training but is stuck, as a hung or stopped process is."""

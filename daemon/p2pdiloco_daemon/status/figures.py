@@ -1,5 +1,6 @@
 """Annotations that publish a field of the status, and the text that people see for it."""
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from functools import reduce
@@ -12,7 +13,9 @@ from rich.filesize import decimal
 
 JsonObject = dict[str, Any]
 _T = TypeVar("_T")
-Card = Literal["headline", "setup", "plan", "rates", "rollouts", "dispatching", "machine"]
+Card = Literal[
+    "headline", "setup", "plan", "rates", "rollouts", "dispatching", "experts", "machine"
+]
 _BRIEF_CARDS = ("setup", "plan", "rates")
 """These leave out a figure that has no value."""
 
@@ -43,6 +46,19 @@ class Figure:
     bad_above: float = inf
     unless: str = ""
     """A section of the status whose presence hides this figure."""
+    optional: bool | Literal["for scripts"] = False
+    """Whether the figure is left out while it has no value, because it may never get one."""
+
+
+def in_unit(text: str, unit: str) -> str:
+    """Our own words about tokens, for a run that counts in this `unit`. Field names stay."""
+    text = re.sub(r"\btoken(?=s?\b)", unit, text)
+    return re.sub(r"\bToken(?=s?\b)", unit.capitalize(), text)
+
+
+def unit_of(document: JsonObject) -> str:
+    """Older nodes name none, and count tokens."""
+    return str(document.get("run", {}).get("unit", "token"))
 
 
 def plural(number: int, noun: str) -> str:
@@ -63,6 +79,7 @@ UNITS: dict[str, Callable[[Any], str]] = {
     "count": "{:,.0f}".format,
     "bytes": decimal,
     "percent": lambda share: "< 0.1 %" if share and share < 0.001 else f"{100 * share:.1f} %",
+    "times": "{:.1f} \N{MULTIPLICATION SIGN}".format,
     "ms": "{:.1f} ms".format,
     "duration": _duration,
     "ago": lambda s: "now" if s < 1 else f"{_duration(int(s))} ago",
@@ -87,17 +104,27 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
         section = reduce(lambda outer, key: outer.get(key) or {}, parents, document)
         if name not in section or document.get(figure.unless):
             continue
-        if section[name] is not None or (figure.unit != "text" and figure.card not in _BRIEF_CARDS):
-            cards.setdefault(figure.card, []).append(_row(figure, name, document | section))
+        if section[name] is not None or _is_awaited(figure, document):
+            row = _row(figure, name, document | section, unit_of(document))
+            cards.setdefault(figure.card, []).append(row)
     return cards
 
 
-def _row(figure: Figure, name: str, values: JsonObject) -> JsonObject:
+def _is_awaited(figure: Figure, document: JsonObject) -> bool:
+    """Whether a figure without a value keeps its place."""
+    if figure.optional == "for scripts":
+        is_script_run = document.get("run", {}).get("task") == "script"
+        return not (is_script_run or (document.get("learner") or {}).get("is_script"))
+    return not figure.optional and figure.unit != "text" and figure.card not in _BRIEF_CARDS
+
+
+def _row(figure: Figure, name: str, values: JsonObject, unit: str) -> JsonObject:
     level = values[name] if isinstance(values[name], int | float) else -inf
+    note = _UnitFormatter().fill(in_unit(figure.note, unit), values)
     return {
-        "label": figure.label,
+        "label": in_unit(figure.label, unit),
         "text": _UnitFormatter().fill(f"{{{name}:{figure.unit}}}", values),
-        "note": _UnitFormatter().fill(figure.note, values) or figure.fallback,
+        "note": note or in_unit(figure.fallback, unit),
         "tone": "bad" if level > figure.bad_above else "warn" if level > figure.warn_above else "",
     }
 

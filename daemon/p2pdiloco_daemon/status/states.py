@@ -35,6 +35,8 @@ class LearnerState(StrEnum):
     PAUSED = "paused"
     RESTARTING = "restarting"
     STOPPED = "stopped"
+    DETACHED = "detached"
+    """The node has no learner of its own, and no script is attached to it."""
 
 
 class RolloutState(StrEnum):

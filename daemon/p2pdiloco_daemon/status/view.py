@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Annotated, Any, TypeAlias, TypeVar
 
 from p2pdiloco_daemon.status import whole_run
+from p2pdiloco_daemon.status.experts import Experts as Experts
 from p2pdiloco_daemon.status.figures import Figure, Metric
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.plan import Plan as Plan
@@ -48,6 +49,9 @@ class Run:
     id: str
     """Hex digest of the signed run spec."""
     name: str
+    task: str | None = None
+    unit: str = "token"
+    """What the fields and metrics that speak of tokens count: "token" or "image"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +115,18 @@ class Learner:
             note="nats per token, at step {held_out_per_token_curve:last_step}",
             fallback="nats per token",
             unless="learning",
+            optional="for scripts",
+        ),
+    ] = None
+    held_out_accuracy: Annotated[
+        float | None,
+        Metric("held_out_accuracy_ratio", "Share of held-out examples classified correctly."),
+        Figure(
+            "Held-out accuracy",
+            "percent",
+            "headline",
+            note="at step {held_out_accuracy_curve:last_step}",
+            optional=True,
         ),
     ] = None
     tokens_per_s: Annotated[
@@ -120,7 +136,9 @@ class Learner:
     ] = None
     step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
     loss: Annotated[
-        float | None, Metric("training_loss", "Nats per token."), Figure("Training loss", ".3f")
+        float | None,
+        Metric("training_loss", "Nats per token."),
+        Figure("Training loss", ".3f", optional="for scripts"),
     ] = None
     held_out_loss: Annotated[float | None, Metric("held_out_loss", "Nats per byte.")] = None
     learning_rate: Annotated[
@@ -128,6 +146,8 @@ class Learner:
     ] = None
     fit: Fit | None = None
     device: str | None = None
+    is_script: bool = False
+    """Whether the steps are taken by an attached script."""
     num_parameters: Annotated[int | None, Figure("Parameters")] = None
     stall_share: Annotated[
         float,
@@ -391,6 +411,10 @@ class Status:
     """(inner step, held-out loss in nats per byte)."""
     held_out_per_token_curve: Sequence[CurvePoint] = ()
     """(inner step, held-out loss in nats per token)."""
+    held_out_accuracy_curve: Sequence[CurvePoint] = ()
+    """(inner step, held-out accuracy of a classifier, 0 to 1)."""
+    experts: Experts | None = None
+    """None unless the learner trains a mixture of experts."""
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share of it)."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
@@ -440,6 +464,7 @@ class Status:
             loss_curve=self.loss_curve[-CURVE_POINTS_MAX:],
             held_out_curve=self.held_out_curve[-CURVE_POINTS_MAX:],
             held_out_per_token_curve=self.held_out_per_token_curve[-CURVE_POINTS_MAX:],
+            held_out_accuracy_curve=self.held_out_accuracy_curve[-CURVE_POINTS_MAX:],
             reward_curve=self.reward_curve[-CURVE_POINTS_MAX:],
             rounds=self.rounds[:ROUNDS_MAX],
             members=self.members[:MEMBERS_MAX],

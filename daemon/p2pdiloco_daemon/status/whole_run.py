@@ -47,10 +47,11 @@ class Order:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearningRates:
-    """The rates in force. The inner ones are peaks, which the run's schedule scales."""
+    """The rates in force. The inner ones are peaks, which the run's schedule scales; a script has
+    its own."""
 
     inner: Annotated[
-        float,
+        float | None,
         Metric("inner_learning_rate", "Peak learning rate of AdamW."),
         Figure("Inner learning rate", "g", "rates", "(peak)"),
     ]
@@ -97,16 +98,43 @@ class Evaluation:
     loss: Annotated[
         float | None,
         Metric("run_held_out_loss_per_token", "Held-out loss of the merged model."),
-        Figure("Held-out loss", ".3f", "headline", "at {curve:last_step} tokens", "not measured"),
+        Figure(
+            "Held-out loss",
+            ".3f",
+            "headline",
+            "at {curve:last_step} tokens",
+            "not measured",
+            optional="for scripts",
+        ),
+    ] = None
+    accuracy: Annotated[
+        float | None,
+        Metric("run_held_out_accuracy_ratio", "Held-out accuracy of the merged classifier."),
+        Figure(
+            "Held-out accuracy",
+            "percent",
+            "headline",
+            "at {accuracy_curve:last_step} tokens",
+            optional=True,
+        ),
     ] = None
     best_loss: Annotated[
         float | None,
         Metric("run_best_held_out_loss_per_token", "Held-out loss of the best model kept."),
-        Figure("Best model", ".3f", "headline", "at {best_tokens:count} tokens", "none kept"),
+        Figure(
+            "Best model",
+            ".3f",
+            "headline",
+            "at {best_tokens:count} tokens",
+            "none kept",
+            optional="for scripts",
+        ),
     ] = None
     best_tokens: int | None = None
     curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, loss)."""
+    accuracy_curve: Sequence[tuple[int, float]] = ()
+    """(tokens merged, accuracy)."""
     problem: str | None = None
     """Why the model is not being evaluated."""
 

@@ -97,6 +97,7 @@ def test_the_page_and_its_parts_are_served_and_strictly_confined() -> None:
             "/page.css": "text/css",
             "/page.js": "text/javascript",
             "/chart.js": "text/javascript",
+            "/experts.js": "text/javascript",
             "/text.js": "text/javascript",
             "/favicon.svg": "image/svg+xml",
         }.items():

@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from p2pdiloco_daemon.cli import status as command
-from p2pdiloco_daemon.status import metrics, view
+from p2pdiloco_daemon.status import metrics, view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.figures import UNITS, Figure, Metric, declared, render
 from tests.daemon.status.test_app import next_event
@@ -94,6 +94,25 @@ def test_a_browser_draws_a_new_figure_and_text_stays_text(tmp_path: Path) -> Non
     assert "<dt>Skipped steps</dt><dd>1,234" in page
     assert all(f"<dt>{label}</dt>" in page for label in rows(EXTENDED))
     assert "<dd>&lt;b&gt;{step}&lt;/b&gt;</dd>" in page and MARKUP not in page
+    assert "Load of the experts: 2 layers, 4 experts each; 2 idle." in page
+    assert "Accuracy over inner steps of this node, 2 points." in page
+
+
+def test_a_vision_run_counts_images() -> None:
+    run = view.Run(id="beef", name="photos", task="vision", unit="image")
+    shown = replace(status(), run=run, learning=None, rollouts=None)
+    assert rows(shown)["Held-out accuracy"]["text"] == "75.0 %"
+    assert rows(shown)["Held-out loss"]["note"] == "nats per image, at step 0"
+    assert "token" not in str([rows(shown), rows(replace(shown, overview=OVERVIEW))]).lower()
+
+
+def test_figures_that_may_never_get_a_value_are_left_out() -> None:
+    own = replace(status(), learner=view.Learner(), learning=None)
+    attached = replace(own, learner=view.Learner(is_script=True))
+    first_peer = replace(own, run=replace(own.run, task="script"), overview=whole_run.Overview())
+    assert "Held-out accuracy" not in rows(own)
+    assert rows(own).keys() - rows(attached).keys() == {"Held-out loss", "Training loss"}
+    assert not rows(first_peer).keys() & {"Held-out loss", "Best model"}
 
 
 def test_every_note_names_fields_that_exist() -> None:

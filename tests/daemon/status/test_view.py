@@ -28,7 +28,10 @@ files.shards_total first_merge_s
 fragments[].digest fragments[].head_version fragments[].index fragments[].local_steps
 fragments[].damaged_times fragments[].mended_s_ago fragments[].merged_tokens
 fragments[].num_values fragments[].record_digest fragments[].state fragments[].version
-held_out_curve[] held_out_per_token_curve[]
+held_out_curve[] held_out_per_token_curve[] held_out_accuracy_curve[]
+experts.imbalance experts.layers[].name experts.layers[].shares[] experts.num_experts
+experts.num_idle experts.num_layers experts.step experts.steps
+learner.held_out_accuracy learner.is_script
 learning.drift learning.dropped learning.episodes learning.learnt_from learning.reward
 learning.step
 learner.compute_queued_s learner.compute_s
@@ -61,7 +64,7 @@ rollouts.restarts rollouts.running rollouts.served rollouts.state rollouts.token
 rollouts.tokens_per_s rollouts.waiting
 rounds[].attempt rounds[].contributors[] rounds[].duration_s rounds[].fragment rounds[].outcome
 rounds[].reason rounds[].seconds_ago rounds[].synchronizer rounds[].term rounds[].version
-run.id run.name
+run.id run.name run.task run.unit
 sentence state
 synchronizer.is_self synchronizer.peer
 term
@@ -81,10 +84,18 @@ members[].invite_name orders[].issued_at orders[].kind orders[].number orders[].
 OVERVIEW_KEYS = """
 accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].name accounts[].peer
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
+evaluation.accuracy evaluation.accuracy_curve[]
 evaluation.loss evaluation.problem num_accounts tokens_per_s
 """
 OVERVIEW = whole_run.Overview(
-    evaluation=whole_run.Evaluation(loss=2.0, best_loss=2.0, best_tokens=70, curve=[(70, 2.0)]),
+    evaluation=whole_run.Evaluation(
+        loss=2.0,
+        best_loss=2.0,
+        best_tokens=70,
+        curve=[(70, 2.0)],
+        accuracy=0.5,
+        accuracy_curve=[(70, 0.5)],
+    ),
     accounts=[whole_run.Account(peer="peer-b", name="birch")],
 )
 
@@ -126,9 +137,12 @@ def status(name: str = "birch") -> view.Status:
             problem="no peer can be reached",
         ),
         held_out_per_token_curve=[(0, 5.5)],
+        held_out_accuracy_curve=[(0, 0.1), (120, 0.75)],
+        experts=view.Experts.of({name: [6, 2, 0, 0], "layers.1": [2, 2, 2, 2]}, 2, 120, 20),
         page_url="http://127.0.0.1:8737/",
         learner=view.Learner(
             held_out_loss_per_token=2.6,
+            held_out_accuracy=0.75,
             fit=view.Fit(
                 precision="bf16",
                 micro_batch_size=2,
@@ -282,7 +296,7 @@ def key_paths(value: object, path: str = "") -> set[str]:
     if isinstance(value, dict):
         inner = [key_paths(item, f"{path}.{key}".lstrip(".")) for key, item in value.items()]
         return set().union(*inner) if inner else {path}
-    if isinstance(value, list) and not path.endswith("curve"):
+    if isinstance(value, list) and not path.endswith(("curve", "shares")):
         return set().union(*(key_paths(item, f"{path}[]") for item in value))
     return {f"{path}[]"} if isinstance(value, list) else {path}
 
@@ -361,6 +375,8 @@ def test_metrics_say_what_the_document_says() -> None:
     found = samples(metrics.metrics_text(status()))
     assert found["merges_total"] == 12
     assert found["held_out_loss"] == 2.6
+    assert found["held_out_accuracy_ratio"] == 0.75
+    assert (found["expert_imbalance_ratio"], found["experts_idle"], found["experts"]) == (3, 2, 8)
     assert found['tokens_rejected_total{reason="late"}'] == 7
     assert found["tokens_add_up"] == 1
     assert found['fragment_version{fragment="0"}'] == 4

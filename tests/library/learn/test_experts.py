@@ -11,6 +11,7 @@ from torch.nn.utils.rnn import pad_sequence
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import muon
 from p2pdiloco.learn.evaluate import total_loss
+from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer, hidden_matrix_names
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.adapters import add_adapter
@@ -191,3 +192,29 @@ def test_the_moments_of_stacks_survive_a_restart() -> None:
     train(model, optimizer, 1)
     train(twin, restarted, 1)
     assert all(map(torch.equal, model.parameters(), twin.parameters()))
+
+
+@pytest.mark.parametrize("model_type", ARCHITECTURES)
+def test_the_load_counts_the_tokens_of_training_without_padding(model_type: str) -> None:
+    model = mixture(model_type)
+    counter = ExpertCounter(model)
+    target_loss(model, EXAMPLES)
+    together = counter.take()
+    for each in EXAMPLES:
+        target_loss(model, [each])
+    total_loss(model, EXAMPLES)
+    assert counter.take() == together
+    num_choices = 2 * sum(len(each.tokens) - 1 for each in EXAMPLES)
+    assert [(len(row), sum(row)) for row in together.values()] == [(NUM_EXPERTS, num_choices)] * 2
+
+
+def test_checkpointing_and_an_adapter_leave_the_shares_as_they_are() -> None:
+    plain, adapted = mixture(), mixture()
+    add_adapter(adapted, AdapterSpec(rank=2), 0)
+    adapted.activation_checkpointing_enable()
+    shares = []
+    for model in plain, adapted:
+        counter = ExpertCounter(model)
+        target_loss(model, EXAMPLES).backward()
+        shares.append([[n / sum(row) for n in row] for row in counter.take().values()])
+    assert shares[0] == shares[1] != []

@@ -1,7 +1,7 @@
 // The charts of the status page, drawn as SVG.
 
 import {
-  whole, NONE, count, byId, el, withAttributes, fill, setText,
+  whole, NONE, count, byId, el, withAttributes, fill, setText, inUnit,
 } from "./text.js";
 
 const MARGIN = { left: 56, right: 20, top: 10, bottom: 40 };
@@ -34,6 +34,8 @@ const REWARD_CHART = {
   over: "steps of the swarm",
 };
 
+const SCRIPT_WORDS = { why: "The training loss that the script reports.", heldOut: null, unit: "loss" };
+
 /** Curves over steps; hover, touch or arrow keys read a point. */
 export const chart = {
   words: LOSS_CHART,
@@ -53,14 +55,15 @@ export const chart = {
   },
 
   show(status) {
-    const known = (points) => points.filter(([, value]) => value !== null);
     const evaluation = status.overview?.evaluation;
-    this.words = evaluation ? RUN_CHART : status.learning ? REWARD_CHART : LOSS_CHART;
-    if (evaluation && (evaluation.problem || status.state === "finished")) this.words = { ...RUN_CHART, empty: "No curve." };
+    this.words = wordsFor(status);
     setText("chart-title", this.words.title);
     setText("chart-why", evaluation?.problem || this.words.why);
     this.training = status.learning ? [] : known(status.loss_curve);
     this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
+    const mayStayEmpty = status.run.task === "script" || status.learner?.is_script;
+    byId("chart-card").hidden = Boolean(mayStayEmpty) && !this.training.length && !this.heldOut.length;
+    byId("members-card").className = byId("chart-card").hidden ? "card full" : "card side";
     this.draw();
   },
 
@@ -146,41 +149,65 @@ export const chart = {
   },
 };
 
-/** How far apart the nodes are, where they mix with partners. */
-export const apart = {
-  points: [],
+/** One curve in a card of its own. `read` gives its points and words, or null to hide the card. */
+const lowChart = (id, read) => ({
+  told: null,
 
   start() {
     this.svg = withAttributes(svg("svg"), { role: "img" });
-    byId("apart").append(this.svg);
+    byId(id).append(this.svg);
     new ResizeObserver(() => this.draw()).observe(this.svg);
   },
 
   show(status) {
-    const told = status.overview ? null : status.disagreement;
-    byId("apart-card").hidden = told === null;
-    this.points = (told ? told.curve : []).filter(([, value]) => value !== null);
-    setText("apart-sum", told && told.outputs !== null ? told.outputs.toFixed(3) : "");
+    this.told = read(status);
+    byId(`${id}-card`).hidden = !this.told;
+    setText(`${id}-sum`, this.told?.sum ?? "");
     this.draw();
   },
 
   draw() {
     const [width, height] = [this.svg.clientWidth, this.svg.clientHeight];
-    if (!width || !height) return;
+    if (!width || !height || !this.told) return;
+    const { points, what, over, limit } = this.told;
     this.svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
-    this.svg.setAttribute("aria-label", `Distance over inner steps, ${this.points.length} points.`);
-    if (this.points.length < 2) {
+    this.svg.setAttribute("aria-label", `${what} over ${over}, ${points.length} points.`);
+    if (points.length < 2) {
       fill(this.svg, [label(width / 2, height / 2, "middle", "Two evaluations are needed.")]);
       return;
     }
-    const scale = scaleFor(this.points, width, height);
+    const scale = scaleFor(points, width, height, limit);
     fill(this.svg, [
-      ...axes(scale, width, height, { unit: "", over: "inner steps of this node" }),
-      curve(this.points, scale, "held-out"),
-      dot(this.points[this.points.length - 1], scale, "", 3.2),
+      ...axes(scale, width, height, this.told),
+      curve(points, scale, "held-out"),
+      dot(points[points.length - 1], scale, "", 3.2),
     ]);
   },
-};
+});
+
+/** How far apart the nodes are, where they mix with partners. */
+export const apart = lowChart("apart", ({ overview, disagreement: told }) => (overview || !told ? null : {
+  points: known(told.curve), sum: told.outputs?.toFixed(3), what: "Distance", unit: "", over: LOSS_CHART.over,
+}));
+
+export const accuracy = lowChart("accuracy", (status) => {
+  const curve = status.overview?.evaluation.accuracy_curve ?? status.held_out_accuracy_curve;
+  const points = known(curve).map(([at, value]) => [at, 100 * value]);
+  const over = inUnit((status.overview ? RUN_CHART : LOSS_CHART).over, status.run);
+  const sum = `${points.at(-1)?.[1].toFixed(1)} %`;
+  return points.length ? { points, sum, what: "Accuracy", unit: "percent", over, limit: 100 } : null;
+});
+
+const known = (points) => points.filter(([, value]) => value !== null);
+
+function wordsFor(status) {
+  const { run, overview, learner } = status;
+  const words = { ...(overview ? RUN_CHART : status.learning ? REWARD_CHART : LOSS_CHART) };
+  if (run.unit === "image") words.why = "Lower is better: how surprised the model is by the class of an image.";
+  if (learner?.is_script) Object.assign(words, SCRIPT_WORDS);
+  if (overview && (overview.evaluation.problem || status.state === "finished")) words.empty = "No curve.";
+  return { ...words, unit: inUnit(words.unit, run), over: inUnit(words.over, run), at: (x) => inUnit(words.at(x), run) };
+}
 
 const svg = (tag) => document.createElementNS("http://www.w3.org/2000/svg", tag);
 
@@ -200,12 +227,12 @@ function curve(points, scale, className) {
   return withAttributes(svg("path"), { class: `curve ${className}`, d: path });
 }
 
-function scaleFor(points, width, height) {
+function scaleFor(points, width, height, limit = Infinity) {
   const steps = points.map(([step]) => step);
   const values = points.map(([, value]) => value);
   const [low, high] = [Math.min(...values), Math.max(...values)];
   const pad = Math.max((high - low) * 0.06, 0.01);
-  const [bottom, top] = [Math.max(low - pad, 0), high + pad];
+  const [bottom, top] = [Math.max(low - pad, 0), Math.min(high + pad, limit)];
   const [first, last] = [Math.min(...steps), Math.max(...steps)];
   const [w, h] = [width - MARGIN.left - MARGIN.right, height - MARGIN.top - MARGIN.bottom];
   const extent = Math.max(last - first, 1);

@@ -3,9 +3,10 @@
 // Names and reasons come from peers. They enter the document as text nodes and attributes that
 // hold text, never as markup: nothing in this file parses a string as HTML.
 
-import { apart, chart } from "./chart.js";
+import { accuracy, apart, chart } from "./chart.js";
+import { experts } from "./experts.js";
 import {
-  whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer,
+  whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
 } from "./text.js";
 
 const LOST_AFTER_MS = 4000;
@@ -18,6 +19,7 @@ const STATES = {
   fetching: "Catching up",
   training: "Training",
   isolated: "Isolated, training locally",
+  detached: "Waiting for a script",
   paused: "Paused",
   settled: "Settled",
   following: "Following",
@@ -30,6 +32,7 @@ const STATES = {
 const ADVICE = {
   isolated: "Nothing is lost: this node goes on by itself, and merging resumes as soon as another "
     + "node answers. If it stays like this, check this machine’s internet connection.",
+  detached: "Meanwhile this node keeps up with the run, so that a script starts from the newest model.",
   error: "Starting the node again is safe: it continues from its last checkpoint.",
 };
 
@@ -50,12 +53,18 @@ const FATES = [
 
 // --------------------------------------------------------------------------------------- pieces
 
+function shownState(status) {
+  if (status.state === "training" && isNamed(status, status.peer_id)) return "error";
+  const isWaiting = status.learner?.state === "detached" && ["training", "isolated"].includes(status.state);
+  return isWaiting ? "detached" : status.state;
+}
+
 function drawHero(status) {
-  const state = isNamed(status, status.peer_id) && status.state === "training" ? "error" : status.state;
+  const state = shownState(status);
   byId("hero").dataset.state = state;
   setText("state", STATES[state] || state);
   setText("sentence", status.sentence);
-  const advice = ADVICE[status.state];
+  const advice = ADVICE[state === "detached" ? state : status.state];
   byId("advice").hidden = !advice;
   setText("advice", advice || "");
   const command = status.completion?.export_command;
@@ -142,16 +151,16 @@ function drawMembers(status) {
   setText("members-sum", silent ? `${here}, ${count(silent)} silent` : here);
   const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${clean(m.name)} ${m.peer}`;
   const sorted = [...status.members].sort((a, b) => (order(a) < order(b) ? -1 : 1));
-  const rows = sorted.map((member) => memberRow(member, isNamed(status, member.peer)));
+  const rows = sorted.map((member) => memberRow(member, isNamed(status, member.peer), status.run.unit));
   const unlisted = status.num_members - sorted.length;
   if (unlisted > 0) rows.push(el("li", "empty", `and ${count(unlisted)} more`));
   if (!sorted.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
   fill(byId("members"), rows);
 }
 
-function memberRow(member, isFaulty) {
+function memberRow(member, isFaulty, unit) {
   const [tone, standing] = isFaulty ? ["bad", "faulty"] : memberStanding(member);
-  const speed = !member.alive || member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} tokens/s`;
+  const speed = !member.alive || member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} ${unit}s/s`;
   const heard = member.is_self || member.last_heard_s === null ? "" : `heard ${ago(member.last_heard_s)}`;
   const row = el("li", member.alive ? "" : "away",
     el("span", "name",
@@ -384,6 +393,7 @@ function drawEvents(status) {
 }
 
 function drawFrame(status) {
+  for (const each of document.querySelectorAll("[data-words]")) fill(each, [new Text(inUnit(each.dataset.words, status.run))]);
   setText("run-name", clean(status.run.name));
   setText("node-name", clean(status.node_name));
   setText("versions", `p2pdiloco ${status.app_version}, protocol ${status.protocol_version}`);
@@ -400,6 +410,9 @@ function draw(status) {
   drawSetup(status);
   drawHeadline(status);
   chart.show(status);
+  accuracy.show(status);
+  experts.show(status);
+  drawCard(status, "experts");
   apart.show(status);
   drawMembers(status);
   drawAccounts(status);
@@ -483,6 +496,8 @@ const connection = {
 };
 
 chart.start();
+accuracy.start();
+experts.start();
 apart.start();
 connection.open();
 setInterval(() => connection.watch(), RETRY_MS);

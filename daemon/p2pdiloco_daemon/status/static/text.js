@@ -84,6 +84,9 @@ export function clean(text) {
   return visible.length > 60 ? `${visible.slice(0, 60)}…` : visible;
 }
 
+/** Our own words about tokens, for a run that counts something else. */
+export const inUnit = (text, { unit }) => text.replace(/\btoken/g, unit).replace(/\bToken/g, unit[0].toUpperCase() + unit.slice(1));
+
 export const shortPeer = (peer) => `…${peer.slice(-8)}`;
 
 export function namer(members) {

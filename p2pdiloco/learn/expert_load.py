@@ -1,0 +1,48 @@
+"""Counts the tokens that the routers send to each expert, in the forward passes of training."""
+
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from p2pdiloco.models.experts import expert_modules
+
+
+class ExpertCounter:
+    """It hooks the model, and counts on the device without waiting for it.
+
+    Padding is left out. Gradient checkpointing counts every token twice, so only the shares within
+    a layer have a meaning. Experts that are not called with the routers' choices are not counted.
+    """
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._counts: dict[str, Tensor] = {}
+        self._mask: Tensor | None = None
+        layers = {n: m for n, m in expert_modules(model).items() if hasattr(m, "num_experts")}
+        for name, module in layers.items():
+            module.register_forward_pre_hook(partial(self._count, name))
+        if layers:
+            model.register_forward_pre_hook(self._note_mask, with_kwargs=True)
+
+    def take(self) -> dict[str, list[int]]:
+        """The counts since the last call, by layer and expert; empty for a dense model."""
+        counts, self._counts = self._counts, {}
+        return {name: each[:-1].tolist() for name, each in counts.items()}
+
+    def _note_mask(self, _model: object, _inputs: object, options: dict[str, object]) -> None:
+        mask = options.get("attention_mask")
+        self._mask = mask.flatten() if isinstance(mask, Tensor) else None
+
+    def _count(self, name: str, module: torch.nn.Module, inputs: tuple[object, ...]) -> None:
+        """The second input is int64 [tokens, experts per token]. One more bin takes the rest."""
+        chosen = inputs[1] if len(inputs) > 1 else None
+        if not module.training or not isinstance(chosen, Tensor) or chosen.is_floating_point():
+            return
+        rest = module.num_experts
+        assert isinstance(rest, int)
+        bins = chosen.long().clamp(max=rest)
+        if self._mask is not None and len(self._mask) == len(bins):
+            bins = bins.masked_fill(self._mask[:, None] == 0, rest)
+        if name not in self._counts:
+            self._counts[name] = bins.new_zeros(rest + 1)
+        self._counts[name].index_add_(0, bins.flatten(), torch.ones_like(bins).flatten())
