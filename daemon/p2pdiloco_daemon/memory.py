@@ -9,13 +9,21 @@ import math
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from rich.filesize import decimal
 
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.fit import Fit, Preferences, learner_bytes, smallest_fit
+from p2pdiloco.models.fit import (
+    TRAINED_BYTES_PER_PARAMETER,
+    Fit,
+    Preferences,
+    learner_bytes,
+    smallest_fit,
+)
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge_payload import merge_density
 from p2pdiloco.pacing.adaptive import DENSITY_MAX, SYNCS_PER_PERIOD_MIN
@@ -57,6 +65,10 @@ SPARSE_PAYLOADS_HELD = 3
 SPARSE_LOG_STATES = 1.25
 """The log of sparse merges grows to this many states before it is pruned."""
 
+GATHERED_SHARE = 0.15
+"""Of a sharded model's state, what a rank holds whole during a pass: the weights and gradients of
+the embeddings and of two blocks. That is the share in a Llama of a billion parameters."""
+
 DEVICE_QUERY_S = 120.0
 
 logger = logging.getLogger(__name__)
@@ -65,6 +77,23 @@ logger = logging.getLogger(__name__)
 def node_bytes(spec: RunSpec, fit: Fit) -> int:
     """The host memory of a whole node that trains on the CPU."""
     return learner_bytes(spec, fit) + daemon_bytes(spec) + DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
+
+
+def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
+    """How much less than `learner_bytes` each rank takes. Activations are not sharded."""
+    return int(_state_bytes(spec, fit) * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
+
+
+def _state_bytes(spec: RunSpec, fit: Fit) -> int:
+    return learner_bytes(spec, replace(fit, micro_batch_size=0))
+
+
+def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
+    """The weights before they are sharded, or the moments while they are saved."""
+    assert spec.genesis
+    trained = spec.genesis.num_parameters
+    frozen = _state_bytes(spec, fit) - trained * TRAINED_BYTES_PER_PARAMETER
+    return max(frozen + trained * VECTOR_BYTES_PER_PARAMETER, trained * MOMENTS_BYTES_PER_PARAMETER)
 
 
 def daemon_bytes(spec: RunSpec) -> int:
@@ -117,15 +146,29 @@ def free_memory_bytes(device: str) -> int:
     return int(torch.cuda.mem_get_info(device)[0])
 
 
-def require_room(spec: RunSpec, device: str, preferences: Preferences, directory: Path) -> None:
+def require_room(
+    spec: RunSpec,
+    device: str,
+    preferences: Preferences,
+    directory: Path,
+    more_devices: Sequence[str] = (),
+    is_sharded: bool = False,
+) -> None:
     """UserError if the run cannot fit this machine's memory, or a new node's disk. Blocks."""
     fit = smallest_fit(spec, preferences)
-    host = node_bytes(spec, fit)
+    devices, learner = (device, *more_devices), learner_bytes(spec, fit)
+    host = node_bytes(spec, fit) - learner + len(more_devices) * LEARNER_FIXED_BYTES
     advice = _advice(spec, preferences)
-    if device.startswith("cuda"):
-        learner = learner_bytes(spec, fit)
-        _require(f"memory on {device}", learner, _free_bytes_by_child(device), advice)
-        host -= learner
+    if is_sharded:
+        learner -= bytes_saved_by_sharding(spec, fit, len(devices))
+        host += _gathered_on_host_bytes(spec, fit)
+    elif more_devices and fit.precision != "4bit":
+        advice = f"add --shard, {advice}"
+    for each in devices:
+        if each.startswith("cuda"):
+            _require(f"memory on {each}", learner, _free_bytes_by_child(each), advice)
+        else:
+            host += learner
     # The caller is the daemon, which has taken its fixed part already.
     _require("memory", host, free_memory_bytes("cpu") + DAEMON_FIXED_BYTES, advice)
     with disk_access(directory):

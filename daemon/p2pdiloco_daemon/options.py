@@ -48,6 +48,12 @@ class NodeOptions:
 
     def require_suitable(self, spec: RunSpec) -> None:
         """UserError for an option that this run cannot honour."""
+        if self.more_devices and spec.rl:
+            raise UserError(
+                f"the run {spec.name} learns from rollouts, which takes one device for each node; "
+                "leave out --devices, and start a node on each with its own --device, --dir and "
+                "--port"
+            )
         if self.data and spec.data.source != "own":
             raise UserError(
                 f"the run {spec.name} trains on what its owner chose, so your data would not be "

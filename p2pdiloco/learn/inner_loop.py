@@ -13,9 +13,9 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.local_model import LocalModel, StepResult
-from p2pdiloco.learn.loss import target_loss
+from p2pdiloco.learn.loss import forward, target_loss
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import InnerSpec
@@ -23,6 +23,8 @@ from p2pdiloco.spec import InnerSpec
 BF16_MIN_PARAMETERS = 5_000_000
 """Below this many parameters bf16 autocast won nothing on any machine tried."""
 
+DRAWS_MAX = 8
+"""Ranks draw different batches only if a shard arrives or goes between their draws."""
 
 E = TypeVar("E")
 """One example of a batch."""
@@ -67,21 +69,31 @@ class MicroBatchLoop(LocalModel, Generic[E]):
 
     def step(self) -> StepResult:
         """One inner step; a step with a gradient that is not finite is skipped, not counted."""
-        examples = self._next_examples(self._spec.batch_size)
+        examples = self._draw()
         self._begin_step()
         while (loss := self._accumulate(examples)) is None:
             self._shrink()
+        loss = self.parallelism.combine(self._parameters.values(), loss)
         return StepResult(loss, self._end_step(self._num_targets(examples)))
+
+    def _draw(self) -> Sequence[E]:
+        """The next batch, which is the same on every rank."""
+        start = self.cursor
+        for _ in range(DRAWS_MAX):
+            examples = self._next_examples(self._spec.batch_size)
+            if self.parallelism.all_have(self.cursor):
+                return examples
+            self.cursor = start
+        raise StoreError(f"the ranks drew different batches {DRAWS_MAX} times in a row")
 
     def _accumulate(self, examples: Sequence[E]) -> float | None:
         """The batch's loss and its gradient; None if memory ran out. Each micro-batch is weighted
         by its target tokens, so the gradient does not depend on how the batch is split."""
         size, num_targets, total = self.fit.micro_batch_size, self._num_targets(examples), 0.0
         try:
-            for first in range(0, len(examples), size):
-                part = examples[first : first + size]
+            for part, factor in self.parallelism.micro_batches(examples, size):
                 with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocasts):
-                    loss = self._loss(part) * (self._num_targets(part) / num_targets)
+                    loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
                 loss.backward()  # type: ignore[no-untyped-call]
                 total += loss.item()
         except (MemoryError, RuntimeError) as error:
@@ -98,6 +110,8 @@ class MicroBatchLoop(LocalModel, Generic[E]):
     def _shrink(self) -> None:
         self._optimizer.zero_grad()
         before = self.fit
+        if not self.parallelism.can_repeat and before.smaller():
+            raise MemoryError(f"out of memory with micro-batches of {before.micro_batch_size}")
         self._adopt(before.smaller() or before)
         if self.fit == before:
             raise UserError(
@@ -165,11 +179,11 @@ def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[E
 
 
 def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor:
-    """Mean cross-entropy in nats per token; batch: int64 [B, S + 1]."""
-    logits_bsv = model(input_ids=batch[:, :-1], use_cache=False).logits
-    return torch.nn.functional.cross_entropy(
-        logits_bsv.flatten(0, 1).float(), batch[:, 1:].flatten()
-    )
+    """Mean cross-entropy in nats per token; batch: int64 [B, S + 1]. In training mode a mixture of
+    experts adds its balancing loss."""
+    logits_bsv, balancing = forward(model, batch[:, :-1])
+    logits_nv = logits_bsv.flatten(0, 1).float()
+    return torch.nn.functional.cross_entropy(logits_nv, batch[:, 1:].flatten()) + balancing
 
 
 def bf16_is_faster(

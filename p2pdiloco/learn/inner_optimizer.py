@@ -1,12 +1,14 @@
 """The inner optimizer: AdamW, or Muon for the hidden matrices and AdamW for the rest."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from p2pdiloco.learn import muon
+from p2pdiloco.learn.sharded_muon import ShardedMuon
 from p2pdiloco.models.experts import mixture_names, stack_names
+from p2pdiloco.models.fragment_tensors import is_sharded, local_shard, shard_like, whole
 from p2pdiloco.models.presets import embedding_names, trained_parameters
 from p2pdiloco.spec import InnerSpec
 
@@ -27,9 +29,7 @@ class InnerOptimizer:
         hidden = [each for name, each in self._parameters.items() if name in self._hidden]
         rest = [each for name, each in self._parameters.items() if name not in self._hidden]
         self._adam = _make_adam(rest, spec, self._fused) if rest else None
-        self._muon = (
-            muon.make_muon(hidden, spec.muon_learning_rate, spec.weight_decay) if hidden else None
-        )
+        self._muon = _make_muon(hidden, spec) if hidden else None
 
     def step(self, learning_rate: float) -> None:
         """Applies the gradients. The rate is AdamW's; Muon's is at the same share of its peak."""
@@ -47,11 +47,13 @@ class InnerOptimizer:
 
     def state(self) -> dict[str, Tensor]:
         """The moments on the CPU, each named `key/parameter`."""
-        return {
-            f"{key}/{name}": value.detach().cpu().contiguous()
-            for name, parameter in self._parameters.items()
-            for key, value in self._optimizer_of(name).state.get(parameter, {}).items()
-        }
+        return {name: value.cpu().contiguous() for name, value in self.moments()}
+
+    def moments(self) -> Iterator[tuple[str, Tensor]]:
+        """Each is whole, so all ranks of a sharded model must go through them together."""
+        for name, parameter in self._parameters.items():
+            for key, value in self._optimizer_of(name).state.get(parameter, {}).items():
+                yield f"{key}/{name}", whole(value)
 
     def restore(self, tensors: Mapping[str, Tensor]) -> None:
         """The inverse of `state`. After a KeyError or ValueError nothing has changed."""
@@ -68,12 +70,14 @@ class InnerOptimizer:
         if f"{keys[0]}/{name}" not in tensors:
             return {}  # never had a gradient
         state = {key: tensors.pop(f"{key}/{name}") for key in keys}
-        shape = self._parameters[name].shape
+        parameter = self._parameters[name]
+        shape = parameter.shape
         if any(value.shape != shape for key, value in state.items() if key != "step"):
             raise ValueError(f"the moments of {name} are not of shape {tuple(shape)}")
         # The fused AdamW counts on the parameter's device, the others on the CPU.
+        counter = self._device if self._fused else "cpu"
         return {
-            key: value.to(self._device if self._fused or key != "step" else "cpu")
+            key: value.to(counter) if key == "step" else _placed_like(value, parameter)
             for key, value in state.items()
         }
 
@@ -84,11 +88,28 @@ class InnerOptimizer:
 
 
 def hidden_matrix_names(model: torch.nn.Module) -> frozenset[str]:
-    """The trained matrices and stacks of experts, but no embedding, head, router or bias."""
+    """The trained matrices and stacks of experts, but no embedding, head, router or bias. An image
+    classifier's head is whatever lies outside its base model."""
     trained = trained_parameters(model)
+    if getattr(model, "main_input_name", None) == "pixel_values":
+        base = f"{model.base_model_prefix}."
+        trained = {name: each for name, each in trained.items() if name.startswith(base)}
     matrices = frozenset(name for name, each in trained.items() if each.ndim == 2)
     stacks = stack_names(model).intersection(trained)
     return (matrices - embedding_names(model) - mixture_names(model)) | stacks
+
+
+def _placed_like(values: Tensor, parameter: Tensor) -> Tensor:
+    if not is_sharded(parameter):
+        return values.to(parameter.device)
+    placed = torch.zeros_like(parameter)
+    local_shard(placed).copy_(shard_like(values, parameter))
+    return placed
+
+
+def _make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
+    make = ShardedMuon if is_sharded(matrices[0]) else muon.make_muon
+    return make(matrices, spec.muon_learning_rate, spec.weight_decay)
 
 
 def _make_adam(parameters: Sequence[Tensor], spec: InnerSpec, fused: bool) -> torch.optim.AdamW:

@@ -17,6 +17,7 @@ from safetensors.torch import load_file, save_file
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer
 from p2pdiloco.learn.local_fragments import LocalFragments
+from p2pdiloco.learn.parallel import Parallelism
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.models.presets import trained_parameters
@@ -54,6 +55,8 @@ class LocalModel(LocalFragments):
         self.num_steps = 0
         self.learning_rate = 0.0
         """AdamW's rate in the last step."""
+        self.parallelism = Parallelism()
+        """Replaced where this is one of several ranks."""
         self._spec = spec
         self._device = torch.device(device)
         self._steps_behind = 0
@@ -88,8 +91,8 @@ class LocalModel(LocalFragments):
     def _end_step(self, num_tokens: int) -> int:
         """Applies the gradient and returns `num_tokens`, or 0 if it is not finite and is
         skipped."""
-        norm = torch.nn.utils.clip_grad_norm_(self._parameters.values(), self._spec.clip_norm)
-        if not math.isfinite(norm.item()):
+        norm = self.parallelism.clip(self._parameters.values(), self._spec.clip_norm)
+        if not math.isfinite(norm):
             return 0
         self._optimizer.step(self.learning_rate)
         self._optimizer.zero_grad()  # leaves their memory to snapshots
@@ -110,6 +113,11 @@ class LocalModel(LocalFragments):
             raise StoreError(
                 f"the learner's checkpoint {path} cannot be written ({error}); free some disk space"
             ) from error
+
+    def help_to_save(self) -> None:
+        """What the other ranks of a sharded model do while one of them calls `save`."""
+        for _ in self._optimizer.moments():
+            pass
 
     def load(self, path: Path) -> None:
         """The inverse of `save`; the weights come by `overwrite_fragment`. Else StoreError."""

@@ -94,3 +94,16 @@ def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
     slow, _, fast = merge_costs(with_defaults(SPEC), 1.0)
     assert slow.payload_bytes < fast.payload_bytes
     assert slow.inner_steps_min > fast.inner_steps_min >= SPEC.sync.inner_steps
+
+
+def test_sharding_fits_a_model_that_no_single_gpu_holds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory, "free_host_bytes", lambda: 10**11)
+    monkeypatch.setattr(memory, "_require_disk", lambda spec, directory: None)
+    free = {"cuda:0": 20 * NUM, "cuda:1": 12 * NUM}
+    monkeypatch.setattr(memory, "_free_bytes_by_child", free.get)
+    machine = "cuda:0", Preferences(), tmp_path, ["cuda:1"]
+    with pytest.raises(UserError, match=r"9\.6 GB of memory on cuda:1.* add --shard"):
+        memory.require_room(SPEC, *machine)
+    memory.require_room(SPEC, *machine, is_sharded=True)

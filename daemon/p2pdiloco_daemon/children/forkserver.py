@@ -137,7 +137,7 @@ def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkser
             pid = _fork_if_possible()
             if pid == 0:
                 ours.close()
-                _run_and_exit(partial(serve, theirs, me, preloaded))
+                run_and_exit(partial(serve, theirs, me, preloaded))
         if pid is None:
             yield None
             return
@@ -201,7 +201,7 @@ def _import(module: str) -> None:
 def _fork_for_adoption(run: Callable[[], None]) -> NoReturn:
     """Forks and exits at once, so that the subreaper adopts the child."""
     if os.fork() == 0:
-        _run_and_exit(run)
+        run_and_exit(run)
     os._exit(0)
 
 
@@ -230,7 +230,7 @@ def _until_ended(pid: int) -> None:
         os.close(pidfd)
 
 
-def _run_and_exit(run: Callable[[], None]) -> NoReturn:
+def run_and_exit(run: Callable[[], None]) -> NoReturn:
     """Calls `run` and exits with the code and output that the interpreter would give."""
     code = 1
     try:

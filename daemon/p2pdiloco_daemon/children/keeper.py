@@ -27,6 +27,10 @@ HEALTHY_S = 60.0
 CRASH_LOOP_DEATHS = 3
 """From so many deaths in a row on, the reason says that it is a crash loop."""
 
+REAP_PERIOD_S = 0.05
+REAP_S = 3.0
+"""How long the killed processes of a child's group may take to give back their memory."""
+
 READ_BYTES = 1 << 16
 
 C = TypeVar("C", bound="DataclassInstance")
@@ -139,6 +143,7 @@ class ChildKeeper(ABC, Generic[C, M]):
                     child.was_killed_here = not await child.ends_within(EXIT_S)
                 child.kill()
             await child.process.wait()
+            await _reap_group(child.process.pid)
             reason = self._kill_reason or problem or await self._cause_of_death(child)
         finally:
             child.kill()
@@ -175,6 +180,15 @@ class ChildKeeper(ABC, Generic[C, M]):
         except ConnectionError:
             pass
         return None
+
+
+async def _reap_group(leader: int) -> None:
+    """A dead child's own children, such as a learner's ranks, fall to the daemon as subreaper."""
+    with suppress(ChildProcessError, TimeoutError):  # none is left, or one is stuck in a driver
+        async with asyncio.timeout(REAP_S):
+            while True:
+                if not os.waitpid(-leader, os.WNOHANG)[0]:  # noqa: ASYNC222 (it never waits)
+                    await asyncio.sleep(REAP_PERIOD_S)
 
 
 @asynccontextmanager

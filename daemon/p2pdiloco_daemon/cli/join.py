@@ -53,11 +53,30 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         default="auto",
         help="where to train: auto, cpu, cuda, cuda:1, mps (default: auto, the fastest there is)",
     )
+    # These abbreviated --device before there was --devices.
+    parser.add_argument(
+        *("--de", "--dev", "--devi", "--devic"),
+        dest="device",
+        default=argparse.SUPPRESS,
+        help=argparse.SUPPRESS,
+    )
+    parser.add_argument(
+        "--devices",
+        metavar="LIST",
+        help="train on several GPUs as one learner: cuda:0,cuda:1, or a count, or all; cpu,cpu "
+        "tries it without a GPU",
+    )
+    parser.add_argument(
+        "--shard",
+        action="store_true",
+        help="with --devices: hold a part of the model on each device (FSDP2), so that a larger "
+        "one fits (default: all of it on each, which is faster)",
+    )
     parser.add_argument(
         "--threads",
         type=count_of("threads"),
         default=1,
-        help="CPU threads to train with (default: 1)",
+        help="CPU threads to train with, for each of --devices (default: 1)",
     )
     parser.add_argument(
         "--rollouts",
@@ -149,6 +168,7 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     require_backend(arguments.rollout_backend)
+    _require_compatible_devices(arguments)
     preferences = _preferences(arguments)
     data = tuple(map(_data_path, arguments.data or ()))
     base = None if arguments.base is None else _base_folder(arguments.base)
@@ -165,17 +185,19 @@ def run(arguments: argparse.Namespace) -> int:
     # imported late: hivemind and torch take seconds, and a wrong invite should be told at once
     from p2pdiloco_daemon.app import run_node
     from p2pdiloco_daemon.children.forkserver import running_forkserver
-    from p2pdiloco_daemon.learner.device import choose_device
     from p2pdiloco_daemon.options import NodeOptions
 
     with nullcontext() if arguments.attach else running_forkserver() as forkserver:
+        device, *more_devices = _devices(arguments)
         options = NodeOptions(
             directory=directory,
             invite=arguments.invite,
             via=tuple(arguments.via),
             status_port=arguments.port,
             listen=(host, port),
-            device=choose_device(arguments.device),
+            device=device,
+            more_devices=tuple(more_devices),
+            is_sharded=arguments.shard,
             threads=arguments.threads,
             attaches=arguments.attach,
             rollouts=arguments.rollouts,
@@ -190,6 +212,33 @@ def run(arguments: argparse.Namespace) -> int:
         )
         asyncio.run(run_node(options))
     return 0
+
+
+def _require_compatible_devices(arguments: argparse.Namespace) -> None:
+    if arguments.devices is None:
+        if arguments.shard:
+            raise UserError("--shard needs two devices or more, such as --devices cuda:0,cuda:1")
+    elif arguments.device != "auto":
+        raise UserError("--device and --devices both say where to train; leave out one of them")
+    elif arguments.attach:
+        raise UserError(
+            "with --attach the script chooses its devices; leave out --devices, and start the "
+            "script with torchrun"
+        )
+    elif arguments.shard and arguments.precision == "4bit":
+        raise UserError("--shard cannot split a base in --precision 4bit; leave out one of them")
+
+
+def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
+    """Call it after the forkserver is forked: a fork cannot use CUDA once its parent has."""
+    from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus
+
+    if arguments.devices is None:
+        return (choose_device(arguments.device),)
+    devices = choose_devices(arguments.devices, count_gpus())
+    if arguments.shard and len(devices) == 1:
+        raise UserError(f"--shard needs two devices or more, but --devices gives only {devices[0]}")
+    return devices
 
 
 def _preferences(arguments: argparse.Namespace) -> Preferences:

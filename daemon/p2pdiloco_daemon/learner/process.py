@@ -8,16 +8,20 @@ import os
 import signal
 import socket
 import sys
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError
@@ -25,14 +29,28 @@ from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.fitting import choose_fit
+from p2pdiloco_daemon.learner.group import Group, build_trainer, join_group
+from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
+from p2pdiloco_daemon.learner.rank_processes import running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
 from p2pdiloco_daemon.libraries import quiet_libraries
 
 CHECKPOINT_NAME = "inner.safetensors"
 """In the node's directory: Adam's moments, cursor and step count, not the weights."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Rank:
+    """What one process has built for its own device."""
+
+    spec: RunSpec
+    task: Task
+    trainer: LocalModel
+    why_fit: str
+    checkpoint_problem: str | None
 
 
 def main(control_fd: int, memory_fd: int) -> None:
@@ -41,12 +59,10 @@ def main(control_fd: int, memory_fd: int) -> None:
     for fd in (control_fd, memory_fd):
         os.set_inheritable(fd, False)
     control = Control(socket.socket(fileno=control_fd))
-    try:
-        process = _build(receive_start(control), control, memory_fd)
-    except EOFError:
-        return
-    work_in_background()  # not before: importing torch is what everybody waits for
-    process.run()
+    with suppress(EOFError):
+        start = receive_start(control)
+        run = _run_group if start.more_devices else _run_alone
+        run(start, control, memory_fd)
 
 
 def receive_start(control: Control) -> Start:
@@ -62,36 +78,93 @@ def receive_start(control: Control) -> Start:
                 raise ChannelError(f"expected Start and nothing else, got {others!r:.80}")
 
 
-def _build(start: Start, control: Control, memory_fd: int) -> LearnerProcess:
-    quiet_libraries()
-    torch.set_num_threads(start.threads)
-    spec = RunSpec.model_validate_json(start.spec)
-    memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(spec)])
-    task = open_task(spec, RunFiles.in_directory(Path(start.directory)))
+def _run_alone(start: Start, control: Control, memory_fd: int) -> None:
+    spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start)
     model = task.model(fit.precision, start.device)
     trainer = task.trainer(model, start.node_key, start.device, fit)
+    local = _Rank(spec, task, trainer, why_fit, _restore(trainer, start))
+    _lead(start, control, memory_fd, local, trainer, TaskEvaluator(task, model))
+
+
+def _run_group(start: Start, control: Control, memory_fd: int) -> None:
+    """This process is rank 0."""
+    devices = [start.device, *start.more_devices.split(",")]
+    store_fd = os.memfd_create("ranks")
+
+    def join(rank: int) -> tuple[_Rank, Group]:
+        own = replace(start, device=devices[rank])
+        spec, task = _open(own)
+        join_group(rank, len(devices), own.device, store_fd)
+        fit, why_fit = choose_fit(spec, own)
+        trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
+        local = _Rank(spec, task, trainer, why_fit, _restore(trainer, own))
+        return local, Group(trainer, TaskEvaluator(task, trainer.model))
+
+    def serve(rank: int) -> None:
+        _, group = join(rank)
+        work_in_background()
+        group.serve()
+
+    with running_ranks(devices, serve), suppress(EOFError):
+        local, group = join(0)
+        _lead(start, control, memory_fd, local, group, group)
+
+
+def _open(start: Start) -> tuple[RunSpec, Task]:
+    quiet_libraries()
+    torch.set_num_threads(start.threads)
+    spec = RunSpec.model_validate_json(start.spec)
+    return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))
+
+
+def _restore(trainer: LocalModel, start: Start) -> str | None:
+    """Loads the inner checkpoint if there is one, and returns what is wrong with it."""
     checkpoint = Path(start.directory) / CHECKPOINT_NAME
-    if checkpoint.exists():
-        try:
+    try:
+        if checkpoint.exists():
             trainer.load(checkpoint)
-        except StoreError as error:
-            control.post(messages.CheckpointFailed(str(error)))
-    control.post(messages.Ready(num_parameters(model), start.device, trainer.num_steps))
-    changes = ChangeReporter(control, task, trainer, why_fit)
+    except StoreError as error:
+        return str(error)
+    return None
+
+
+def _lead(
+    start: Start,
+    control: Control,
+    memory_fd: int,
+    local: _Rank,
+    trainer: Trainer,
+    evaluator: Evaluator,
+) -> None:
+    memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(local.spec)])
+    if local.checkpoint_problem:
+        control.post(messages.CheckpointFailed(local.checkpoint_problem))
+    size = num_parameters(local.trainer.model)
+    control.post(messages.Ready(size, _describe_devices(start), trainer.num_steps))
+    changes = ChangeReporter(control, local.task, local.trainer, local.why_fit)
     changes.report()
-    return LearnerProcess(
+    process = LearnerProcess(
         control,
         memory,
         trainer,
-        TaskEvaluator(task, model),
-        checkpoint,
+        evaluator,
+        Path(start.directory) / CHECKPOINT_NAME,
         start.eval_every_steps,
         queued=queued_clock(),
         shares=trainer.shares if isinstance(trainer, RlLoop) else None,
         after_step=changes.report,
         evaluates_first=True,
     )
+    work_in_background()  # not before: importing torch is what everybody waits for
+    process.run()
+
+
+def _describe_devices(start: Start) -> str:
+    if not start.more_devices:
+        return start.device
+    count, kind = 1 + len(start.more_devices.split(",")), torch.device(start.device).type
+    return f"{count} x {kind} ({'FSDP2' if start.is_sharded else 'DDP'})"
 
 
 if __name__ == "__main__":

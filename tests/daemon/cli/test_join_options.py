@@ -17,6 +17,10 @@ from p2pdiloco_daemon.cli.main import build_parser
         (["--base", "model"], "model: there is no such folder"),
         (["--precision", "4bit", "--rollouts"], "leave out one"),
         (["--precision", "4bit"], "python -m pip install bitsandbytes"),
+        (["--shard"], "--shard needs two devices or more"),
+        (["--devices", "2", "--dev", "cpu"], "--device and --devices"),
+        (["--devices", "2", "--attach"], "start the script with torchrun"),
+        (["--devices", "2", "--shard", "--precision", "4bit"], "--shard cannot split"),
     ],
 )
 def test_a_mistake_is_told_at_once(
@@ -26,3 +30,10 @@ def test_a_mistake_is_told_at_once(
     monkeypatch.setattr(join, "find_spec", lambda name: None)
     with pytest.raises(UserError, match=words):
         join.run(build_parser().parse_args(["join", "--dir", "node", *flags]))
+
+
+@pytest.mark.parametrize("flag", ["--de", "--dev", "--devi", "--devic", "--device"])
+def test_abbreviations_of_device_still_mean_it(flag: str) -> None:
+    arguments = build_parser().parse_args(["join", flag, "cuda:1"])
+    assert (arguments.device, arguments.devices) == ("cuda:1", None)
+    assert build_parser().parse_args(["join"]).device == "auto"

@@ -1,0 +1,156 @@
+"""Our own learner on several devices: rank 0 tells the other ranks each thing that it does.
+
+`rank_processes` starts the ranks, `ranks` carries the signals, and `p2pdiloco.learn.parallel`
+shares a step between them.
+"""
+
+import os
+from collections.abc import Callable
+from datetime import timedelta
+from enum import IntEnum
+from pathlib import Path
+from typing import NoReturn, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.inner_loop import MicroBatchLoop
+from p2pdiloco.learn.local_fragments import LocalFragments
+from p2pdiloco.learn.local_model import LocalModel, StepResult
+from p2pdiloco.learn.parallel import Replicas, Shards
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.fragment_tensors import FragmentTensors
+from p2pdiloco.models.sharding import reshard, shard_model
+from p2pdiloco.tasks.base import Score, Task
+from p2pdiloco_daemon.learner.interface import Evaluator
+from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
+
+COLLECTIVE_TIMEOUT = timedelta(minutes=10)
+"""How long a rank waits for another within a step, or for it to build its model."""
+
+T = TypeVar("T")
+
+
+class _Signal(IntEnum):
+    STEP = 0
+    FOLLOW = 1
+    SET_PEAKS = 2
+    SAVE = 3
+    SCORE = 4
+    PREDICT = 5
+
+
+def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
+    """Meets the other ranks in a file without a name, which all have open, and then on loopback.
+
+    Tensors on a GPU travel by NCCL, and all others by gloo.
+    """
+    os.environ.update(
+        GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1", NCCL_RAS_ENABLE="0"
+    )
+    backend = "gloo"
+    if torch.device(device).type == "cuda":
+        torch.cuda.set_device(device)
+        backend = "cpu:gloo,cuda:nccl"
+    store = dist.FileStore(f"/proc/self/fd/{store_fd}", size)  # type: ignore[attr-defined]
+    dist.init_process_group(
+        backend, store=store, rank=rank, world_size=size, timeout=COLLECTIVE_TIMEOUT
+    )
+    torch.manual_seed((torch.initial_seed() + rank) % 2**63)  # forks would drop out the same units
+
+
+def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: bool) -> LocalModel:
+    """This rank's trainer. The ranks take turns, so that the host holds one whole model at most."""
+    for turn in range(dist.get_world_size()):
+        if turn == dist.get_rank():
+            model = task.model(fit.precision, "cpu" if is_sharded else device)
+            if is_sharded:
+                shard_model(model, device)
+        dist.all_reduce(torch.zeros(1))  # a barrier that keeps no GPU busy
+    trainer = task.trainer(model, node_key, device, fit)
+    if not isinstance(trainer, MicroBatchLoop):
+        raise UserError(
+            f"the task of this run trains on one device, since its {type(trainer).__name__} is no "
+            "MicroBatchLoop; leave out --devices"
+        )
+    trainer.parallelism = Shards() if is_sharded else Replicas()
+    return trainer
+
+
+class Group(LocalFragments):
+    """The trainer and the evaluator of all ranks. Rank 0 calls them while the others `serve`."""
+
+    def __init__(self, trainer: LocalModel, evaluator: Evaluator) -> None:
+        assert isinstance(trainer.tensors, FragmentTensors)
+        self._ranks = Ranks(COLLECTIVE_TIMEOUT)
+        self._tensors = GroupTensors(trainer.tensors, self._ranks)
+        super().__init__(self._tensors)
+        self._trainer = trainer
+        self._evaluator = evaluator
+        self._is_sharded = isinstance(trainer.parallelism, Shards)
+
+    @property
+    def num_steps(self) -> int:
+        return self._trainer.num_steps
+
+    @property
+    def learning_rate(self) -> float:
+        return self._trainer.learning_rate
+
+    def step(self) -> StepResult:
+        self._ranks.send(_Signal.STEP)
+        result = self._trainer.step()
+        if result.tokens:
+            self.count_step(result.tokens)
+        return result
+
+    def follow(self, step: int) -> None:
+        self._ranks.send(_Signal.FOLLOW, step)
+        self._trainer.follow(step)
+
+    def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
+        for rate in (learning_rate, muon_learning_rate):
+            self._ranks.send(_Signal.SET_PEAKS, value=rate)
+        self._trainer.set_peaks(learning_rate, muon_learning_rate)
+
+    def save(self, path: Path) -> None:
+        self._send_if_sharded(_Signal.SAVE)
+        self._trainer.save(path)
+
+    def score(self) -> Score | None:
+        self._send_if_sharded(_Signal.SCORE)
+        return self._evaluated(self._evaluator.score)
+
+    def predictions(self) -> bytes:
+        self._send_if_sharded(_Signal.PREDICT)
+        return self._evaluated(self._evaluator.predictions)
+
+    def serve(self) -> NoReturn:
+        """Does what rank 0 does, and sleeps in between."""
+        while True:
+            signal, index, value = self._tensors.follow()
+            match _Signal(signal):
+                case _Signal.STEP:
+                    self._trainer.step()
+                case _Signal.FOLLOW:
+                    self._trainer.follow(index)
+                case _Signal.SET_PEAKS:
+                    self._trainer.set_peaks(value, self._ranks.receive()[2])
+                case _Signal.SAVE:
+                    self._trainer.help_to_save()
+                case _Signal.SCORE:
+                    self._evaluated(self._evaluator.score)
+                case _Signal.PREDICT:
+                    self._evaluated(self._evaluator.predictions)
+
+    def _send_if_sharded(self, signal: _Signal) -> None:
+        """A replica has all that it takes, and leaves the others asleep."""
+        if self._is_sharded:
+            self._ranks.send(signal)
+
+    def _evaluated(self, evaluate: Callable[[], T]) -> T:
+        result = evaluate()
+        if self._is_sharded:
+            reshard(self._trainer.model)
+        return result

@@ -1,0 +1,181 @@
+"""The processes of a learner's further ranks, which the learner process forks and watches.
+
+They share its process group, and the kernel kills them with it. When any rank fails, the learner
+ends at once with one line that names the rank, and the daemon restarts them all.
+"""
+
+import faulthandler
+import os
+import re
+import select
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import NoReturn
+
+import psutil
+from setproctitle import setproctitle
+
+from p2pdiloco.errors import P2PDilocoError, one_line
+from p2pdiloco_daemon.children.bound import bind_to
+from p2pdiloco_daemon.children.child import STDERR_TAIL_BYTES
+from p2pdiloco_daemon.children.forkserver import run_and_exit
+
+OUT_OF_MEMORY_CODE = 75
+"""The exit code of a learner that needs a smaller fit, and cannot change to one while it runs."""
+
+LOOK_PERIOD_S = 1.0
+STOPPED_LOOKS_MAX = 30
+"""A rank that is found stopped so often in a row is given up. Looks are counted, not seconds, so
+that a machine may sleep."""
+
+CAUSE_S = 1.0
+"""How long rank 0, having failed, waits to see whether another rank's end was the cause."""
+
+_TIMED_OUT = re.compile("timed out|timeout", re.IGNORECASE)
+
+
+@dataclass
+class _Rank:
+    name: str
+    pid: int
+    stderr_fd: int
+    stderr_tail: bytes = b""
+    num_stopped_looks: int = 0
+
+    def read(self) -> str:
+        """What it has written since the last call; empty once it has ended."""
+        data = os.read(self.stderr_fd, STDERR_TAIL_BYTES)
+        self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
+        return data.decode(errors="replace")
+
+    def last_words(self) -> str:
+        lines = self.stderr_tail.decode(errors="replace").strip().splitlines()
+        return lines[-1].strip() if lines else "it said nothing"
+
+    def position(self) -> str:
+        """The innermost line of Python that it is in, which `faulthandler` tells."""
+        os.kill(self.pid, signal.SIGUSR1)
+        told = ""
+        while select.select([self.stderr_fd], [], [], CAUSE_S)[0] and (more := self.read()):
+            told += more
+            if found := re.search(r'first\):\s+(File ".*)\n', told):
+                return f"{self.name} is at {found[1]}"
+        return f"{self.name} does not respond"
+
+
+@contextmanager
+def running_ranks(devices: Sequence[str], run: Callable[[int], None]) -> Iterator[None]:
+    """The block is rank 0, and `run(rank)` each of the others, until the block ends.
+
+    Enter it in the main thread, before torch has started threads or touched a GPU. An exception in
+    the block ends the process.
+    """
+    names = [f"rank {rank} ({device})" for rank, device in enumerate(devices)]
+    watch = _Watch([_fork(names[rank], partial(run, rank)) for rank in range(1, len(names))])
+    watch.start()
+    try:
+        yield
+    except Exception as error:
+        watch.join(CAUSE_S)
+        watch.fail(f"{names[0]} failed: {_words(error)}", _exit_code(error))
+    finally:
+        watch.finish()
+
+
+class _Watch(threading.Thread):
+    """A thread, because the main thread may be waiting for the very rank that has failed."""
+
+    def __init__(self, ranks: list[_Rank]) -> None:
+        super().__init__(name="ranks", daemon=True)
+        self._ranks = ranks
+        self._ending = threading.Lock()
+        """Taken for good by the thread that decides how the learner ends."""
+
+    def run(self) -> None:
+        while True:
+            fds = [rank.stderr_fd for rank in self._ranks]
+            readable = select.select(fds, [], [], LOOK_PERIOD_S)[0]
+            with self._ending:
+                for rank in self._ranks:
+                    if not readable:
+                        self._look_at(rank)
+                    elif rank.stderr_fd in readable and not rank.read():
+                        self._report_end(rank)
+
+    def fail(self, reason: str, code: int) -> NoReturn:
+        self._ending.acquire()
+        self._exit(reason, code)
+
+    def finish(self) -> None:
+        self._ending.acquire()
+        self._kill_all()
+
+    def _look_at(self, rank: _Rank) -> None:
+        status = psutil.Process(rank.pid).status()
+        is_stopped = status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+        rank.num_stopped_looks = rank.num_stopped_looks + 1 if is_stopped else 0
+        if rank.num_stopped_looks >= STOPPED_LOOKS_MAX:
+            seconds = STOPPED_LOOKS_MAX * LOOK_PERIOD_S
+            self._exit(f"{rank.name} has been stopped for {seconds:.0f} s: {rank.last_words()}", 1)
+
+    def _report_end(self, rank: _Rank) -> NoReturn:
+        self._ranks.remove(rank)
+        code = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])
+        how = f"was killed ({signal.strsignal(-code)})" if code < 0 else "failed"
+        self._exit(f"{rank.name} {how}: {rank.last_words()}", code)
+
+    def _exit(self, reason: str, code: int) -> NoReturn:
+        """A rank's SIGKILL becomes the learner's, by which the daemon knows a lack of memory."""
+        if _TIMED_OUT.search(reason):
+            reason = "; ".join([reason, *(rank.position() for rank in self._ranks)])
+        with suppress(OSError):
+            os.write(2, f"{reason}\n".encode(errors="replace"))
+        for rank in self._ranks:
+            os.kill(rank.pid, signal.SIGKILL)
+        if code == -signal.SIGKILL:
+            os.kill(os.getpid(), signal.SIGKILL)
+        os._exit(max(1, code))
+
+    def _kill_all(self) -> None:
+        for rank in self._ranks:
+            os.kill(rank.pid, signal.SIGKILL)
+        for rank in self._ranks:
+            os.waitpid(rank.pid, 0)
+
+
+def _fork(name: str, run: Callable[[], None]) -> _Rank:
+    parent = os.getpid()
+    read_end, write_end = os.pipe()
+    if (pid := os.fork()) == 0:
+        os.dup2(write_end, 2)
+        run_and_exit(partial(_run_rank, name, parent, run))
+    os.close(write_end)
+    return _Rank(name, pid, read_end)
+
+
+def _run_rank(name: str, parent: int, run: Callable[[], None]) -> None:
+    if bind_to(parent):
+        faulthandler.register(signal.SIGUSR1, 2, all_threads=False)
+        setproctitle(f"p2pdiloco learner {name}")
+        try:
+            run()
+        except Exception as error:
+            os.write(2, f"\n{_words(error)}\n".encode(errors="replace"))
+            sys.exit(_exit_code(error))
+
+
+def _words(error: Exception) -> str:
+    if isinstance(error, P2PDilocoError | MemoryError):
+        return one_line(error)
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{type(error).__name__}: {one_line(error)} ({frame.filename}:{frame.lineno})"
+
+
+def _exit_code(error: Exception) -> int:
+    return OUT_OF_MEMORY_CODE if isinstance(error, MemoryError) else 1

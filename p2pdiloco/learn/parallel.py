@@ -1,0 +1,117 @@
+"""How the ranks of one learner share a step, so that its gradient is that of one device.
+
+Every rank draws the whole batch and computes every n-th example of it. The ranks are those of
+torch.distributed's default group, which must also take CPU tensors.
+"""
+
+import math
+from collections.abc import Collection, Iterator, Sequence
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from p2pdiloco.models.fragment_tensors import local_shard
+
+E = TypeVar("E")
+"""One example of a batch."""
+
+_NORM_EPSILON = 1e-6
+"""As in `torch.nn.utils.clip_grad_norm_`."""
+
+
+class Parallelism:
+    """A single device, which has nothing to share."""
+
+    can_repeat = True
+    """Whether a rank that has run out of memory can start its passes again by itself."""
+
+    def all_have(self, value: int) -> bool:
+        """Whether every rank has passed the same value."""
+        return True
+
+    def micro_batches(
+        self, examples: Sequence[E], size: int
+    ) -> Iterator[tuple[Sequence[E], float]]:
+        """This rank's passes, each with a factor for its loss."""
+        for first in range(0, len(examples), size):
+            yield examples[first : first + size], 1.0
+
+    def combine(self, parameters: Collection[Tensor], loss: float) -> float:
+        """Completes the gradients after the last pass, and returns the loss of the whole batch."""
+        return loss
+
+    def clip(self, parameters: Collection[Tensor], norm_max: float) -> float:
+        """Clips the gradient, and returns its norm before that, which all ranks agree on."""
+        return torch.nn.utils.clip_grad_norm_(parameters, norm_max).item()
+
+
+class _Group(Parallelism):
+    def __init__(self) -> None:
+        self._rank, self._size = dist.get_rank(), dist.get_world_size()
+
+    def all_have(self, value: int) -> bool:
+        extremes = torch.tensor([value, -value])
+        dist.all_reduce(extremes, dist.ReduceOp.MAX)
+        return bool(extremes[0] == -extremes[1])
+
+    def micro_batches(
+        self, examples: Sequence[E], size: int
+    ) -> Iterator[tuple[Sequence[E], float]]:
+        return super().micro_batches(examples[self._rank :: self._size], size)
+
+
+class Replicas(_Group):
+    """Distributed data parallelism: each rank holds the whole model.
+
+    The gradients are summed after the last pass. torch's wrapper would do so during that pass,
+    where a rank that runs out of memory, or has no example, leaves the others waiting.
+    """
+
+    def combine(self, parameters: Collection[Tensor], loss: float) -> float:
+        """A parameter that no rank has used stays without a gradient."""
+        total, *num_users = _sums([loss, *(each.grad is not None for each in parameters)])
+        pending = []
+        for parameter, is_used in zip(parameters, num_users, strict=True):
+            if is_used:
+                if parameter.grad is None:
+                    parameter.grad = torch.zeros_like(parameter)
+                pending.append(dist.all_reduce(parameter.grad, async_op=True))
+        for work in pending:
+            work.wait()
+        return total
+
+
+class Shards(_Group):
+    """FSDP2, for a model that has been through `p2pdiloco.models.sharding.shard_model`."""
+
+    can_repeat = False
+
+    def micro_batches(
+        self, examples: Sequence[E], size: int
+    ) -> Iterator[tuple[Sequence[E], float]]:
+        """Every pass gathers weights, so a rank with fewer examples adds one that counts for
+        nothing. The factor turns FSDP's mean over the ranks into a sum."""
+        own = [part for part, _ in super().micro_batches(examples, size)]
+        for index in range(math.ceil(len(examples) / (self._size * size))):
+            yield (own[index], self._size) if index < len(own) else (examples[-1:], 0.0)
+
+    def combine(self, parameters: Collection[Tensor], loss: float) -> float:
+        return _sums([loss])[0] / self._size
+
+    def clip(self, parameters: Collection[Tensor], norm_max: float) -> float:
+        shards = [local_shard(each.grad) for each in parameters if each.grad is not None]
+        own = torch.nn.utils.get_total_norm([shard for shard in shards if shard.numel()]).item()
+        norm = math.sqrt(_sums([own * own])[0])
+        if norm > norm_max:
+            for shard in shards:
+                shard.mul_(norm_max / (norm + _NORM_EPSILON))
+        return norm
+
+
+def _sums(values: Sequence[float]) -> list[float]:
+    """Of each value over the ranks."""
+    sums = torch.tensor(values, dtype=torch.float64)
+    dist.all_reduce(sums)
+    return sums.tolist()

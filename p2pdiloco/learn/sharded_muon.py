@@ -1,0 +1,47 @@
+"""Muon for a sharded model. An update depends on the whole matrix, so each is gathered in turn."""
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+
+from p2pdiloco.learn.muon import STATE_KEY, make_muon
+from p2pdiloco.models.fragment_tensors import local_shard, shard_like, whole
+
+
+class ShardedMuon(torch.optim.Optimizer):
+    """Its momentum is sharded like the weights. Every rank computes every matrix's update."""
+
+    def __init__(self, matrices: Iterable[Tensor], lr: float, weight_decay: float) -> None:
+        super().__init__(matrices, {"lr": lr, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self) -> None:  # type: ignore[override]
+        """Updates the matrices that have a gradient."""
+        for group in self.param_groups:
+            for matrix in group["params"]:
+                if matrix.grad is not None:
+                    self._update(matrix, group["lr"], group["weight_decay"])
+
+    def _update(self, matrix: Tensor, lr: float, weight_decay: float) -> None:
+        assert matrix.grad is not None
+        state = self.state[matrix]
+        if STATE_KEY not in state:
+            state[STATE_KEY] = torch.zeros_like(matrix)
+        sharded = matrix, matrix.grad, state[STATE_KEY]
+        if matrix.ndim == 2:
+            weights, gradient, momentum = map(whole, sharded)
+            _step(weights, gradient, momentum, lr, weight_decay)
+            local_shard(matrix).copy_(shard_like(weights, matrix))
+            local_shard(state[STATE_KEY]).copy_(shard_like(momentum, matrix))
+        elif local_shard(matrix).numel():  # a shard of a stack consists of whole experts
+            weights, gradient, momentum = map(local_shard, sharded)
+            _step(weights, gradient, momentum, lr, weight_decay)
+
+
+def _step(weights: Tensor, gradient: Tensor, momentum: Tensor, lr: float, decay: float) -> None:
+    """Changes the weights and the momentum in place."""
+    weights.grad = gradient
+    optimizer = make_muon([weights], lr, decay)
+    optimizer.state[weights][STATE_KEY] = momentum
+    optimizer.step()

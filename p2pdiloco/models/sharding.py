@@ -1,0 +1,61 @@
+"""Shards a model between the ranks of torch.distributed's default group, by FSDP2."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule, fully_shard
+
+from p2pdiloco.errors import UserError
+
+
+def shard_model(model: torch.nn.Module, device: str) -> None:
+    """Moves this rank's part of a model from the CPU to `device`, one block at a time.
+
+    It needs no communication. Afterwards every rank must take part in every pass.
+    """
+    _require_shardable(model)
+    assert dist.group.WORLD
+    mesh = DeviceMesh.from_group(dist.group.WORLD, torch.device(device).type)
+    uses = _uses(model)
+    for block in list(_blocks(model)):
+        if all(uses[key] == count for key, count in _uses(block).items()):  # else it is tied
+            fully_shard(block, mesh=mesh)
+    fully_shard(model, mesh=mesh)
+    if hasattr(model, "set_reduce_scatter_unused_params"):  # older torch lacks it
+        assert isinstance(model, FSDPModule)
+        model.set_reduce_scatter_unused_params(True)
+
+
+def reshard(model: torch.nn.Module) -> None:
+    """Call it after passes without a backward pass, which leave copies of weights gathered."""
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+
+
+def _blocks(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
+    """The members of the outermost lists, such as a transformer's layers."""
+    for child in module.children():
+        is_container = isinstance(child, torch.nn.ModuleList | torch.nn.ModuleDict)
+        if isinstance(module, torch.nn.ModuleList) and not is_container:
+            yield child
+        else:
+            yield from _blocks(child)
+
+
+def _uses(module: torch.nn.Module) -> Counter[int]:
+    return Counter(id(each) for _, each in module.named_parameters(remove_duplicate=False))
+
+
+def _require_shardable(model: torch.nn.Module) -> None:
+    scalar = next((name for name, each in model.named_parameters() if not each.ndim), None)
+    if scalar:
+        raise UserError(f"FSDP2 cannot shard the scalar parameter {scalar}; leave out --shard")
+    if any(getattr(module, "layerdrop", 0) for module in model.modules()):
+        raise UserError(
+            "this model skips layers at random (layerdrop), but under FSDP2 all ranks must run the "
+            "same ones; leave out --shard"
+        )
