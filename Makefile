@@ -17,7 +17,7 @@ AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 .PHONY: help install demo test test-all check style types imports format clean
 
 help:
-	@echo "make demo     three nodes on this machine train one model together (TASK=chat NODES=3 MINUTES=5)"
+	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
 	@echo "make test     the tests, with a sample of the seeds (TESTS=tests/library for some)"
 	@echo "make test-all the tests with every seed and case"
 	@echo "make check    style, types, import rules"

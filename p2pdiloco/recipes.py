@@ -31,11 +31,19 @@ FULL_SYNC = SyncSpec(**ADAPTIVE)
 SEQUENCE_LENGTH = 1024
 """Most chats fit, and even GPT-2 knows that many positions."""
 
+VISION_INNER: Mapping[str, Any] = {"batch_size": 32, "learning_rate": 1e-3, "weight_decay": 0.05}
+"""For a new image classifier."""
+FINE_TUNING_IMAGES = 16
+"""Per step: few, since pretrained models are slow, but enough for batch normalization."""
+
 
 def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """Fills in what the draft leaves out. If its run has `started`, the values are the run's."""
     security = {"members_only": True, "robust": not draft.sync.gossips}
     draft = _filled(draft, "security", security, started)
+    is_vision = draft.data_format == "images"
+    if is_vision and not draft.model.checkpoint:
+        draft = _filled(draft, "inner", VISION_INNER, started)
     if _is_tuned_for_fixed_rounds(draft):
         return draft
     sync, inner = draft.sync, draft.inner
@@ -45,7 +53,8 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
         feedback = GOSSIP_ERROR_FEEDBACK if sync.gossips else ERROR_FEEDBACK
         draft = _filled(draft, "sync", {**SPARSE, **period, **feedback}, started)
         draft = _filled(draft, "outer", GOSSIP_OUTER if sync.gossips else SPARSE_OUTER, started)
-    if not (draft.model.checkpoint or draft.rl or "learning_rate" in inner.model_fields_set):
+    is_new_text_model = not (draft.model.checkpoint or draft.model.module or draft.rl or is_vision)
+    if is_new_text_model and "learning_rate" not in inner.model_fields_set:
         keys = {key: getattr(inner, key) for key in _OPTIMIZER_KEYS}
         draft = _filled(draft, "inner", keys | pretraining(draft.model, draft.data, inner), started)
     return _filled(draft, "sync", ADAPTIVE, started)
@@ -96,6 +105,13 @@ def fine_tuning(
         outer=OuterSpec(learning_rate=1.0, momentum=0.0),
         sync=LORA_SYNC if adapter else FULL_SYNC,
     )
+
+
+def for_images(draft: RunSpec) -> RunSpec:
+    """Turns a draft of `fine_tuning` into one for the task vision."""
+    data = draft.data.model_copy(update={"sequence_length": DataSpec().sequence_length})
+    inner = draft.inner.model_copy(update={"batch_size": FINE_TUNING_IMAGES})
+    return draft.model_copy(update={"task": "vision", "data": data, "inner": inner})
 
 
 def learning_rate_warning(spec: RunSpec) -> str | None:

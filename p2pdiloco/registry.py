@@ -10,8 +10,9 @@ from collections import UserDict
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-DataFormat = Literal["text", "chat"]
-"""Packed documents in which every token is a target, or conversations with marked answers."""
+DataFormat = Literal["text", "chat", "images"]
+"""Packed documents in which every token is a target, conversations with marked answers, or images
+with their classes."""
 
 
 class Registry(UserDict[str, Any]):
@@ -50,6 +51,7 @@ ENVIRONMENTS["reasoning-gym:NAME"] = "tasks.rl.environments.reasoning:create"
 TASKS: dict[str, TaskEntry] = {}
 TASKS["text"] = TaskEntry("tasks.text:TextTask", "text")
 TASKS["chat"] = TaskEntry("tasks.chat:ChatTask", "chat")
+TASKS["vision"] = TaskEntry("tasks.vision:VisionTask", "images")
 TASKS["rl"] = TaskEntry("tasks.rl.task:RlTask", None)
 TASKS["script"] = TaskEntry("tasks.script:ScriptTask", None)
 

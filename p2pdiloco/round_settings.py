@@ -36,4 +36,5 @@ def payloads_of(spec: RunSpec) -> Payloads:
 def step_tokens_max(spec: RunSpec) -> int:
     """The most tokens that one inner step of an honest learner has."""
     rows = spec.rl.num_groups * spec.rl.group_size if spec.rl else spec.inner.batch_size
-    return spec.limits.max_step_tokens or rows * spec.data.sequence_length
+    row_tokens = 1 if spec.data_format == "images" else spec.data.sequence_length
+    return spec.limits.max_step_tokens or rows * row_tokens

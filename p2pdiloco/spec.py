@@ -6,6 +6,7 @@ draft, with them a run.
 
 import math
 from typing import Annotated, Literal, Self
+from unicodedata import normalize
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -32,7 +33,24 @@ ADAPTIVE_PROTOCOL_VERSION = 3
 ORDERS_PROTOCOL_VERSION = 4
 """The same for a run with admission, robust merges or an end. Only it takes the owner's orders."""
 
+CLASSES_MAX = 10_000
+"""Every node downloads at least one held-out image of each class before its first step."""
+
+IMAGE_SIZE_MAX = 1024
+"""In pixels. An image of this size takes up to 3 MB of a shard."""
+
+IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment")
+"""The keys of [data] that only the task vision reads."""
+TEXT_KEYS = (
+    *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
+    *("tokenizer", "chat_template", "sequence_length", "long_rows"),
+)
+"""The keys of [data] that it does not read."""
+
 Share = Annotated[float, Field(ge=0, lt=1)]
+Preset = Literal["tiny", "small", "tiny-moe", "tiny-vit", "tiny-resnet"]
+VISION_PRESETS: tuple[Preset, ...] = ("tiny-vit", "tiny-resnet")
+Augmentation = Literal["none", "shift", "shift-and-flip"]
 
 
 def _known_environment(text: str) -> str:
@@ -40,13 +58,18 @@ def _known_environment(text: str) -> str:
     return text
 
 
+_ClassName = Annotated[
+    str, Field(min_length=1), AfterValidator(lambda name: normalize("NFC", name))
+]
+
+
 class ModelSpec(Section):
     """Which model: exactly one of a preset, a transformers config, a checkpoint to start from."""
 
-    preset: Literal["tiny", "small", "tiny-moe"] | None = None
+    preset: Preset | None = None
     """Llamas over 256 byte tokens. `tiny`: 128 wide, 5 layers, 4 heads, 1.02 M parameters; `small`:
     384 wide, 6 layers, 6 heads, 10.7 M parameters. `tiny-moe` is a mixture of experts as wide as
-    `tiny` (docs/experts.md)."""
+    `tiny` (docs/experts.md). `tiny-vit` and `tiny-resnet` classify images (docs/vision.md)."""
     config: ModelConfig | None = None
     """The content of a transformers config.json, with its `model_type`."""
     checkpoint: str | None = None
@@ -114,6 +137,19 @@ class DataSpec(Section):
     """Tokens per sequence of text; the maximum length of a conversation or an rl trajectory."""
     long_rows: Literal["truncate", "skip"] = added("truncate")
     """What becomes of a conversation that is longer."""
+    image_column: str | None = added(None)
+    """The column of a table that holds images, where it has several."""
+    label_column: str | None = added(None)
+    """The column that holds their classes, where it is not recognized."""
+    classes: tuple[_ClassName, ...] = added((), max_length=CLASSES_MAX)
+    """The classes, in the order of the model's outputs. Left out, they are those of the data. With
+    source = "own", name them if the sample lacks some."""
+    image_size: int | None = added(None, ge=4, le=IMAGE_SIZE_MAX)
+    """The side of the square, in pixels, to which a new model's images are scaled. Left out, it
+    follows from the images and is at most 64. A checkpoint brings its own."""
+    augment: Augmentation = added("none")
+    """`shift`: move each training image at random by up to an eighth of its side;
+    `shift-and-flip`: also mirror half of them, which suits photos but not digits or letters."""
 
     @model_validator(mode="after")
     def _source_has_what_it_needs(self) -> Self:
@@ -123,6 +159,8 @@ class DataSpec(Section):
             raise ValueError('dataset and source = "datasets" belong together: set both or neither')
         if (self.prompt_column is None) != (self.completion_column is None):
             raise ValueError("prompt_column and completion_column belong together: set both")
+        if len(set(self.classes)) < len(self.classes) or len(self.classes) == 1:
+            raise ValueError("classes must name two or more classes, each once")
         return self
 
 
@@ -147,7 +185,7 @@ class InnerSpec(Section):
     decay_steps: int = Field(default=4000, ge=1)
     """Steps after which `cosine` has come down to a tenth of the learning rate, and stays."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
-    """Sequences or conversations per step and node; a node splits them into micro-batches."""
+    """Sequences, conversations or images per step and node, in as many micro-batches as needed."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -355,7 +393,7 @@ class EndSpec(Section):
     """When the run ends. Without either key it goes on until `p2pdiloco finish`."""
 
     tokens: int | None = Field(default=None, ge=1, lt=1 << 62)
-    """Merged tokens of all members together."""
+    """Merged tokens of all members together. In the task vision an image counts as one token."""
     epochs: float | None = Field(default=None, gt=0, le=1e6)
     """The same in multiples of the run's training data."""
 
@@ -375,8 +413,8 @@ class RunSpec(Section):
     """Seeds the initial weights and every node's data order."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
     task: registry.DataTaskName | None = added(None)
-    """`text`: predict every token of documents; `chat`: predict the answers of conversations. Left
-    out, it follows from the data."""
+    """`text`: predict every token of documents; `chat`: predict the answers of conversations;
+    `vision`: classify images. Left out, it is text or chat, as the data suggests."""
     model: ModelSpec = ModelSpec(preset="tiny")
     adapter: AdapterSpec | None = added(None)
     data: DataSpec = DataSpec()
@@ -444,6 +482,29 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
+    def _vision_fits(self) -> Self:
+        preset, is_vision = self.model.preset, self.data_format == "images"
+        if preset in VISION_PRESETS and not is_vision:
+            raise ValueError(f'model.preset {preset} classifies images; set task = "vision"')
+        if preset and preset not in VISION_PRESETS and is_vision:
+            raise ValueError(
+                f"model.preset {preset} is a language model; the task vision takes "
+                f"{' or '.join(VISION_PRESETS)}"
+            )
+        for key in TEXT_KEYS if is_vision else IMAGE_KEYS:
+            if getattr(self.data, key) != DataSpec.model_fields[key].default:
+                whose = "text and chats, not for" if is_vision else "images, and needs"
+                raise ValueError(f'data.{key} is for {whose} task = "vision"; remove the key')
+        if is_vision and not (self.data.paths or self.data.dataset):
+            raise ValueError(
+                "the task vision needs images: name a folder with one folder per class in "
+                "data.paths, or a dataset in data.dataset"
+            )
+        if self.data.image_size and self.model.checkpoint:
+            raise ValueError("data.image_size is for a new model; a checkpoint brings its own size")
+        return self
+
+    @model_validator(mode="after")
     def _epochs_are_known(self) -> Self:
         if self.end.epochs and (self.rl or self.data.source == "own"):
             why = "an rl run has no data" if self.rl else "the size of the members' data is unknown"
@@ -482,7 +543,7 @@ class RunSpec(Section):
 
     @property
     def data_format(self) -> registry.DataFormat | None:
-        """How the task's data is tokenized. None where a node reads no data."""
+        """What the task's shards hold. None where a node reads no data."""
         return registry.TASKS[self.task_name].data_format
 
     @property

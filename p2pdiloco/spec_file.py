@@ -13,7 +13,7 @@ from pydantic import BaseModel, ValidationError
 from p2pdiloco.data.unicode import unicode_encoding
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import VISION_PRESETS, RunSpec
 
 SPEC_BYTES_MAX = 1 << 20
 """A signed spec must fit one message of this size."""
@@ -74,6 +74,8 @@ def parse_spec(text: str, source: str) -> RunSpec:
     _check_paths(values, source)
     if isinstance(data := values.get("data"), dict):
         _complete_data(data)
+    if values.get("task") == "vision":
+        values.setdefault("model", {"preset": VISION_PRESETS[0]})
     if "genesis" in values:
         raise UserError(
             f"{source}: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table"

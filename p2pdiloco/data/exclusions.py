@@ -9,7 +9,7 @@ PEER_DIRECTORY = "the directory of a p2pdiloco peer, which is never training dat
 KEY_FILE = "a key file, which is never training data"
 HIDDEN = "a hidden or system file"
 
-_SYSTEM = {"__macosx", "__pycache__", "thumbs.db", "desktop.ini"}
+_SYSTEM = {"__macosx", "__pycache__", "thumbs.db", "desktop.ini", "@eadir"}
 _KEY_NAME = re.compile(r".*\.(key|pem|p12|pfx|ppk)(\.bak|\.old|~)?|id_(rsa|dsa|ecdsa|ed25519)")
 _PEM_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----\s+[\w+/-]{4}")
 _SPEC_NAME = re.compile(r"""(?:[ \t]*+(?:#.*+|\w++ *=.*+)?\n){0,200}?[ \t]*name *= *["']""")

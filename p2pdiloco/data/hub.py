@@ -18,7 +18,7 @@ def dataset_files(name: str, data: DataSpec) -> list[str]:
     """Returns the paths or URLs of the files in the spec's configuration and split."""
     import datasets
 
-    with _explained(f'data.dataset "{name}"'):
+    with explained(f'data.dataset "{name}"'):
         splits = datasets.load_dataset_builder(name, data.dataset_config).config.data_files
     if not splits:
         raise UserError(f'data.dataset "{name}": its files cannot be listed; check the connection')
@@ -38,7 +38,7 @@ def selected_rows(name: str, data: DataSpec) -> Iterator[Row]:
     """The rows of such a split. `datasets` has to count them, so it caches and parses them all."""
     import datasets
 
-    with _explained(f'data.dataset "{name}"'):
+    with explained(f'data.dataset "{name}"'):
         rows = datasets.load_dataset(name, data.dataset_config, split=data.split)
         for number, row in enumerate(rows, 1):
             yield f"{name}, row {number}", plain_value(row)
@@ -52,12 +52,13 @@ def open_remote(url: str) -> Iterator[tuple[IO[bytes], int]]:
     if not url.startswith("hf://"):
         raise UserError(f"{url}: the dataset names a file outside the hub; use data.paths for it")
     hub = HfFileSystem()
-    with _explained(url), hub.open(url, "rb") as file:
+    with explained(url), hub.open(url, "rb") as file:
         yield file, hub.size(url)
 
 
 @contextmanager
-def _explained(place: str) -> Iterator[None]:
+def explained(place: str) -> Iterator[None]:
+    """Turns whatever `datasets` raises into a UserError."""
     try:
         yield
     except UserError:

@@ -52,7 +52,7 @@ def _expand(pattern: str, base: Path, report: DataReport, split: str) -> list[Pa
         if cause := _unusable(path):
             raise UserError(f"{shown(path)}: {cause}; name another file")
         return [path]
-    search = _Search(report, split)
+    search = Search(report, split)
     found = list(search.below(path, ())) if path else search.glob(pattern, base)
     metadata = exclusions.metadata_names(file.name for file in found)
     metadata.pop(Path(pattern).name, None)
@@ -70,7 +70,7 @@ def _expand(pattern: str, base: Path, report: DataReport, split: str) -> list[Pa
     raise UserError(f"{shown(pattern)}: {what}{where}; {advice}{skipped_lines(report)}")
 
 
-class _Search:
+class Search:
     """One walk through folders. Unlike `glob`, it follows links without running in circles."""
 
     def __init__(self, report: DataReport, split: str) -> None:
@@ -97,7 +97,7 @@ class _Search:
                 yield path
 
     def _in_folder(self, folder: Path, parts: tuple[str, ...]) -> Iterator[Path]:
-        names = self._names(folder, parts)
+        names = self.names(folder, parts)
         part = parts[0] if parts else "*"
         if part == "**" and names:
             yield from self.below(folder, parts[1:])
@@ -112,7 +112,8 @@ class _Search:
             else:
                 yield from self.below(folder / name, parts if part == "**" else parts[1:])
 
-    def _names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
+    def names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
+        """Lists a folder, or notes why it is skipped."""
         if (visit := (_identity(folder), parts)) in self._visited:
             cause = "the same folder a second time"
         elif _is_peer(folder):

@@ -1,7 +1,8 @@
 """What the stages of the data pipeline hand to each other: records, examples, and a report."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
@@ -58,6 +59,37 @@ class Example:
     @property
     def num_targets(self) -> int:
         return int(self.is_target[1:].sum())
+
+
+@dataclass(frozen=True, slots=True)
+class ImageRecord:
+    """An image file, not yet decoded, and the name of its class."""
+
+    content: Path | bytes
+    label: str
+    origin: str
+    is_held_out: bool = False
+    """Whether the data itself sets it aside, in a folder or split such as `val`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageSource:
+    """`classes` are those known before reading; some may turn out to have no image."""
+
+    classes: list[str]
+    records: Iterator[ImageRecord]
+
+
+Pixels = npt.NDArray[np.uint8]
+"""[height, width, 3]"""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageExample:
+    """One image at the model's size, and the index of its class."""
+
+    pixels: Pixels
+    label: int
 
 
 @dataclass(slots=True)

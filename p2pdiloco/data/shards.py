@@ -8,6 +8,8 @@ A shard is little-endian:
     uint64            n, the number of rows
     int64[n + 1]      where each row begins, counted from the first, and where the last ends
     rows              the tokens, then the mask if any: one bit per token, set for a target
+
+A shard of images (`image_shards.py`) differs in its first 8 bytes, the two uint16 and the rows.
 """
 
 import mmap
@@ -19,7 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
-from typing import TYPE_CHECKING, overload
+from typing import TYPE_CHECKING, TypeVar, overload
 
 import numpy as np
 
@@ -49,7 +51,9 @@ HELD_OUT_SHARE = 0.02
 HELD_OUT_MAX = 256
 """Every node downloads the held-out examples and evaluates on them."""
 
-_MAGIC = b"P2PDSHD1"
+E = TypeVar("E")
+"""What a row of a shard is read as."""
+
 _PREAMBLE = struct.Struct("<8sI")
 _SHAPE = struct.Struct("<HHQ")
 _HEADER_BYTES = _PREAMBLE.size + _SHAPE.size
@@ -69,8 +73,10 @@ class ShardSummary:
     """Held-out examples included. A full window of text has `sequence_length` + 1 tokens."""
 
 
-class Shard(Sequence[Example]):
+class ShardFile(Sequence[E]):
     """A memory-mapped shard. Opening raises StoreError unless the file is whole and valid."""
+
+    MAGIC: bytes
 
     def __init__(self, path: Path) -> None:
         try:
@@ -88,29 +94,60 @@ class Shard(Sequence[Example]):
         return len(self._offsets) - 1
 
     @overload
-    def __getitem__(self, index: int) -> Example: ...
+    def __getitem__(self, index: int) -> E: ...
     @overload
-    def __getitem__(self, index: slice) -> list[Example]: ...
-    def __getitem__(self, index: int | slice) -> Example | list[Example]:
+    def __getitem__(self, index: slice) -> list[E]: ...
+    def __getitem__(self, index: int | slice) -> E | list[E]:
         if isinstance(index, slice):
             return [self[row] for row in range(len(self))[index]]
         row = range(len(self))[index]
         start, end = self._offsets[row : row + 2] + _HEADER_BYTES + self._offsets.nbytes
-        return self._format.decode(self._data[start:end])
+        return self._decode(self._data[start:end])
+
+    @classmethod
+    def write(cls, path: Path, form: tuple[int, int], rows: list[bytes]) -> None:
+        """`form` is the two numbers of the header that say how the rows are read."""
+        body = b"".join([_SHAPE.pack(*form, len(rows)), row_offsets(rows), *rows])
+        with path.open("xb") as file:
+            file.writelines([_PREAMBLE.pack(cls.MAGIC, zlib.crc32(body)), body])
+            file.flush()
+            os.fsync(file.fileno())
+
+    def _accept(self, form: tuple[int, int], row_sizes: list[int]) -> None:
+        """Raises ValueError unless rows of this form can have these sizes."""
+        raise NotImplementedError
+
+    def _decode(self, row: bytes) -> E:
+        raise NotImplementedError
 
     def _read_index(self) -> None:
         magic, checksum = _PREAMBLE.unpack_from(self._data)
-        if magic != _MAGIC or checksum != zlib.crc32(memoryview(self._data)[_PREAMBLE.size :]):
+        if magic != self.MAGIC or checksum != zlib.crc32(memoryview(self._data)[_PREAMBLE.size :]):
             raise ValueError("wrong format or checksum")
-        width, has_mask, count = _SHAPE.unpack_from(self._data, _PREAMBLE.size)
-        if width not in _WIDTHS or has_mask > 1 or not 0 < count <= SHARD_EXAMPLES_MAX:
+        first, second, count = _SHAPE.unpack_from(self._data, _PREAMBLE.size)
+        if not 0 < count <= SHARD_EXAMPLES_MAX:
             raise ValueError("invalid header")
-        self._format = _RowFormat(width, bool(has_mask))
         self._offsets = offsets = np.frombuffer(self._data, "<i8", count + 1, _HEADER_BYTES)
         if offsets.min() != 0 or offsets.max() != len(self._data) - _HEADER_BYTES - offsets.nbytes:
             raise ValueError("rows do not match the file's size")
-        if not all(map(self._format.is_row_size, np.unique(np.diff(offsets)).tolist())):
+        self._accept((first, second), np.unique(np.diff(offsets)).tolist())
+
+
+class Shard(ShardFile[Example]):
+    """A shard of tokens."""
+
+    MAGIC = b"P2PDSHD1"
+
+    def _accept(self, form: tuple[int, int], row_sizes: list[int]) -> None:
+        width, has_mask = form
+        if width not in _WIDTHS or has_mask > 1:
+            raise ValueError("invalid header")
+        self._format = _RowFormat(width, bool(has_mask))
+        if not all(map(self._format.is_row_size, row_sizes)):
             raise ValueError("invalid row size")
+
+    def _decode(self, row: bytes) -> Example:
+        return self._format.decode(row)
 
 
 def write_shards(
@@ -194,12 +231,12 @@ def _within_limit(rows: Iterable[bytes], form: _RowFormat) -> Iterator[bytes]:
 
 def _deal(spool: Spool, form: _RowFormat, folder: Path) -> ShardSummary:
     held_out, excluded = _hold_out(spool)
-    _write(folder / HELD_OUT_SHARD, held_out, form)
+    Shard.write(folder / HELD_OUT_SHARD, (form.width, form.has_mask), held_out)
     num_samples = min(SHARDS_MAX, -(-form.num_tokens(spool.num_bytes) // SHARD_TOKENS))
     counts, size_max = list[tuple[int, int, int]](), max(map(len, held_out))
     for index in range(num_samples):
         if rows := [row for row in spool.sample(index, num_samples) if row not in excluded]:
-            _write(folder / shard_name(len(counts)), rows, form)
+            Shard.write(folder / shard_name(len(counts)), (form.width, form.has_mask), rows)
             counts.append((len(rows), *form.count(rows)))
             size_max = max(size_max, *map(len, rows))
     num_examples, num_tokens, num_targets = map(sum, zip(*counts, strict=True))
@@ -226,11 +263,3 @@ def _hold_out(spool: Spool) -> tuple[list[bytes], frozenset[bytes]]:
         num_lost += copies[row]
     held_out = [row for row in dict.fromkeys(candidates) if row in chosen]
     return held_out, frozenset(chosen if num_lost < spool.num_rows else ())
-
-
-def _write(path: Path, rows: list[bytes], form: _RowFormat) -> None:
-    body = b"".join([_SHAPE.pack(form.width, form.has_mask, len(rows)), row_offsets(rows), *rows])
-    with path.open("xb") as file:
-        file.writelines([_PREAMBLE.pack(_MAGIC, zlib.crc32(body)), body])
-        file.flush()
-        os.fsync(file.fileno())

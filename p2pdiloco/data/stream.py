@@ -3,12 +3,13 @@
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
+from typing import Generic
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.shards import SHARD_EXAMPLES_MAX, Shard
+from p2pdiloco.data.shards import SHARD_EXAMPLES_MAX, E, Shard, ShardFile
 from p2pdiloco.data.spool import permutation
 from p2pdiloco.errors import StoreError
 from p2pdiloco.run_files import first_shard, shard_name
@@ -18,21 +19,23 @@ _VISITS = (1 << 63) // _POSITIONS
 
 
 @dataclass(frozen=True, slots=True)
-class _Visit:
+class _Visit(Generic[E]):
     number: int
-    shard: Shard
+    shard: ShardFile[E]
     order: npt.NDArray[np.intp]
 
 
-class ShardStream:
+class RowStream(Generic[E]):
     """Goes through one shard in a shuffled order, then through the next one that is present."""
+
+    shard_type: type[ShardFile[E]]
 
     def __init__(self, folder: Path, num_shards: int, seed: int, node_key: str) -> None:
         self._folder = folder
         self._num_shards = num_shards
         self._key = f"{seed}/{node_key}"
         self._first = first_shard(seed, node_key, num_shards)
-        self._visit: _Visit | None = None
+        self._visit: _Visit[E] | None = None
         self.cursor = 0
         """The whole state, within int64: the shards passed, and the examples taken of this one."""
 
@@ -41,11 +44,11 @@ class ShardStream:
         """The index of the shard that is being read."""
         return self._index(self.cursor // _POSITIONS)
 
-    def next_batch(self, n: int) -> list[Example]:
+    def next_batch(self, n: int) -> list[E]:
         """Returns `n` examples without waiting. Raises StoreError if no shard is present."""
         return [self._next() for _ in range(n)]
 
-    def _next(self) -> Example:
+    def _next(self) -> E:
         number, position = divmod(self.cursor, _POSITIONS)
         # Two laps, since a shard may arrive behind the search while another is evicted ahead.
         for _ in range(2 * self._num_shards + 1):
@@ -56,11 +59,11 @@ class ShardStream:
             number, position = (number + 1) % _VISITS, 0
         raise StoreError(f"there is no training shard in {self._folder}; start the node again")
 
-    def _open(self, number: int) -> _Visit | None:
+    def _open(self, number: int) -> _Visit[E] | None:
         if self._visit and self._visit.number == number:
             return self._visit
         try:
-            shard = Shard(self._folder / shard_name(self._index(number)))
+            shard = self.shard_type(self._folder / shard_name(self._index(number)))
         except StoreError as error:
             if isinstance(error.__cause__, FileNotFoundError):
                 return None
@@ -71,3 +74,9 @@ class ShardStream:
 
     def _index(self, number: int) -> int:
         return (self._first + number) % self._num_shards
+
+
+class ShardStream(RowStream[Example]):
+    """The stream of text and chats."""
+
+    shard_type = Shard

@@ -4,6 +4,7 @@ A and B are averaged apart. From one shared start the error of that is the covar
 members' changes, which is of second order at a short H; with A frozen there is none.
 """
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -17,17 +18,22 @@ if TYPE_CHECKING:
     from peft import PeftModel
 
 
-def add_adapter(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftModel":
-    """Adapts `model` in place, with float32 matrices. The result saves or merges the adapter."""
+def add_adapter(
+    model: PreTrainedModel, spec: AdapterSpec, seed: int, head: Sequence[str] = ()
+) -> "PeftModel":
+    """Adapts `model` in place, with float32 matrices. The result saves or merges the adapter.
+    `head` names the top-level modules of a classifier, which are trained whole."""
     from peft import LoraConfig, get_peft_model  # takes a second that other runs need not wait
 
-    _require_targets(model, spec.targets)
+    _require_targets(model, spec.targets, head)
+    targets = list(spec.targets) or (_layers_below(model, head) if head else "all-linear")
     config = LoraConfig(
-        task_type="CAUSAL_LM",
+        task_type=None if head else "CAUSAL_LM",
         r=spec.rank,
         lora_alpha=int(spec.alpha) if spec.alpha.is_integer() else spec.alpha,
         lora_dropout=spec.dropout,
-        target_modules=list(spec.targets) or "all-linear",
+        target_modules=targets,
+        modules_to_save=list(head) or None,
         fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),
     )
     with torch.random.fork_rng(devices=[]):
@@ -59,11 +65,15 @@ def linear_layers(model: PreTrainedModel) -> dict[str, torch.nn.Module]:
     }
 
 
-def _require_targets(model: PreTrainedModel, targets: tuple[str, ...]) -> None:
+def _layers_below(model: PreTrainedModel, head: Sequence[str]) -> list[str]:
+    return [name for name in linear_layers(model) if name.partition(".")[0] not in head]
+
+
+def _require_targets(model: PreTrainedModel, targets: tuple[str, ...], head: Sequence[str]) -> None:
     """peft ignores a misspelt target as long as another one matches, and merging an adapter into
     one of two tied tensors changes both."""
-    names = list(linear_layers(model))
-    if not getattr(model.config, "tie_word_embeddings", False):
+    names = _layers_below(model, head)
+    if not (head or getattr(model.config, "tie_word_embeddings", False)):
         ends = (model.get_input_embeddings(), model.get_output_embeddings())
         names += [name for name, module in model.named_modules() if module in ends]
     for target in targets:

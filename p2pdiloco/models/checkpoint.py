@@ -5,9 +5,10 @@ Only safetensors weights are read, and no code from a checkpoint is run.
 """
 
 import json
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import torch
 from huggingface_hub.errors import StrictDataclassError
@@ -15,6 +16,7 @@ from safetensors import SafetensorError
 from transformers import (
     AutoConfig,
     AutoModelForCausalLM,
+    AutoModelForImageClassification,
     BitsAndBytesConfig,
     PretrainedConfig,
     PreTrainedModel,
@@ -37,14 +39,27 @@ _INDEX = "model.safetensors.index.json"
 
 
 def load_config(source: str) -> PretrainedConfig:
-    """The checkpoint's configuration, without its weights. UserError if it cannot be trained."""
-    with _loading(source):
-        config = AutoConfig.from_pretrained(_located(source), trust_remote_code=False)
+    """A language model's configuration, without its weights. UserError if it cannot be trained."""
+    config = read_config(source)
     if type(config) not in AutoModelForCausalLM._model_mapping or config.is_encoder_decoder:
         raise UserError(
             f"model.checkpoint {source!r} is a {config.model_type} model, which is no causal "
-            "language model; choose a decoder such as Llama, Qwen or GPT-2"
+            f"language model; {advice_for(config, 'choose a decoder such as Llama, Qwen or GPT-2')}"
         )
+    return config
+
+
+def advice_for(config: PretrainedConfig, otherwise: str) -> str:
+    """What to do about a model that is no language model."""
+    if type(config) in AutoModelForImageClassification._model_mapping:
+        return 'to classify images with it, set task = "vision" (`new --task vision`)'
+    return otherwise
+
+
+def read_config(source: str) -> PretrainedConfig:
+    """The configuration of a checkpoint of any kind that is not quantized."""
+    with loading(source):
+        config = AutoConfig.from_pretrained(located(source), trust_remote_code=False)
     if getattr(config, "quantization_config", None):
         raise UserError(
             f"model.checkpoint {source!r} is quantized; name the original checkpoint. With an "
@@ -59,42 +74,60 @@ def load_checkpoint(
     device: str = "cpu",
     warn: Callable[[str], None] = lambda _: None,
 ) -> PreTrainedModel:
-    """The model in training mode. `warn` hears of tensors that the model does not use."""
-    config = load_config(source)
-    with _loading(source):
-        model, found = AutoModelForCausalLM.from_pretrained(
-            _located(source),
+    """The language model in training mode. `warn` hears of tensors that it does not use."""
+    model = load_weights(AutoModelForCausalLM, source, load_config(source), precision, device, warn)
+    _untie_if_different(model)
+    return model
+
+
+def load_weights(
+    kind: Any,
+    source: str,
+    config: PretrainedConfig,
+    precision: Precision,
+    device: str,
+    warn: Callable[[str], None],
+    new_modules: Collection[str] = (),
+) -> PreTrainedModel:
+    """Loads a model of `kind`, an auto class of transformers. Only the top-level modules named in
+    `new_modules` may be missing from the checkpoint or have another shape there."""
+    with loading(source):
+        model, found = kind.from_pretrained(
+            located(source),
             dtype=torch.bfloat16 if precision == "bf16" else torch.float32,
             config=config,
             device_map=device,
-            quantization_config=_nf4(device) if precision == "4bit" else None,
+            quantization_config=_nf4(device, new_modules) if precision == "4bit" else None,
             use_safetensors=True,
             **BUILT_IN_CODE,
             ignore_mismatched_sizes=True,  # they are named below
             output_loading_info=True,
         )
+
+    def needed(names: Iterable[str]) -> list[str]:
+        return [name for name in names if name.partition(".")[0] not in new_modules]
+
     unused = found["unexpected_keys"]
-    if missing := found["missing_keys"]:
+    if missing := needed(found["missing_keys"]):
         instead = f"; it has {_some(unused)} instead" if unused else ""
         raise UserError(
             f"model.checkpoint {source!r} is missing {_some(missing)}{instead}. Training would "
             "start from random weights; save the unwrapped model with save_pretrained"
         )
-    if misshapen := [name for name, *_ in found["mismatched_keys"]]:
+    if misshapen := needed(name for name, *_ in found["mismatched_keys"]):
         raise UserError(
             f"model.checkpoint {source!r} has {_some(misshapen)} in another shape than its "
             "config.json says; save it again with save_pretrained"
         )
     if unused:
         warn(f"the model does not use {_some(unused)} of the checkpoint")
-    _untie_if_different(model)
     return model.train()
 
 
 def checkpoint_folder(source: str) -> Path:
     """Where a loaded checkpoint lies; for a hub name, the snapshot that its revision names."""
-    with _loading(source):
-        return Path(cached_file(_located(source), "config.json", local_files_only=True)).parent
+    with loading(source):
+        return Path(cached_file(located(source), "config.json", local_files_only=True)).parent
 
 
 def weight_files(folder: Path) -> list[str]:
@@ -105,7 +138,8 @@ def weight_files(folder: Path) -> list[str]:
     return ["config.json", _INDEX, *sorted(set(shards))]
 
 
-def _located(source: str) -> str:
+def located(source: str) -> str:
+    """The name under which transformers finds a checkpoint; UserError if it must not be loaded."""
     folder = Path(source).expanduser()
     if (folder / "adapter_config.json").exists():
         raise UserError(
@@ -128,7 +162,8 @@ def _located(source: str) -> str:
 
 
 @contextmanager
-def _loading(source: str) -> Iterator[None]:
+def loading(source: str) -> Iterator[None]:
+    """Turns the errors of reading a checkpoint into UserErrors."""
     try:
         yield
     except (OSError, ValueError, KeyError, SafetensorError, StrictDataclassError) as error:
@@ -137,10 +172,13 @@ def _loading(source: str) -> Iterator[None]:
         ) from error
 
 
-def _nf4(device: str) -> BitsAndBytesConfig:
+def _nf4(device: str, exempt: Collection[str]) -> BitsAndBytesConfig:
     dtype = torch.bfloat16 if device.startswith("cuda") else torch.float32
     return BitsAndBytesConfig(
-        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=dtype
+        load_in_4bit=True,
+        bnb_4bit_quant_type="nf4",
+        bnb_4bit_compute_dtype=dtype,
+        llm_int8_skip_modules=list(exempt) or None,
     )
 
 

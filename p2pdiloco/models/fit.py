@@ -1,7 +1,8 @@
 """How a learner fits its machine: precision, micro-batch and gradient checkpointing.
 
-Each node chooses for itself. Micro-batch and checkpointing leave the gradient as it is; a lower
-precision rounds it. This is arithmetic on the spec alone, so a node knows before it downloads.
+Each node chooses for itself. Micro-batch and checkpointing leave the gradient as it is, except
+under batch normalization; a lower precision rounds it. This is arithmetic on the spec alone, so a
+node knows before it downloads.
 """
 
 from dataclasses import dataclass, replace
@@ -26,6 +27,13 @@ USABLE_SHARE = 0.85
 
 CPU_MICRO_BATCH_TOKENS = 512
 """A CPU thread gains no speed from more tokens at once."""
+
+CPU_MICRO_BATCH_BYTES = 256_000_000
+"""The same for images, by their activations: two images of ViT-Base, or a small model's batch."""
+
+BATCH_NORM_IMAGES_MIN = 16
+"""With fewer images at once, the statistics of batch normalization get noisy. Only a lack of memory
+or the machine's owner goes below it."""
 
 
 class Preferences(BaseModel):
@@ -110,6 +118,10 @@ def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
 def _useful_size(spec: RunSpec, device: Device) -> int:
     if device.cpu_threads is None or spec.footprint is None:
         return spec.inner.batch_size
+    if spec.data_format == "images":
+        least = BATCH_NORM_IMAGES_MIN if spec.genesis and spec.genesis.has_buffers else 1
+        num_bytes = device.cpu_threads * CPU_MICRO_BATCH_BYTES
+        return max(least, num_bytes // spec.footprint.activation_bytes_per_token)
     num_tokens = device.cpu_threads * CPU_MICRO_BATCH_TOKENS
     return max(1, num_tokens // spec.footprint.example_tokens_max)
 

@@ -4,7 +4,8 @@ import difflib
 import inspect
 import re
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
@@ -17,6 +18,9 @@ from p2pdiloco.spec import Footprint
 
 PROBE_TOKENS = 8
 """The shortest sequence that a spec allows."""
+
+PROBE_IMAGES = 2
+"""Batch normalization needs more than one."""
 
 _LOGIT_COPIES = 3
 """The backward pass of the loss holds log-probabilities and two gradients of their size."""
@@ -32,8 +36,7 @@ def probe_logits(model: PreTrainedModel) -> Tensor:
     logits: Tensor = model(input_ids=tokens, use_cache=False).logits[0].float()
     others = model(input_ids=changed, use_cache=False).logits[0].float()
     model.train()
-    if not logits.isfinite().all():
-        raise UserError("the model's logits are not finite; its weights hold NaN or are damaged")
+    _require_finite(logits)
     if not _close(logits[:half], others[:half], model):
         raise UserError(
             f"this {model.config.model_type} model is not causal: it sees the tokens that it "
@@ -42,9 +45,17 @@ def probe_logits(model: PreTrainedModel) -> Tensor:
     return logits
 
 
-def require_same_logits(rebuilt: PreTrainedModel, expected: Tensor) -> float:
-    """The largest difference from the original's `probe_logits`; UserError beyond rounding."""
-    logits = probe_logits(rebuilt)
+@torch.no_grad()
+def probe_image_logits(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
+    """float32 [PROBE_IMAGES, classes] for fixed images. UserError unless they are finite."""
+    logits: Tensor = model.eval()(pixel_values=_probe_images(model, size)).logits.float()
+    model.train()
+    _require_finite(logits)
+    return logits
+
+
+def require_same_logits(rebuilt: PreTrainedModel, logits: Tensor, expected: Tensor) -> float:
+    """The largest difference from the original's logits; UserError beyond rounding."""
     difference = float((logits - expected).abs().max())
     if not _close(logits, expected, rebuilt):
         raise UserError(
@@ -83,6 +94,29 @@ def is_untrained_token(model: PreTrainedModel, token: int) -> bool:
 def measure_footprint(model: PreTrainedModel, example_tokens_max: int) -> Footprint:
     """Counts what autograd keeps for the backward pass. Attention that is not fused needs more
     than this for long sequences."""
+    with _counting_activations(model) as kept:
+        logits = model(input_ids=_probe(model), use_cache=False).logits
+    layers, head = sum(kept.values()) // PROBE_TOKENS, _LOGIT_COPIES * logits.shape[-1]
+    depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
+    checkpointed = layers
+    if model.supports_gradient_checkpointing:
+        width = model.get_input_embeddings().embedding_dim
+        checkpointed = min(layers, depth * width + 2 * layers // depth)
+    return _footprint(model, layers + head, checkpointed + head, example_tokens_max)
+
+
+def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Footprint:
+    """The same with an image as the token. What checkpointing saves is not counted on."""
+    with _counting_activations(model) as kept:
+        model.eval()(pixel_values=_probe_images(model, size))  # leaves the statistics alone
+    model.train()
+    num_values = sum(kept.values()) // PROBE_IMAGES
+    return _footprint(model, num_values, num_values, 1)
+
+
+@contextmanager
+def _counting_activations(model: PreTrainedModel) -> Iterator[dict[int, int]]:
+    """Gives the number of values in each storage that autograd keeps, weights aside."""
     weights = {value.untyped_storage().data_ptr() for value in model.parameters()}
     kept: dict[int, int] = {}
 
@@ -93,21 +127,30 @@ def measure_footprint(model: PreTrainedModel, example_tokens_max: int) -> Footpr
         return tensor.detach()
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
-        logits = model(input_ids=_probe(model), use_cache=False).logits
-    layers, head = sum(kept.values()) // PROBE_TOKENS, _LOGIT_COPIES * logits.shape[-1]
-    depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
-    checkpointed = layers
-    if model.supports_gradient_checkpointing:
-        width = model.get_input_embeddings().embedding_dim
-        checkpointed = min(layers, depth * width + 2 * layers // depth)
+        yield kept
+
+
+def _footprint(
+    model: PreTrainedModel, num_values: int, num_checkpointed: int, example_tokens_max: int
+) -> Footprint:
     linear = (layer.get_parameter("weight") for layer in linear_layers(model).values())
     return Footprint(
         num_frozen_parameters=model.num_parameters() - num_parameters(model),
         num_quantizable_parameters=sum(w.numel() for w in linear if not w.requires_grad),
-        activation_bytes_per_token=4 * (layers + head),
-        checkpointed_bytes_per_token=4 * (checkpointed + head),
+        activation_bytes_per_token=4 * num_values,
+        checkpointed_bytes_per_token=4 * num_checkpointed,
         example_tokens_max=example_tokens_max,
     )
+
+
+def _require_finite(logits: Tensor) -> None:
+    if not logits.isfinite().all():
+        raise UserError("the model's logits are not finite; its weights hold NaN or are damaged")
+
+
+def _probe_images(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
+    pixels = torch.randn(PROBE_IMAGES, 3, *size, generator=torch.Generator().manual_seed(0))
+    return pixels.to(model.dtype)
 
 
 def _probe(model: PreTrainedModel) -> Tensor:

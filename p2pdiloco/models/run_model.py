@@ -4,7 +4,7 @@ A model is its trained tensors, which travel as fragments, and the rest: the fro
 adapter, *fixed* tensors (persistent buffers, frozen A matrices), and generation settings.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -63,9 +63,7 @@ def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> No
     """At the owner's: writes the fixed tensors and the generation settings of the original."""
     files.model.mkdir(parents=True, exist_ok=True)
     model.generation_config.to_json_file(files.model / _GENERATION)
-    if fixed := _fixed_tensors(model, spec):
-        copies = {name: value.detach().contiguous().clone() for name, value in fixed.items()}
-        save_file(copies, files.model / _FIXED)
+    save_fixed(_fixed_tensors(model, spec), files)
 
 
 def rebuild_model(
@@ -78,14 +76,26 @@ def rebuild_model(
     else:
         model = build_model(spec.architecture, spec.seed, spec.data.sequence_length).to(device)
         adapter = None
-    _require_layout(model, spec)
+    require_layout(parameter_shapes(model), spec)
     if listed(spec, f"model/{_GENERATION}"):
         model.generation_config = GenerationConfig.from_pretrained(files.model)
+    load_fixed(_fixed_tensors(model, spec), spec, files)
+    return RunModel(model, adapter)
+
+
+def save_fixed(tensors: Mapping[str, torch.Tensor], files: RunFiles) -> None:
+    """Writes the tensors that are neither trained nor part of a base, if there are any."""
+    if tensors:
+        copies = {name: value.detach().contiguous().clone() for name, value in tensors.items()}
+        save_file(copies, files.model / _FIXED)
+
+
+def load_fixed(tensors: Mapping[str, torch.Tensor], spec: RunSpec, files: RunFiles) -> None:
+    """Sets the tensors to what `save_fixed` wrote."""
     if listed(spec, f"model/{_FIXED}"):
         fixed = load_file(files.model / _FIXED)
-        for name, tensor in _fixed_tensors(model, spec).items():
+        for name, tensor in tensors.items():
             tensor.detach().copy_(fixed[name])
-    return RunModel(model, adapter)
 
 
 @torch.no_grad()
@@ -97,18 +107,11 @@ def set_weights(model: PreTrainedModel, spec: RunSpec, anchors: Sequence[Vector]
             find(slot.name).copy_(torch.tensor(anchor[slot.span]).view(slot.shape))
 
 
-def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:
-    if spec.adapter:  # the base brings its own buffers
-        return a_matrices(model) if spec.adapter.freeze_a else {}
-    persistent = model.state_dict().keys()
-    return {name: buffer for name, buffer in model.named_buffers() if name in persistent}
-
-
-def _require_layout(model: PreTrainedModel, spec: RunSpec) -> None:
+def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None:
     """Versions of transformers and peft differ in how they name and shape tensors."""
     assert spec.genesis
     signed = {(tensor.name, tensor.shape) for tensor in spec.genesis.tensors}
-    if differing := signed ^ set(parameter_shapes(model).items()):
+    if differing := signed ^ set(shapes.items()):
         owners = spec.manifest.versions if spec.manifest else {}
         versions = "; ".join(
             f"{name} {version(name)} here, {owners.get(name, 'unknown')} at the owner's"
@@ -118,3 +121,10 @@ def _require_layout(model: PreTrainedModel, spec: RunSpec) -> None:
             f"the model built here differs from the run's in {min(differing)[0]} ({versions}); "
             "install the owner's versions"
         )
+
+
+def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:
+    if spec.adapter:  # the base brings its own buffers
+        return a_matrices(model) if spec.adapter.freeze_a else {}
+    persistent = model.state_dict().keys()
+    return {name: buffer for name, buffer in model.named_buffers() if name in persistent}

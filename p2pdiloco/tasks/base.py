@@ -11,11 +11,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from torch import Tensor
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.run_files import RunFiles
@@ -32,7 +34,7 @@ class Score:
     nats_per_token: float
     """The unit of the training loss."""
     nats_per_byte: float
-    """Comparable between tokenizers."""
+    """Comparable between tokenizers; NaN for images."""
     accuracy: float = math.nan
     """The share of examples that a classifier gets right."""
 
@@ -55,6 +57,10 @@ class Task(ABC):
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
         """Scores a fixed sample of the held-out data, or all of it; None if there is none."""
         return None
+
+    def probe(self, model: PreTrainedModel) -> Tensor:
+        """The logits for a fixed input, by which `check` compares a rebuilt model."""
+        return probe_logits(model)
 
     def predictions(self, model: PreTrainedModel) -> bytes:
         """Returns predictions on a shared probe batch for gossip partners; empty without one."""

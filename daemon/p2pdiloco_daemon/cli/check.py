@@ -1,12 +1,15 @@
 """`p2pdiloco check FILE`: whether a run can be trained, on what, and at what cost."""
 
 import argparse
+import base64
 import json
 import shlex
 import sys
+from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
@@ -16,6 +19,9 @@ from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.genesis import build_draft
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.preflight.launch import TrialRequest
+
+if TYPE_CHECKING:
+    from p2pdiloco_daemon.preflight.inputs import Inputs
 
 IGNORED_LABEL = -100
 """The label of a token without loss, as in transformers."""
@@ -35,7 +41,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--examples",
         type=count_of("examples"),
         metavar="N",
-        help="only print the first N examples, as JSON lines with text, input_ids and labels",
+        help="only print the first N examples, as JSON lines with text, input_ids and labels; "
+        "for vision, with file, label and the scaled image as a data URL",
     )
     parser.set_defaults(run=run)
 
@@ -66,12 +73,28 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
     from p2pdiloco_daemon.preflight.inputs import Inputs  # imported late: it takes seconds
 
     inputs = Inputs(draft, base)
-    _, examples = inputs.examples()
-    for example in islice(examples, count):
-        ids, labels = example.tokens.tolist(), example.tokens.copy()
-        labels[~example.is_target] = IGNORED_LABEL
-        text = inputs.tokenizer.decode(ids, clean_up_tokenization_spaces=False)
-        row = {"text": text, "input_ids": ids, "labels": labels.tolist()}
+    rows = _image_rows(inputs) if draft.data_format == "images" else _text_rows(inputs)
+    for row in islice(rows, count):
         print(json.dumps(row, ensure_ascii=not sys.stdout.isatty()))
     for line in [*inputs.report.lines(), *(f"warning: {each}" for each in inputs.warnings)]:
         print(line, file=sys.stderr)
+
+
+def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
+    for example in inputs.examples()[1]:
+        ids, labels = example.tokens.tolist(), example.tokens.copy()
+        labels[~example.is_target] = IGNORED_LABEL
+        text = inputs.tokenizer.decode(ids, clean_up_tokenization_spaces=False)
+        yield {"text": text, "input_ids": ids, "labels": labels.tolist()}
+
+
+def _image_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
+    from p2pdiloco.data.images import open_images, prepare_images
+    from p2pdiloco_daemon.preflight.vision_build import architecture_of
+
+    data, report = inputs.draft.data, inputs.report
+    _, processing = architecture_of(inputs)
+    source = open_images(data, inputs.base, report, data.classes)
+    for image in prepare_images(source, processing.resize, report):
+        png = base64.b64encode(image.png).decode()
+        yield {"file": image.origin, "label": image.label, "image": f"data:image/png;base64,{png}"}

@@ -7,16 +7,29 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
+from typing import get_args
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, OuterSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import (
+    VISION_PRESETS,
+    AdapterSpec,
+    DataSpec,
+    InnerSpec,
+    ModelSpec,
+    OuterSpec,
+    Preset,
+    RlSpec,
+    RunSpec,
+    SyncSpec,
+)
 from p2pdiloco_daemon.children.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.cli.directories import data_directory
-from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
+from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft, vision_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.cli.numbers import count_of, positive_number_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
-from p2pdiloco_daemon.demo.directory import claim_demo_directory
+from p2pdiloco_daemon.demo.digits import write_digits
+from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, claim_demo_directory
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
@@ -48,6 +61,7 @@ GUESSING = RunSpec(
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 _WORD_PROBLEMS = DataSpec(source="files", paths=("word-problems.jsonl",))
+_DIGITS = DataSpec(source="files", paths=("digits",))
 _SPEC_FILE = "run.toml"
 
 
@@ -88,13 +102,22 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--task",
-        choices=("text", "chat", "rl"),
+        choices=("text", "chat", "vision", "rl"),
         help="what a new demo learns: text; chat, which fine-tunes a pretrained model with LoRA; "
-        "or rl, to guess a number from what its nodes roll out (default: text)",
+        "vision, to read handwritten digits; or rl, to guess a number from what its nodes roll "
+        "out (default: text)",
     )
-    parser.add_argument("--model", help=f"for --task chat (default: {CHAT_MODEL}, 269 MB)")
+    model = parser.add_mutually_exclusive_group()
+    model.add_argument("--model", help=f"for --task chat (default: {CHAT_MODEL}, 269 MB) or vision")
+    model.add_argument(
+        "--preset",
+        choices=get_args(Preset),
+        help="the new model of --task text (default: tiny) or vision (default: tiny-vit)",
+    )
     parser.add_argument(
-        "--data", metavar="PATH", help="for --task chat (default: generated word problems)"
+        "--data",
+        metavar="PATH",
+        help="for --task chat (default: generated word problems) or vision (default: digits)",
     )
     parser.add_argument(
         "--json", action="store_true", help="print the outcome as one JSON object on the last line"
@@ -144,24 +167,31 @@ def report(outcome: JsonObject) -> list[str]:
     )
     return [
         "",
-        _learnt(outcome),
+        *_learnt(outcome),
         f"merges         {outcome['merges']}{first}",
         f"stall          at most {outcome['stall_share']:.2%} of a learner's time",
         f"anchors        {_anchors(outcome)}",
         f"tokens         {ledger}{'' if outcome['ledger_adds_up'] else ' (DOES NOT ADD UP)'}",
         f"checkpoint     {outcome['checkpoint']}",
-        f"try it         p2pdiloco sample {outcome['checkpoint']} --prompt '{_prompt(outcome)}'",
+        f"try it         p2pdiloco sample {outcome['checkpoint']} {_input(outcome)}",
         "",
         outcome["sample"],
     ]
 
 
-def _learnt(outcome: JsonObject) -> str:
+def _learnt(outcome: JsonObject) -> list[str]:
     if outcome["reward_after"] is not None:
         rewards = f"{outcome['reward_before']:.3f} -> {outcome['reward_after']:.3f}"
-        return f"reward         {rewards} of 1, on tasks that it has not seen"
+        return [f"reward         {rewards} of 1, on tasks that it has not seen"]
     losses = f"{outcome['loss_before']:.3f} -> {outcome['loss_after']:.3f}"
-    return f"held-out loss  {losses} nats per byte"
+    if outcome["accuracy_after"] is None:
+        return [f"held-out loss  {losses} nats per byte"]
+    accuracies = f"{outcome['accuracy_before']:.1%} -> {outcome['accuracy_after']:.1%}"
+    chance = f"{outcome['accuracy_by_chance']:.1%}"
+    return [
+        f"accuracy       {accuracies} on held-out images; chance is {chance}",
+        f"held-out loss  {losses} nats per image",
+    ]
 
 
 def _anchors(outcome: JsonObject) -> str:
@@ -173,6 +203,12 @@ def _anchors(outcome: JsonObject) -> str:
     return "DIFFER between the nodes; --json lists their digests"
 
 
+def _input(outcome: JsonObject) -> str:
+    if outcome["accuracy_after"] is not None:
+        return f"--image {Path(outcome['checkpoint'], SAMPLE_IMAGE)}"
+    return f"--prompt '{_prompt(outcome)}'"
+
+
 def _prompt(outcome: JsonObject) -> str:
     if outcome["sample"].startswith(SAMPLE_QUESTION):
         return SAMPLE_QUESTION
@@ -181,21 +217,32 @@ def _prompt(outcome: JsonObject) -> str:
 
 def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     """Returns the draft that the options ask for, or None if they ask for none."""
-    strategy, task = arguments.strategy, arguments.task
+    strategy, task, preset = arguments.strategy, arguments.task, arguments.preset
+    if task == "vision" or (task is None and preset in VISION_PRESETS):
+        data = data_of([arguments.data], None) if arguments.data else _DIGITS
+        return _with(vision_draft("demo", arguments.model, preset, data, None, None), strategy)
+    if preset and (task in ("chat", "rl") or preset in VISION_PRESETS):
+        raise UserError(f"--preset {preset} is not for --task {task}; leave out one of the two")
     if task == "chat":
         data = data_of([arguments.data], None) if arguments.data else _WORD_PROBLEMS
         draft = pretrained_draft("demo", arguments.model or CHAT_MODEL, data, AdapterSpec(), None)
-        sync = SyncSpec.model_validate(dict(draft.sync) | _SYNC[strategy or "quorum"])
-        return draft.model_copy(update={"task": "chat", "sync": sync})
+        return _with(draft.model_copy(update={"task": "chat"}), strategy)
     if arguments.model or arguments.data:
-        raise UserError("--model and --data are for --task chat")
+        raise UserError("--model and --data are for --task chat or vision")
     if task == "rl":
         if strategy not in (None, "quorum"):
             raise UserError(f"--task rl is learnt with --strategy quorum, got {strategy}")
         return GUESSING
-    if strategy is None and task is None:
+    if strategy is None and task is None and preset is None:
         return None
-    return RunSpec(name="demo", sync=SyncSpec.model_validate(_SYNC[strategy or "quorum"]))
+    return _with(RunSpec(name="demo", model=ModelSpec(preset=preset or "tiny")), strategy)
+
+
+def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
+    """A pretrained model's recipe sets all keys, so that none is filled in later."""
+    keys = dict(draft.sync) if draft.model.checkpoint else {}
+    sync = SyncSpec.model_validate(keys | _SYNC[strategy or "quorum"])
+    return draft.model_copy(update={"sync": sync})
 
 
 def _prepare_directory(directory: Path | None, draft: RunSpec | None) -> Path:
@@ -215,6 +262,8 @@ def _prepare_directory(directory: Path | None, draft: RunSpec | None) -> Path:
             write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo"))
         if draft and draft.data.paths == _WORD_PROBLEMS.paths:
             write_word_problems(work / draft.data.paths[0])
+        if draft and draft.data.paths == _DIGITS.paths:
+            write_digits(work / draft.data.paths[0])
         claim_demo_directory(work, NODES_MAX)
     except OSError as error:
         raise UserError(

@@ -12,9 +12,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from p2pdiloco.data.image_folders import LAYOUT, look_like_images
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import SEQUENCE_LENGTH, fine_tuning
-from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.recipes import SEQUENCE_LENGTH, fine_tuning, for_images
+from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, ModelSpec, Preset, RunSpec
 
 _HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -33,6 +34,39 @@ def pretrained_draft(
             f"--model {model}: expected a folder with config.json, or a name on the hub"
         )
     return fine_tuning(name, hub_name, data, adapter)
+
+
+def vision_draft(
+    name: str,
+    model: str | None,
+    preset: Preset | None,
+    data: DataSpec,
+    adapter: AdapterSpec | None,
+    base: Path | None,
+) -> RunSpec:
+    """A draft that classifies images, with the pretrained `model` or else a new one."""
+    if not (data.paths or data.dataset):
+        sample = ", as a sample that fixes the classes" if data.source == "own" else ""
+        raise UserError(f"the task vision needs --data{sample}: a folder that has {LAYOUT}")
+    if model is not None:
+        return for_images(pretrained_draft(name, model, data, adapter, base))
+    if preset and preset not in VISION_PRESETS:
+        raise UserError(
+            f"--preset {preset} is a language model; for images choose "
+            f"{' or '.join(VISION_PRESETS)}"
+        )
+    new = ModelSpec(preset=preset or VISION_PRESETS[0])
+    return RunSpec(name=name, task="vision", model=new, data=data)
+
+
+def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | None) -> bool:
+    """Whether the preset, the model's folder or the data is for images. No hub is asked."""
+    if preset:
+        return preset in VISION_PRESETS
+    match _config_in(Path(os.path.expanduser(model))) if model else None:
+        case {"architectures": [str(name), *_]} if "ForImageClassification" in name:
+            return True
+    return look_like_images(paths, Path())
 
 
 def data_of(names: Sequence[str], base: Path | None, *, is_own: bool = False) -> DataSpec:
@@ -68,8 +102,13 @@ def _seen_from(base: Path | None, name: str) -> str:
 
 def _length_for(folder: Path) -> int:
     """Caps the sequence length at the model's limit. `check` reports an invalid config."""
-    with suppress(OSError, ValueError):
-        match json.loads((folder / "config.json").read_bytes()):
-            case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
-                return min(SEQUENCE_LENGTH, positions)
+    match _config_in(folder):
+        case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
+            return min(SEQUENCE_LENGTH, positions)
     return SEQUENCE_LENGTH
+
+
+def _config_in(folder: Path) -> object:
+    with suppress(OSError, ValueError):
+        return json.loads((folder / "config.json").read_bytes())
+    return None

@@ -5,19 +5,32 @@ import re
 import shlex
 import textwrap
 from pathlib import Path
+from typing import get_args
 
 import tomlkit
 from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import ADAPTIVE, with_defaults
-from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES
-from p2pdiloco.spec import AdapterSpec, EndSpec, RlSpec, RunSpec
+from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES, TASKS
+from p2pdiloco.spec import (
+    IMAGE_KEYS,
+    TEXT_KEYS,
+    VISION_PRESETS,
+    AdapterSpec,
+    EndSpec,
+    ModelSpec,
+    Preset,
+    RlSpec,
+    RunSpec,
+)
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
+from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft, suggests_vision, vision_draft
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
 
 _GENERATED_KEYS = ("genesis", "protocol_version")
+_SCRIPT_KEYS = ("module", "max_step_tokens")
+"""`p2pdiloco.new_run` sets them."""
 _OPTIONAL_TABLES: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
 """The defaults of optional tables, which a draft without them shows as comments."""
 _REGISTERED = {
@@ -30,7 +43,7 @@ _REGISTERED = {
 _SECTION_COMMENTS = {
     "model": "Exactly one of preset, config, checkpoint.",
     "adapter": "LoRA: the checkpoint is frozen, and only the adapter is trained and sent.",
-    "data": "Every node draws its own order from the data; about 2 % is held out.",
+    "data": "Every node draws its own order from the data; a part is held out.",
     "inner": "The optimizer that every learner runs between merges.",
     "outer": "Nesterov SGD, as every node applies it to each merged fragment.",
     "sync": "When and how the learners are merged.",
@@ -50,10 +63,16 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "Whoever holds the key owns the run: keep it, and give it to nobody.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="for example run.toml")
-    parser.add_argument(
+    model = parser.add_mutually_exclusive_group()
+    model.add_argument(
         "--model",
         help="pretrained model to fine-tune: a name on the Hugging Face hub or a folder "
-        "(default: a new tiny model)",
+        "(default: a new model)",
+    )
+    model.add_argument(
+        "--preset",
+        choices=get_args(Preset),
+        help="which new model to train (default: tiny, or for images tiny-vit)",
     )
     parser.add_argument(
         "--data",
@@ -62,7 +81,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         default=[],
         metavar="PATH",
         help="files, folders or glob patterns, or one dataset on the hub; it is sent to the "
-        "members (default: the King James Bible)",
+        "members. Images are in one folder per class (default: the King James Bible)",
     )
     parser.add_argument(
         "--own-data",
@@ -84,8 +103,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--end-tokens",
         type=token_count,
         metavar="N",
-        help="end the run after this many merged tokens, such as 50M (default: it goes on until "
-        "`p2pdiloco finish`)",
+        help="end the run after this many merged tokens or images, such as 50M (default: it goes "
+        "on until `p2pdiloco finish`)",
     )
     end.add_argument(
         "--epochs",
@@ -103,24 +122,39 @@ def run(arguments: argparse.Namespace) -> int:
             "--epochs cannot be counted with --own-data, because the size of the members' data is "
             "unknown; use --end-tokens"
         )
-    data = data_of(arguments.data, path.parent, is_own=arguments.own_data)
-    adapter = AdapterSpec() if arguments.adapter == "lora" else None
-    if arguments.model is not None:
-        draft = pretrained_draft(_name_from(path), arguments.model, data, adapter, path.parent)
-    elif adapter:
-        raise UserError("--adapter needs --model, the pretrained model to adapt")
-    else:
-        draft = RunSpec(name=_name_from(path), data=data)
+    draft = _draft(arguments)
     end = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs)
-    write_draft(path, draft.model_copy(update={"task": arguments.task, "end": end}))
-    if data.dataset:
-        print(f"{data.dataset} is no file here, so it is taken for a dataset on the hub")
+    write_draft(path, draft.model_copy(update={"end": end}))
+    if draft.data.dataset:
+        print(f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub")
+    if draft.task != arguments.task:
+        print("the task is taken to be vision, which classifies images; --task chooses another")
     print(f"{path}: the run's description; read and edit it")
     print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
     quoted = shlex.quote(str(path))
     print(f"next: p2pdiloco bootstrap {quoted}")
     print(f"or first see what it would train on, and what that takes: p2pdiloco check {quoted}")
     return 0
+
+
+def _draft(arguments: argparse.Namespace) -> RunSpec:
+    name, base = _name_from(arguments.file), arguments.file.parent
+    model, preset, task = arguments.model, arguments.preset, arguments.task
+    data = data_of(arguments.data, base, is_own=arguments.own_data)
+    adapter = AdapterSpec() if arguments.adapter == "lora" else None
+    if adapter and model is None:
+        raise UserError("--adapter needs --model, the pretrained model to adapt")
+    if task is None and suggests_vision(arguments.data, model, preset):
+        task = "vision"
+    if task and TASKS[task].data_format == "images":
+        draft = vision_draft(name, model, preset, data, adapter, base)
+    elif preset in VISION_PRESETS:
+        raise UserError(f"--preset {preset} classifies images; use it with --task vision")
+    elif model is not None:
+        draft = pretrained_draft(name, model, data, adapter, base)
+    else:
+        draft = RunSpec(name=name, data=data, model=ModelSpec(preset=preset or "tiny"))
+    return draft.model_copy(update={"task": task})
 
 
 def owner_key_path(spec_path: Path) -> Path:
@@ -159,9 +193,11 @@ def draft_text(draft: RunSpec) -> str:
         "# `p2pdiloco amend` can then change the learning rates and the end.\n",
         _table_text(draft, without=(*_GENERATED_KEYS, *_SECTION_COMMENTS)),
     ]
+    unused: tuple[str, ...] = TEXT_KEYS if draft.data_format == "images" else IMAGE_KEYS
+    unused += () if draft.model.module else _SCRIPT_KEYS
     for name, comment in _SECTION_COMMENTS.items():
         section = getattr(draft, name)
-        text = f"[{name}]\n# {comment}\n{_table_text(section or _OPTIONAL_TABLES[name])}"
+        text = f"[{name}]\n# {comment}\n{_table_text(section or _OPTIONAL_TABLES[name], unused)}"
         chosen = section.model_fields_set - getattr(given, name).model_fields_set if section else ()
         for key in set(chosen) - ADAPTIVE.keys():
             text = re.sub(f"(?m)^{key} = .*", r"# \g<0>  # automatic", text)

@@ -1,4 +1,4 @@
-"""`p2pdiloco sample DIR`: text from an exported checkpoint."""
+"""`p2pdiloco sample DIR`: text from an exported checkpoint, or the classes of images."""
 
 import argparse
 import sys
@@ -14,9 +14,10 @@ from p2pdiloco_daemon.libraries import quiet_libraries
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "sample",
-        help="chat with an exported model, or let it write text",
+        help="chat with an exported model, let it write text, or classify images",
         description="A chat model in DIR answers the PROMPT, or without one each line that you "
-        "type. Of any other model this prints the PROMPT and how the model goes on.",
+        "type. Of any other model this prints the PROMPT and how the model goes on. A "
+        "classifier names the likeliest classes of each --image.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="as `export` wrote it")
     parser.add_argument(
@@ -37,10 +38,21 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument("--system", type=_valid_text, help="system message of a chat")
     parser.add_argument("--raw", action="store_true", help="continue the text, even if it can chat")
+    parser.add_argument(
+        "--image",
+        type=Path,
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="FILE",
+        help="images for a model of the task vision",
+    )
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if arguments.image or classifies_images(arguments.directory):
+        return _classify(arguments)
     quiet_libraries()
     from p2pdiloco_daemon.sampling import Sampler  # imported late: torch takes seconds
 
@@ -55,6 +67,29 @@ def run(arguments: argparse.Namespace) -> int:
         messages.append({"role": "user", "content": question})
         messages.append({"role": "assistant", "content": sampler.answer(messages)})
         print(messages[-1]["content"], flush=True)
+    return 0
+
+
+def classifies_images(directory: Path) -> bool:
+    """Whether the export has an image processor and no tokenizer."""
+    has_tokenizer = (directory / "tokenizer_config.json").exists()
+    return (directory / "preprocessor_config.json").exists() and not has_tokenizer
+
+
+def _classify(arguments: argparse.Namespace) -> int:
+    directory = arguments.directory
+    if not classifies_images(directory):
+        raise UserError(f"--image is for an export of the task vision, and {directory} is none")
+    if not arguments.image or arguments.prompt or arguments.system:
+        raise UserError(
+            f"{directory} classifies images and takes no text; name one with --image FILE"
+        )
+    quiet_libraries()
+    from p2pdiloco_daemon.classifying import Classifier  # imported late: torch takes seconds
+
+    classifier = Classifier(directory)
+    for path in arguments.image:
+        print(classifier.describe(path), flush=True)
     return 0
 
 

@@ -7,7 +7,13 @@ from tempfile import TemporaryDirectory
 
 from p2pdiloco_daemon.storage.ownership import claim_directory, is_ours, require_absent
 
-_OPTIONAL_FILES = ("chat_template.jinja", "generation_config.json")
+SAMPLE_IMAGE = "held-out.png"
+"""In the checkpoint of a vision demo."""
+
+_OPTIONAL_FILES = (
+    *("chat_template.jinja", "generation_config.json", "tokenizer.json", "tokenizer_config.json"),
+    *("preprocessor_config.json", SAMPLE_IMAGE),
+)
 """Files of an earlier demo's checkpoint that would change the meaning of one without them."""
 
 

@@ -17,7 +17,7 @@ from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.one_shot import output_of
-from p2pdiloco_daemon.demo.directory import replacing_checkpoint
+from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, replacing_checkpoint
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION
 from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
@@ -50,15 +50,21 @@ class Findings(BaseModel, frozen=True):
     """The output of the child process."""
 
     loss_before: float | None = None
-    """Nats per byte of the whole held-out text, with the genesis weights; None in an rl run."""
+    """Nats per byte or image of all that is held out, with the genesis weights; None in rl."""
     loss_after: float | None = None
     """The same, with the exported checkpoint."""
     reward_before: float | None = None
     """The mean reward on unseen prompts, with the genesis weights; None unless the task is rl."""
     reward_after: float | None = None
     """The same, with the exported checkpoint."""
+    accuracy_before: float | None = None
+    """The held-out accuracy with the genesis weights; None unless the task is vision."""
+    accuracy_after: float | None = None
+    """The same, with the exported checkpoint."""
+    accuracy_by_chance: float | None = None
+    """That of always naming the largest class."""
     sample: str
-    """Generated text, or a whole trajectory in an rl run."""
+    """Generated text, a whole trajectory in an rl run, or the classes of a held-out image."""
     checkpoint: str
     state_digests: dict[str, list[str]]
     """Each node's fragment digests, recomputed from anchor and momentum."""
@@ -95,7 +101,8 @@ def examine(request: Request) -> Findings:
     with replacing_checkpoint(request.checkpoint) as folder:
         task.export(weights[1], folder)
     models = (_model_with(task, anchors) for anchors in weights)
-    scores = _rewards(task.spec, models) if spec.rl else _losses(task, models, request.checkpoint)
+    score = _accuracies if spec.data_format == "images" else _losses
+    scores = _rewards(task.spec, models) if spec.rl else score(task, models, request.checkpoint)
     return Findings(
         **scores,
         checkpoint=str(request.checkpoint),
@@ -129,6 +136,9 @@ class _Scores(TypedDict, total=False):
     loss_after: float
     reward_before: float
     reward_after: float
+    accuracy_before: float
+    accuracy_after: float
+    accuracy_by_chance: float
     sample: str
 
 
@@ -154,6 +164,28 @@ def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scor
         prompt = _PROMPT
         sample = prompt + Sampler(checkpoint, _SAMPLE_TOKENS, task.spec.seed).continue_text(prompt)
     return _Scores(loss_before=before.nats_per_byte, loss_after=after.nats_per_byte, sample=sample)
+
+
+def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scores:
+    """Scores all held-out images, and leaves the first beside the checkpoint to try it with."""
+    from PIL import Image
+
+    from p2pdiloco.tasks.vision import VisionTask
+    from p2pdiloco_daemon.classifying import Classifier
+
+    assert isinstance(task, VisionTask)
+    before, after = (task.score(model, thorough=True) for model in models)
+    example, classifier = task.held_out[0], Classifier(checkpoint)
+    Image.fromarray(example.pixels).save(checkpoint / SAMPLE_IMAGE)
+    answer = classifier.describe(checkpoint / SAMPLE_IMAGE)
+    return _Scores(
+        loss_before=before.nats_per_token,
+        loss_after=after.nats_per_token,
+        accuracy_before=before.accuracy,
+        accuracy_after=after.accuracy,
+        accuracy_by_chance=task.chance(),
+        sample=f"a held-out image of the class {classifier.classes[example.label]!r}\n{answer}",
+    )
 
 
 def _rewards(spec: RunSpec, models: "Iterable[Module]") -> _Scores:

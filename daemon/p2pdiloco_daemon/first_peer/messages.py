@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Sequence
 
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.preflight.report import sharing_of
@@ -19,7 +20,6 @@ def welcome(
 ) -> str:
     """The invite has a line of its own, for copying."""
     spec = options.signed.spec
-    own = " --data FOLDER" if spec.data.source == "own" else ""
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",
         f"reached at {', '.join(addresses)}",
@@ -29,7 +29,7 @@ def welcome(
         "",
         invite,
         "",
-        f"next: p2pdiloco join INVITE{own}, here in another terminal and on other machines",
+        f"next: {_how_to_join(spec)}",
         *([OWNERS_COMMANDS] if spec.security.members_only else []),
         "Ctrl-C stops this peer; nodes that have joined go on without it",
     ]
@@ -63,3 +63,10 @@ def farewell(options: FirstPeerOptions, tokens: int, how: str, scores: Evaluatio
         best = f"{scores.best_loss:.4f}, at {scores.best_tokens:,} tokens"
         lines.append(f"the best model ({best}): {options.export_command} --best")
     return "\n".join([*lines, "this peer serves late members until you press Ctrl-C"])
+
+
+def _how_to_join(spec: RunSpec) -> str:
+    if spec.model.module:
+        return "call p2pdiloco.attach(model, optimizer, invite=INVITE) in each member's script"
+    own = " --data FOLDER" if spec.data.source == "own" else ""
+    return f"p2pdiloco join INVITE{own}, here in another terminal and on other machines"

@@ -21,6 +21,8 @@ SCORE_TIMEOUT_S = 3600.0
 
 def why_unscored(spec: RunSpec) -> str | None:
     """Returns why no first peer can score this run's model, if that is so."""
+    if spec.model.module:
+        return "only the members' scripts can run the model"
     if spec.rl:
         return "an rl run has no held-out data; the members' pages show the reward"
     if spec.data.source == "own":

@@ -1,112 +1,88 @@
 """Writes a run's genesis states and the files of its manifest to the first peer's directory."""
 
-import os
 import shutil
-from contextlib import suppress
-from dataclasses import dataclass
-from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
 
-import numpy as np
 import torch
 from transformers import AutoModelForCausalLM, PreTrainedModel
 from transformers.utils import cached_file
 
 from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.image_folders import look_like_images
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import (
     BUILT_IN_CODE,
-    checkpoint_folder,
     load_checkpoint,
-    weight_files,
 )
-from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
+from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.run_model import save_untrained
-from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.registry import TASKS, TaskName
-from p2pdiloco.run_files import RunFiles, sha256_of
-from p2pdiloco.spec import GenesisSpec, HubSource, Manifest, RunFile, RunSpec, TensorLayout
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco.tasks.base import SENTENCEPIECE_FILE
-from p2pdiloco_daemon.memory import free_memory_bytes
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts
+from p2pdiloco_daemon.preflight.run_writing import (
+    Built,
+    completed,
+    finish_files,
+    precision_that_fits,
+    write_states,
+)
+from p2pdiloco_daemon.preflight.vision_build import build_vision_run
 from p2pdiloco_daemon.progress import progress_bar
-from p2pdiloco_daemon.storage.genesis_states import write_genesis
 
-
-@dataclass(frozen=True, slots=True)
-class Built:
-    """A run as it would be signed, and what the original model computes."""
-
-    spec: RunSpec
-    logits: torch.Tensor
-    precision: Precision
-    data: DataFacts | None
+_MOSTLY_IMAGES = (
+    'the data is mostly images; to classify them, set task = "vision" (`new --task vision`)'
+)
 
 
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
     """A run that `is_kept` does not depend on the owner's files afterwards."""
+    draft = inputs.draft
+    if draft.data_format == "images":
+        return build_vision_run(inputs, directory, is_kept)
+    if draft.task or not look_like_images(draft.data.paths, inputs.base):
+        return _build_text_run(inputs, directory, is_kept)
+    inputs.warnings.append(_MOSTLY_IMAGES)
+    try:
+        return _build_text_run(inputs, directory, is_kept)
+    except UserError as error:
+        raise UserError(f"{error}\n{_MOSTLY_IMAGES}") from error
+
+
+def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     draft, files = inputs.draft, RunFiles.in_directory(directory)
-    precision = _precision_that_fits(inputs)
+    precision = precision_that_fits(_num_parameters(inputs), draft)
     model = _original(inputs, precision)
     logits = probes.probe_logits(model)
     _require_room_for_tokens(inputs, model)
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed)
-    genesis = _write_states(draft, model, directory)
+    config = presets.config_table(model) if draft.model.checkpoint else None
+    genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
     if not draft.needs_manifest:
-        return Built(_completed(draft, genesis, None), logits, precision, None)
+        return Built(completed(draft, genesis, None), logits, precision, None)
     task, data, example_tokens_max = _write_data(inputs, files, model)
     if TASKS[task].data_format == "chat" and draft.adapter:
         _warn_of_untrained_ends(inputs, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
-    hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
-    manifest = Manifest(
-        task=task,
-        files=_list_files(draft, files),
-        footprint=probes.measure_footprint(model, example_tokens_max),
-        hub=hub,
-        versions={name: version(name) for name in ("p2pdiloco", "transformers", "peft")},
-    )
-    spec = _completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
+    footprint = probes.measure_footprint(model, example_tokens_max)
+    manifest = finish_files(inputs, files, task, footprint, is_kept)
+    spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
     return Built(spec, logits, precision, data)
 
 
-def _completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
-    """Only a run that takes orders states its epoch, since older nodes refuse unknown keys."""
-    if not draft.takes_orders or draft.rl or draft.data.source == "own":
-        return draft.with_genesis(genesis)
-    epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
-    return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))
-
-
-def _built_in_epoch_tokens(draft: RunSpec) -> int:
-    length = draft.data.sequence_length
-    return length * TextStream(open_text(draft.data), length, draft.seed, "").windows_per_epoch
-
-
-def _precision_that_fits(inputs: Inputs) -> Precision:
-    """Decides from the configuration alone, before any weights are downloaded."""
+def _num_parameters(inputs: Inputs) -> int:
     config = presets.build_config(inputs.model, inputs.draft.data.sequence_length)
     with torch.device("meta"):
-        size = AutoModelForCausalLM.from_config(config, **BUILT_IN_CODE).num_parameters()
-    free, has_adapter = free_memory_bytes("cpu"), inputs.draft.adapter is not None
-    needed = size * (2 if has_adapter else TRAINED_BYTES_PER_PARAMETER)
-    if needed > free:
-        raise UserError(
-            f"there is not enough memory to try this model: its {size:,} parameters need "
-            f"{needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free; choose a smaller model"
-            f"{'' if has_adapter else ' or an adapter'}, or start the run on a larger machine"
-        )
-    return "bf16" if has_adapter and 4 * size > free / 2 else "float32"
+        return int(AutoModelForCausalLM.from_config(config, **BUILT_IN_CODE).num_parameters())
 
 
 def _original(inputs: Inputs, precision: Precision) -> PreTrainedModel:
@@ -147,24 +123,6 @@ def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
                 f"the model has never learnt the end token {inputs.tokenizer.decode([token])!r}"
                 ", so with a frozen head it may not learn to stop; take its instruct version"
             )
-
-
-def _write_states(draft: RunSpec, model: PreTrainedModel, directory: Path) -> GenesisSpec:
-    shapes, embeddings = presets.parameter_shapes(model), presets.embedding_names(model)
-    digests = []
-    for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings):
-        tensors = [model.get_parameter(slot.name).detach().numpy() for slot in fragment.slots]
-        anchor = np.concatenate(tensors, axis=None)
-        digests.append(write_genesis(directory, fragment.index, anchor, draft.stores_momentum))
-    return GenesisSpec(
-        num_parameters=presets.num_parameters(model),
-        tensors=tuple(
-            TensorLayout(name=name, shape=shape, is_embedding=name in embeddings)
-            for name, shape in shapes.items()
-        ),
-        config=presets.config_table(model) if draft.model.checkpoint else None,
-        state_digests=tuple(digests),
-    )
 
 
 def _write_data(
@@ -217,34 +175,3 @@ def _write_tokenizer(inputs: Inputs, files: RunFiles) -> None:
         return  # most tokenizers have none
     if pieces:
         shutil.copyfile(pieces, files.tokenizer / SENTENCEPIECE_FILE)
-
-
-def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | None:
-    """Files in the hub's cache never change, so a hard link will do; a person's folder may."""
-    folder, is_on_hub = checkpoint_folder(checkpoint), not Path(checkpoint).is_dir()
-    files.base.mkdir()
-    for name in weight_files(folder):
-        source, target = (folder / name).resolve(), files.base / name
-        with suppress(OSError):  # the file system has no links, or it is another one
-            if not is_kept:
-                target.symlink_to(source)
-            elif is_on_hub:
-                target.hardlink_to(source)
-        if not target.exists():
-            shutil.copyfile(source, target)
-    return HubSource(repository=checkpoint, revision=folder.name) if is_on_hub else None
-
-
-def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
-    paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
-    if draft.data.source == "own":
-        paths = [path for path in paths if path.parent != files.data]
-    return tuple(_describe(path, files) for path in paths)
-
-
-def _describe(path: Path, files: RunFiles) -> RunFile:
-    if not path.is_symlink():
-        with path.open("rb") as file:
-            os.fsync(file.fileno())  # what is signed must survive a power cut
-    name = path.relative_to(files.root).as_posix()
-    return RunFile(name=name, num_bytes=path.stat().st_size, sha256=sha256_of(path))

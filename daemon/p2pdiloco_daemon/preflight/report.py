@@ -5,9 +5,13 @@ import json
 from pydantic import BaseModel
 from rich.filesize import decimal
 
+from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
+
+CLASSES_SHOWN = 12
+"""`check --json` lists all."""
 
 
 class ModelFacts(BaseModel):
@@ -15,7 +19,8 @@ class ModelFacts(BaseModel):
     architecture: str
     num_trained_parameters: int
     num_frozen_parameters: int
-    vocabulary_size: int
+    vocabulary_size: int | None
+    """None for an image classifier."""
     logit_difference: float
     """The difference between the original model and a node's rebuilt copy."""
 
@@ -32,8 +37,20 @@ class DataFacts(BaseModel):
     sample_targets: str
 
 
+class ImageFacts(BaseModel):
+    """What the task vision adds. In its `DataFacts`, an image is an example and a token."""
+
+    classes: dict[str, int]
+    """The training images of each class, in the order of the model's outputs."""
+    height: int
+    width: int
+    augment: str
+    keeps_head: bool
+    """Whether a checkpoint has these classes already."""
+
+
 class StepFacts(BaseModel):
-    """Measurements of a real step on one example, on one CPU thread."""
+    """Measurements of a real step on one example or a few images, on one CPU thread."""
 
     loss: float
     step_s: float
@@ -76,6 +93,7 @@ class Report(BaseModel):
     sharing: str
     model: ModelFacts
     data: DataFacts | None
+    images: ImageFacts | None = None
     step: StepFacts
     node: NodeNeeds
     inner_steps: int
@@ -89,13 +107,13 @@ class Report(BaseModel):
         step = self.step
         sections = {
             "run": [f"{self.name}, task {self.task}"],
-            "model": _model_lines(self.model),
-            "data": [self.sharing, *(_data_lines(self.data) if self.data else ())],
+            "model": _model_lines(self.model, self.images),
+            "data": [self.sharing, *self._data_lines()],
             "method": _method_lines(self.method),
             "step": [f"loss {step.loss:.3f}; about {step.step_s:.2g} s on one CPU thread here"],
             "a node": _node_lines(self.node),
             "merges": self._merge_lines(),
-            "end": [_end_line(self.end)],
+            "end": [_end_line(self.end, "images" if self.images else "tokens")],
             "warning": self.warnings,
         }
         return [
@@ -103,6 +121,11 @@ class Report(BaseModel):
             for title, lines in sections.items()
             for index, line in enumerate(lines)
         ]
+
+    def _data_lines(self) -> list[str]:
+        if self.data is None:
+            return []
+        return _image_lines(self.data, self.images) if self.images else _text_lines(self.data)
 
     def _merge_lines(self) -> list[str]:
         if self.method.adaptive:
@@ -149,6 +172,8 @@ def end_of(spec: RunSpec) -> EndFacts:
 
 def sharing_of(spec: RunSpec) -> str:
     """Who gets to see the data, in a sentence."""
+    if spec.model.module:
+        return "each member's script reads its own; none is sent"
     if spec.rl:
         return "there is none to share: the run learns from its own rollouts"
     if spec.data.source == "own":
@@ -159,18 +184,16 @@ def sharing_of(spec: RunSpec) -> str:
         return "not sent: each member must have it where the spec says"
     if spec.security.members_only:
         return "the run carries it: everybody who has an invite can read it"
-    if spec.security.members_only:
-        return "the run carries it: every member can read it, and so can whoever has an invite"
     return "the run carries it: every member, and anybody who can reach a peer, can read it"
 
 
-def _end_line(end: EndFacts) -> str:
+def _end_line(end: EndFacts, unit: str) -> str:
     if not end.takes_orders:
         return "none: it trains until its nodes are stopped; [end] sets one"
     if end.tokens is None:
-        epoch = f"; an epoch has {end.epoch_tokens:,} tokens" if end.epoch_tokens else ""
+        epoch = f"; an epoch has {end.epoch_tokens:,} {unit}" if end.epoch_tokens else ""
         return f"when you run `p2pdiloco finish`{epoch}"
-    words = f"after {end.tokens:,} merged tokens"
+    words = f"after {end.tokens:,} merged {unit}"
     if end.epoch_tokens is None:
         return words
     epochs = f"{float(f'{end.tokens / end.epoch_tokens:.3g}'):,g}"
@@ -198,9 +221,14 @@ def _adaptive_line(cost: MergeCost) -> str:
     )
 
 
-def _model_lines(model: ModelFacts) -> list[str]:
+def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:
+    if images:
+        head = "its own head" if images.keeps_head else "a new head"
+        outputs = f"{head} for {len(images.classes):,} classes"
+    else:
+        outputs = f"vocabulary of {model.vocabulary_size:,}"
     return [
-        f"{model.source} ({model.architecture}), vocabulary of {model.vocabulary_size:,}",
+        f"{model.source} ({model.architecture}), {outputs}",
         (
             f"{model.num_trained_parameters:,} parameters trained, "
             f"{model.num_frozen_parameters:,} frozen; no tensor is missing"
@@ -209,7 +237,18 @@ def _model_lines(model: ModelFacts) -> list[str]:
     ]
 
 
-def _data_lines(data: DataFacts) -> list[str]:
+def _image_lines(data: DataFacts, images: ImageFacts) -> list[str]:
+    counts = [f"{shown(name)} ({count:,})" for name, count in images.classes.items()]
+    more = f"; and {len(counts) - CLASSES_SHOWN:,} more" if len(counts) > CLASSES_SHOWN else ""
+    return [
+        *data.files.lines(),
+        f"{data.num_examples:,} images to train on, {data.num_held_out:,} held out",
+        f"classes: {'; '.join(counts[:CLASSES_SHOWN])}{more}",
+        f"scaled to {images.width} x {images.height} pixels; augmentation: {images.augment}",
+    ]
+
+
+def _text_lines(data: DataFacts) -> list[str]:
     lines = [
         *data.files.lines(),
         (
@@ -233,5 +272,5 @@ def _node_lines(node: NodeNeeds) -> list[str]:
 
 def _quoted(text: str) -> str:
     """Escaped, so that the data cannot control the terminal."""
-    shown = text if len(text) <= 600 else f"{text[:400]} ... {text[-200:]}"
-    return json.dumps(shown, ensure_ascii=False)
+    part = text if len(text) <= 600 else f"{text[:400]} ... {text[-200:]}"
+    return json.dumps(part, ensure_ascii=False)

@@ -30,12 +30,16 @@ from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes
 from p2pdiloco_daemon.preflight import report
-from p2pdiloco_daemon.preflight.build import Built, build_run
+from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, REFUSED, TrialRequest
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import packed_state_bytes
+
+TRIAL_IMAGES = 8
+"""A step on one image says little about the time of a batch, and skips batch normalization."""
 
 
 def try_draft(request: TrialRequest) -> report.Checked:
@@ -46,9 +50,10 @@ def try_draft(request: TrialRequest) -> report.Checked:
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
         gc.collect()  # frees the original model before the copy is built
         spec = spec_from_bytes(canonical_bytes(built.spec))
-        model = open_task(spec, files).model(built.precision)
+        task = open_task(spec, files)
+        model = task.model(built.precision)
         set_weights(model, spec, genesis_anchors(request.directory, spec))
-        difference = require_same_logits(model, built.logits)
+        difference = require_same_logits(model, task.probe(model), built.logits)
         if spec.rl:
             _require_room_for_answers(files.localized(spec))
         step = _take_step(built, files, model)
@@ -60,6 +65,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         sharing=report.sharing_of(spec),
         model=_model_facts(inputs, model, difference),
         data=built.data,
+        images=built.images,
         step=step,
         node=_needs(spec),
         inner_steps=spec.sync.inner_steps,
@@ -118,7 +124,8 @@ class _CountingStream:
 
 def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.StepFacts:
     inner = built.spec.inner
-    spec = built.spec.model_copy(update={"inner": inner.model_copy(update={"batch_size": 1})})
+    size = min(inner.batch_size, TRIAL_IMAGES) if built.images else 1
+    spec = built.spec.model_copy(update={"inner": inner.model_copy(update={"batch_size": size})})
     fit = plan_fit(spec, Device(free_memory_bytes("cpu")), Preferences(precision=built.precision))
     trainer: LocalModel
     if spec.rl or (spec.manifest and not built.data):
@@ -130,7 +137,7 @@ def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.
     result = trainer.step()
     if not result.tokens:
         raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
-    step_s = (time.process_time() - started) * inner.batch_size
+    step_s = (time.process_time() - started) * inner.batch_size / size
     return report.StepFacts(loss=result.loss, step_s=step_s)
 
 
@@ -148,7 +155,7 @@ def _model_facts(inputs: Inputs, model: PreTrainedModel, difference: float) -> r
         architecture=type(model).__name__,
         num_trained_parameters=num_parameters(model),
         num_frozen_parameters=model.num_parameters() - num_parameters(model),
-        vocabulary_size=len(inputs.tokenizer),
+        vocabulary_size=None if inputs.draft.data_format == "images" else len(inputs.tokenizer),
         logit_difference=difference,
     )
 

@@ -48,8 +48,9 @@ async def tokenize(
         silence_s=SILENCE_S,
         forkserver=forkserver,
     )
+    doing = "Reading" if spec.data_format == "images" else "Tokenizing"
     try:
-        with report.working("Tokenizing this machine's data") as progress:
+        with report.working(f"{doing} this machine's data") as progress:
             await run_job(job, progress, report.add_data_note)
     except JobFailed as error:
         raise UserError(f"--data: {error}") from error

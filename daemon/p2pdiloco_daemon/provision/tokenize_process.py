@@ -30,19 +30,51 @@ def update_shards(
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         if receipt["inputs"] == inputs and receipt["shards"] == _digests(files.data):
-            return [*receipt["lines"], "the files have not changed and were not tokenized again"]
-    report, tokenizer = DataReport(), load_tokenizer(data.tokenizer)
-    _, examples = read_examples(data, kind, tokenizer, files.root, report, progress)
+            done = "read" if kind == "images" else "tokenized"
+            return [*receipt["lines"], f"the files have not changed and were not {done} again"]
+    report = DataReport()
     with disk_access(files.data):
-        with suppress(FileNotFoundError):
-            shutil.rmtree(files.data)
-        files.data.mkdir(parents=True)
-        made = write_shards(examples, kind, tokenizer, data.sequence_length, files.data)
-        counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
-        lines = [*report.lines(), f"{counts}, {made.num_held_out:,} held out"]
+        if kind == "images":
+            counts = _write_images(data, files, report, progress)
+        else:
+            counts = _write_tokens(data, kind, files, report, progress)
+        lines = [*report.lines(), counts]
         receipt = {"inputs": inputs, "shards": _digests(files.data), "lines": lines}
     write_whole(receipt_path, json.dumps(receipt).encode(), ())
     return lines
+
+
+def _write_tokens(
+    data: DataSpec, kind: DataFormat, files: RunFiles, report: DataReport, progress: Progress
+) -> str:
+    tokenizer = load_tokenizer(data.tokenizer)
+    _, examples = read_examples(data, kind, tokenizer, files.root, report, progress)
+    made = write_shards(examples, kind, tokenizer, data.sequence_length, _emptied(files.data))
+    counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
+    return f"{counts}, {made.num_held_out:,} held out"
+
+
+def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:
+    """The classes and the image processor are the run's."""
+    # imported late: a run of text needs neither torch nor Pillow here
+    from p2pdiloco.data.image_shards import Classes, write_image_shards
+    from p2pdiloco.data.images import open_images, prepare_images
+    from p2pdiloco.models.image_processing import ImageProcessing
+    from p2pdiloco.models.vision import checkpoint_config, classes_of
+
+    processing = ImageProcessing.load(str(files.model))
+    classes = Classes(classes_of(checkpoint_config(str(files.model))), are_fixed=True)
+    source = open_images(data, files.root, report, classes.names)
+    images = prepare_images(source, processing.resize, report, progress)
+    made = write_image_shards(images, classes, processing.size, _emptied(files.data), report)
+    return f"{made.num_images:,} images to train on, {made.num_held_out:,} held out"
+
+
+def _emptied(folder: Path) -> Path:
+    with suppress(FileNotFoundError):
+        shutil.rmtree(folder)
+    folder.mkdir(parents=True)
+    return folder
 
 
 def _fingerprint(data: DataSpec, directory: Path) -> str:

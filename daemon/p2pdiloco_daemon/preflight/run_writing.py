@@ -1,0 +1,139 @@
+"""The steps of building a run that do not depend on its task."""
+
+import os
+import shutil
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+
+import numpy as np
+import torch
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.text import TextStream, open_text
+from p2pdiloco.models import presets
+from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
+from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.registry import TaskName
+from p2pdiloco.run_files import RunFiles, sha256_of
+from p2pdiloco.spec import (
+    Footprint,
+    GenesisSpec,
+    HubSource,
+    Manifest,
+    RunFile,
+    RunSpec,
+    TensorLayout,
+)
+from p2pdiloco_daemon.memory import free_memory_bytes
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
+from p2pdiloco_daemon.storage.genesis_states import write_genesis
+
+
+@dataclass(frozen=True, slots=True)
+class Built:
+    """A run as it would be signed, and what the original model computes."""
+
+    spec: RunSpec
+    logits: torch.Tensor
+    precision: Precision
+    data: DataFacts | None
+    images: ImageFacts | None = None
+
+
+def precision_that_fits(size: int, draft: RunSpec) -> Precision:
+    """Decides from the number of parameters alone, before any weights are downloaded."""
+    free, has_adapter = free_memory_bytes("cpu"), draft.adapter is not None
+    needed = size * (2 if has_adapter else TRAINED_BYTES_PER_PARAMETER)
+    if needed > free:
+        raise UserError(
+            f"there is not enough memory to try this model: its {size:,} parameters need "
+            f"{needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free; choose a smaller model"
+            f"{'' if has_adapter else ' or an adapter'}, or start the run on a larger machine"
+        )
+    return "bf16" if has_adapter and 4 * size > free / 2 else "float32"
+
+
+def write_states(
+    draft: RunSpec, model: PreTrainedModel, buffers: Mapping[str, torch.Tensor], directory: Path
+) -> GenesisSpec:
+    """Writes version 0 of each fragment, from the trained parameters and these buffers."""
+    state = {**presets.trained_parameters(model), **buffers}
+    shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
+    embeddings, digests = presets.embedding_names(model), []
+    for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings, buffers):
+        tensors = [state[slot.name].detach().numpy() for slot in fragment.slots]
+        anchor = np.concatenate(tensors, axis=None)
+        digests.append(write_genesis(directory, fragment.index, anchor, draft.stores_momentum))
+    return GenesisSpec(
+        num_parameters=sum(tensor.numel() for tensor in state.values()),
+        tensors=tuple(
+            TensorLayout(name=n, shape=shape, is_embedding=n in embeddings, is_buffer=n in buffers)
+            for n, shape in shapes.items()
+        ),
+        state_digests=tuple(digests),
+    )
+
+
+def finish_files(
+    inputs: Inputs, files: RunFiles, task: TaskName, footprint: Footprint, is_kept: bool
+) -> Manifest:
+    """Adds the base of an adapter to the files, and lists them all."""
+    draft = inputs.draft
+    hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
+    return Manifest(
+        task=task,
+        files=_list_files(draft, files),
+        footprint=footprint,
+        hub=hub,
+        versions={name: version(name) for name in ("p2pdiloco", "transformers", "peft")},
+    )
+
+
+def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
+    """Only a run that takes orders states its epoch, since older nodes refuse unknown keys."""
+    if not draft.takes_orders or draft.rl or draft.data.source == "own":
+        return draft.with_genesis(genesis)
+    epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
+    return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))
+
+
+def _built_in_epoch_tokens(draft: RunSpec) -> int:
+    length = draft.data.sequence_length
+    return length * TextStream(open_text(draft.data), length, draft.seed, "").windows_per_epoch
+
+
+def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | None:
+    """Files in the hub's cache never change, so a hard link will do; a person's folder may."""
+    folder, is_on_hub = checkpoint_folder(checkpoint), not Path(checkpoint).is_dir()
+    files.base.mkdir()
+    for name in weight_files(folder):
+        source, target = (folder / name).resolve(), files.base / name
+        with suppress(OSError):  # the file system has no links, or it is another one
+            if not is_kept:
+                target.symlink_to(source)
+            elif is_on_hub:
+                target.hardlink_to(source)
+        if not target.exists():
+            shutil.copyfile(source, target)
+    return HubSource(repository=checkpoint, revision=folder.name) if is_on_hub else None
+
+
+def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
+    paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
+    if draft.data.source == "own":
+        paths = [path for path in paths if path.parent != files.data]
+    return tuple(_describe(path, files) for path in paths)
+
+
+def _describe(path: Path, files: RunFiles) -> RunFile:
+    if not path.is_symlink():
+        with path.open("rb") as file:
+            os.fsync(file.fileno())  # what is signed must survive a power cut
+    name = path.relative_to(files.root).as_posix()
+    return RunFile(name=name, num_bytes=path.stat().st_size, sha256=sha256_of(path))

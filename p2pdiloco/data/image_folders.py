@@ -1,0 +1,205 @@
+"""Finds the images in folders of class folders, with or without folders for train and val.
+
+It decodes nothing. Memory grows only with the names in the largest folder.
+"""
+
+import glob
+import os
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+
+from p2pdiloco.data import exclusions
+from p2pdiloco.data.paths import Search, locate, shown
+from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
+from p2pdiloco.errors import UserError
+
+TRAINING_SPLITS = ("train", "training")
+HELD_OUT_SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "testing")
+"""The first of these that the data has is held out, and the others are not used."""
+
+LAYOUT = "one folder per class, such as photos/cats/1.jpg and photos/dogs/2.jpg"
+
+GLANCE_FILES = 200
+"""Of each named folder, the files by whose endings its content is guessed."""
+
+IMAGES_SHARE_MIN = 0.6
+"""More than half, so that texts with one picture each are not taken for a folder of images."""
+
+WRAPPERS_MAX = 3
+"""Folders that hold nothing but one other folder, as unpacked archives leave them."""
+
+_ENDINGS = frozenset(
+    {".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".bmp", ".gif"}
+    | {".ppm", ".pgm", ".jp2", ".heic", ".heif"}
+)
+_SPLITS = (*TRAINING_SPLITS, *HELD_OUT_SPLITS)
+
+
+@dataclass(frozen=True, slots=True)
+class _ClassFolder:
+    path: Path
+    split: str
+
+    @property
+    def label(self) -> str:
+        return class_name(Path(os.path.abspath(self.path)).name)
+
+
+def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[str]) -> ImageSource:
+    """Each path is a folder of classes or of splits, or one class or split itself. A folder with
+    the name of a `known` class is never taken for anything else."""
+    search = Search(report, "train")
+    folders = _Layout(search, report, known).class_folders(paths)
+    splits = {folder.split for folder in folders}
+    held_out = next((name for name in HELD_OUT_SPLITS if name in splits), None)
+    if not splits & {*TRAINING_SPLITS}:
+        held_out, folders = None, [_ClassFolder(folder.path, "train") for folder in folders]
+    used = [folder for folder in folders if folder.split in (*TRAINING_SPLITS, held_out)]
+    for unused in sorted({folder.path.parent for folder in set(folders) - set(used)}):
+        report.skip(f"not needed, since the folder {held_out} is held out", shown(unused))
+    records = (
+        ImageRecord(path, folder.label, shown(path), folder.split == held_out)
+        for folder in used
+        for path in search.below(folder.path, ())
+    )
+    return ImageSource(in_order({folder.label for folder in used}), records)
+
+
+def expand(patterns: Sequence[str], base: Path) -> list[Path]:
+    """The files and folders that the paths and glob patterns name, without what is in them."""
+    paths = []
+    for pattern in patterns:
+        named = locate(pattern, base)
+        matches = (_matches(pattern, root) for root in (base, Path()))
+        if not (found := [named] if named else next(filter(None, matches), [])):
+            raise UserError(
+                f"{shown(pattern)}: no such file or folder in {base.absolute()} or the working "
+                "directory; correct the path"
+            )
+        paths += found
+    return paths
+
+
+def glance(paths: Sequence[Path]) -> Counter[str]:
+    """Counts the lower-case endings of the first visible files. Those of images count as ""."""
+    search = Search(DataReport(), "train")
+    files = (file for path in paths for file in islice(search.below(path, ()), GLANCE_FILES))
+    return Counter("" if is_named_like_image(f.name) else f.suffix.lower() or "." for f in files)
+
+
+def look_like_images(patterns: Sequence[str], base: Path) -> bool:
+    """Whether the first files are nearly all named like images. False if there are none."""
+    try:
+        endings = glance(expand(patterns, base))
+    except UserError:
+        return False
+    return endings[""] > IMAGES_SHARE_MIN * endings.total()
+
+
+def is_named_like_image(name: str) -> bool:
+    return os.path.splitext(name)[1].lower() in _ENDINGS
+
+
+def class_name(text: str) -> str:
+    """macOS spells an accented name in other code points than the other systems do."""
+    if any("\ud800" <= character <= "\udfff" for character in text):
+        raise UserError(f"the name of the class {shown(text)} is not UTF-8; rename it")
+    return unicodedata.normalize("NFC", text)
+
+
+def in_order(classes: Collection[str]) -> list[str]:
+    """Sorts by name, or by value if all names are numbers."""
+    if all(name.isascii() and name.isdigit() for name in classes):
+        return sorted(classes, key=lambda name: (len(name.lstrip("0")), name.lstrip("0"), name))
+    return sorted(classes)
+
+
+class _Layout:
+    """Tells classes from splits. A class may be called `train`, so names alone do not decide."""
+
+    def __init__(self, search: Search, report: DataReport, known: Collection[str]) -> None:
+        self._search, self._report, self._known = search, report, known
+
+    def class_folders(self, paths: Sequence[Path]) -> list[_ClassFolder]:
+        folders = self._folders_among(paths)
+        if self._are_splits(folders):
+            return self._in_splits(folders)
+        found = []
+        for folder in folders:
+            has_images, has_folders = _content(folder)
+            is_class = not has_folders or (has_images and len(folders) > 1)
+            if is_class or (has_images and _ClassFolder(folder, "").label in self._known):
+                found.append(_ClassFolder(folder, "train"))
+            else:
+                found += self._in_root(folder)
+        return found
+
+    def _in_root(self, root: Path) -> list[_ClassFolder]:
+        folders = self._subfolders(root)
+        for _ in range(WRAPPERS_MAX):
+            if len(folders) == 1 and self._holds_only_folders(folders[0]):
+                folders = self._subfolders(folders[0])
+        if self._are_splits(folders):
+            return self._in_splits(folders)
+        return [_ClassFolder(folder, "train") for folder in folders]
+
+    def _are_splits(self, folders: Sequence[Path]) -> bool:
+        splits = [folder for folder in folders if folder.name.lower() in _SPLITS]
+        training = [folder for folder in splits if folder.name.lower() in TRAINING_SPLITS]
+        if not training or len(splits) < 2:
+            return False
+        if _content(training[0])[1]:
+            return True
+        if len(splits) == len(folders) and training[0].name not in self._known:
+            raise UserError(f"{shown(training[0])} has no class folders; expected {LAYOUT}")
+        return False
+
+    def _in_splits(self, folders: Sequence[Path]) -> list[_ClassFolder]:
+        found = []
+        for folder in folders:
+            if (split := folder.name.lower()) in _SPLITS:
+                found += [_ClassFolder(each, split) for each in self._subfolders(folder)]
+            else:
+                self._report.skip("a folder beside those of the splits", shown(folder))
+        return found
+
+    def _holds_only_folders(self, folder: Path) -> bool:
+        return class_name(folder.name) not in self._known and _content(folder) == (False, True)
+
+    def _subfolders(self, folder: Path) -> list[Path]:
+        visible = []
+        for name in self._search.names(folder, ()):
+            if exclusions.is_hidden(name):
+                self._report.skip(exclusions.HIDDEN, shown(folder / name))
+            else:
+                visible.append(folder / name)
+        return self._folders_among(visible)
+
+    def _folders_among(self, paths: Sequence[Path]) -> list[Path]:
+        for path in paths:
+            if not os.path.isdir(path):
+                self._report.skip("a file that is in no class folder", shown(path))
+        return [path for path in paths if os.path.isdir(path)]
+
+
+def _content(folder: Path) -> tuple[bool, bool]:
+    """Whether there are visible images directly in the folder, and whether there are folders."""
+    has_images = has_folders = False
+    try:
+        with os.scandir(folder) as entries:
+            for entry in entries:
+                if not exclusions.is_hidden(entry.name):
+                    has_folders |= os.path.isdir(entry)
+                    has_images |= is_named_like_image(entry.name)
+    except OSError:
+        pass  # The search reports it.
+    return has_images, has_folders
+
+
+def _matches(pattern: str, root: Path) -> list[Path]:
+    names = glob.glob(os.path.expanduser(pattern), root_dir=root)
+    return [root / name for name in sorted(names) if not exclusions.is_hidden(Path(name).name)]

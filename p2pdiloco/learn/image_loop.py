@@ -1,0 +1,126 @@
+"""Inner steps and scores of an image classifier. Each image counts as one token."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import cross_entropy
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from p2pdiloco.data.records import ImageExample
+from p2pdiloco.learn.inner_loop import MicroBatchLoop
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.image_processing import ImageProcessing
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.spec import Augmentation, InnerSpec
+
+SCORE_PIXELS = 1 << 18
+"""Pixels that are scored at once: five images of 224 pixels, or 64 of 64."""
+
+SHIFT_SHARE = 1 / 8
+"""Of an image's side, as in the usual recipe for CIFAR."""
+
+
+class ImageBatches(Protocol):
+    """Where images come from; `data.image_shards.ImageStream` is one."""
+
+    cursor: int
+
+    def next_batch(self, n: int) -> Sequence[ImageExample]: ...
+
+
+class ImageLoop(MicroBatchLoop[ImageExample]):
+    """The augmentation follows from the stream's cursor, so a restarted node repeats none."""
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        stream: ImageBatches,
+        processing: ImageProcessing,
+        spec: InnerSpec,
+        fragments: Sequence[Fragment],
+        device: torch.device | str = "cpu",
+        *,
+        fit: Fit | None = None,
+        augment: Augmentation = "none",
+    ) -> None:
+        super().__init__(model, spec, fragments, device, fit or Fit("float32", spec.batch_size))
+        self._stream, self._processing, self._augment = stream, processing, augment
+
+    @property
+    def cursor(self) -> int:
+        """The position in the stream."""
+        return self._stream.cursor
+
+    @cursor.setter
+    def cursor(self, value: int) -> None:
+        self._stream.cursor = value
+
+    def _next_examples(self, batch_size: int) -> Sequence[ImageExample]:
+        examples = self._stream.next_batch(batch_size)
+        if self._augment == "none":
+            return examples
+        rng = np.random.default_rng(self.cursor)
+        return [augmented(example, self._augment, rng) for example in examples]
+
+    def _loss(self, examples: Sequence[ImageExample]) -> Tensor:
+        # One image has no batch statistics, so the running ones stand in for them.
+        layers = self.model.modules() if len(examples) == 1 else ()
+        with _evaluating([layer for layer in layers if isinstance(layer, _BatchNorm)]):
+            return cross_entropy(*_logits_and_labels(self.model, self._processing, examples))
+
+    def _num_targets(self, examples: Sequence[ImageExample]) -> int:
+        return len(examples)
+
+
+def augmented(example: ImageExample, how: Augmentation, rng: np.random.Generator) -> ImageExample:
+    """Shifts the image, repeating its edge, and perhaps mirrors it."""
+    rows, columns = (_shifted(side, rng) for side in example.pixels.shape[:2])
+    if how == "shift-and-flip" and rng.random() < 0.5:
+        columns = columns[::-1]
+    return ImageExample(example.pixels.take(rows, 0).take(columns, 1), example.label)
+
+
+@torch.no_grad()
+def loss_and_accuracy(
+    model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
+) -> tuple[float, float]:
+    """Nats per image and the share that is classified right, in evaluation mode."""
+    size = max(1, SCORE_PIXELS // (processing.size[0] * processing.size[1]))
+    nats, num_right = 0.0, 0
+    with _evaluating([model]):
+        for first in range(0, len(examples), size):
+            logits, labels = _logits_and_labels(model, processing, examples[first : first + size])
+            nats += cross_entropy(logits, labels, reduction="sum").item()
+            num_right += int((logits.argmax(1) == labels).sum())
+    return nats / len(examples), num_right / len(examples)
+
+
+def _logits_and_labels(
+    model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
+) -> tuple[Tensor, Tensor]:
+    """float32 [images, classes] and int64 [images]."""
+    first = next(model.parameters())
+    pixels = processing.normalize([example.pixels for example in examples], first.device)
+    labels = torch.tensor([example.label for example in examples], device=first.device)
+    return model(pixel_values=pixels.to(first.dtype)).logits.float(), labels
+
+
+def _shifted(side: int, rng: np.random.Generator) -> np.ndarray:
+    reach = round(side * SHIFT_SHARE)
+    return np.clip(np.arange(side) + rng.integers(-reach, reach + 1), 0, side - 1)
+
+
+@contextmanager
+def _evaluating(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
+    modes = [module.training for module in modules]
+    for module in modules:
+        module.eval()
+    try:
+        yield
+    finally:
+        for module, mode in zip(modules, modes, strict=True):
+            module.train(mode)

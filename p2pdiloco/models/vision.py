@@ -1,0 +1,231 @@
+"""Image classifiers: presets, any transformers configuration, any checkpoint.
+
+The *head* is the top-level modules behind the backbone, usually `classifier`. The run carries
+the configuration, with the classes, and the image processor in `model/`.
+"""
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+from huggingface_hub.errors import StrictDataclassError
+from transformers import (
+    AutoConfig,
+    AutoModelForImageClassification,
+    PretrainedConfig,
+    PreTrainedModel,
+)
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models.adapters import a_matrices, add_adapter
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_weights, read_config
+from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.presets import has_adapter, parameter_shapes
+from p2pdiloco.models.run_model import RunModel, load_fixed, require_layout, save_fixed
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import AdapterSpec, ModelSpec, RunSpec
+
+if TYPE_CHECKING:
+    from peft import PeftModel
+
+USUAL_SIDE_MAX = 64
+"""A new model's images are no larger unless the spec says so: a CPU would take seconds per step."""
+
+CONVOLUTION_SIDE_MIN = 32
+"""A ResNet halves its input up to five times."""
+
+NEW_HEAD_STD = 1e-3
+"""A new head starts near chance, so that its first gradients do not disturb what is pretrained."""
+
+_PRESETS: Mapping[str, Mapping[str, Any]] = {
+    "tiny-vit": {
+        "model_type": "vit",
+        "hidden_size": 96,
+        "num_hidden_layers": 4,
+        "num_attention_heads": 4,
+        "intermediate_size": 192,
+    },
+    "tiny-resnet": {
+        "model_type": "resnet",
+        "embedding_size": 32,
+        "hidden_sizes": [32, 64, 128],
+        "depths": [1, 1, 1],
+        "layer_type": "basic",
+    },
+}
+
+
+def stated_side(spec: ModelSpec) -> int | None:
+    """The `image_size` of a new model's config, if it has one."""
+    side = (spec.config or {}).get("image_size")
+    if side is not None and not isinstance(side, int):
+        raise UserError(f"model.config.image_size: expected one whole number, got {side!r:.40}")
+    return side
+
+
+def side_for(spec: ModelSpec, usual_side: int) -> int:
+    """The side in pixels at which a new model sees images that mostly have `usual_side`."""
+    table, side = _table(spec), min(USUAL_SIDE_MAX, usual_side)
+    if table["model_type"] != "vit":
+        side = max(CONVOLUTION_SIDE_MIN, side)
+    patch = table.get("patch_size")
+    step = patch if isinstance(patch, int) and patch > 0 else _patches_per_side(side)
+    return step * -(-side // step)
+
+
+def new_config(spec: ModelSpec, side: int) -> PretrainedConfig:
+    """The configuration of a preset or a `config` table, for square images and without classes."""
+    table = _table(spec)
+    model_type = table.pop("model_type")
+    if model_type == "vit":
+        table.setdefault("patch_size", min(16, side // _patches_per_side(side)))
+    try:
+        config = AutoConfig.for_model(model_type, **table)
+    except (KeyError, ValueError, TypeError, StrictDataclassError) as error:
+        raise UserError(
+            f"model.config does not describe a {model_type!r} model of transformers: "
+            f"{one_line(error)}"
+        ) from error
+    if hasattr(config, "image_size"):
+        config.image_size = side
+    if model_type == "vit" and isinstance(patch := config.patch_size, int) and side % (patch or 1):
+        raise UserError(
+            f"images of {side} pixels cannot be cut into patches of {patch}; set data.image_size "
+            f"to a multiple of {patch}"
+        )
+    return _usable(config, "model.config")
+
+
+def checkpoint_config(source: str) -> PretrainedConfig:
+    """The configuration of a pretrained classifier or backbone."""
+    return _usable(read_config(source), f"model.checkpoint {source!r}")
+
+
+def classes_of(config: PretrainedConfig) -> list[str]:
+    """The names of the model's outputs."""
+    return [str(name) for _, name in sorted(config.id2label.items())]
+
+
+def with_classes(config: PretrainedConfig, classes: Sequence[str]) -> PretrainedConfig:
+    """A copy of the configuration that has these outputs, of which one is right."""
+    config = copy.deepcopy(config)
+    config.id2label = dict(enumerate(classes))
+    config.label2id = {name: index for index, name in enumerate(classes)}
+    config.problem_type = "single_label_classification"
+    return config
+
+
+def new_classifier(config: PretrainedConfig, seed: int) -> PreTrainedModel:
+    """The model with new float32 weights on the CPU, in training mode."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        kind = AutoModelForImageClassification
+        return kind.from_config(config, dtype=torch.float32, **BUILT_IN_CODE).train()
+
+
+def pretrained_classifier(
+    source: str,
+    config: PretrainedConfig,
+    seed: int,
+    precision: Precision = "float32",
+    device: str = "cpu",
+    warn: Callable[[str], None] = lambda _: None,
+) -> PreTrainedModel:
+    """The checkpoint with the classes of `config`. Its head is new unless it has just those."""
+    with torch.device("meta"):
+        head = _head_of(new_classifier(copy.deepcopy(config), seed))
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        kind = AutoModelForImageClassification
+        model = load_weights(kind, source, config, precision, device, warn, head)
+        if classes_of(read_config(source)) != classes_of(config):
+            _reset_outputs(model, head)
+    return model
+
+
+def adapt(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftModel":
+    """Adds LoRA below the head, which is trained whole and in float32."""
+    head = _head_of(model)
+    for name in head:
+        model.get_submodule(name).float().register_forward_pre_hook(_in_float32)
+    return add_adapter(model, spec, seed, head)
+
+
+def merged_buffers(model: PreTrainedModel) -> dict[str, torch.Tensor]:
+    """The state without a gradient, such as the statistics of batch normalization."""
+    saved = () if has_adapter(model) else model.state_dict().keys()
+    return {n: b for n, b in model.named_buffers() if n in saved and b.is_floating_point()}
+
+
+def save_untrained_classifier(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
+    """At the owner's: writes what `rebuild_classifier` reads."""
+    model.config.save_pretrained(files.model)
+    save_fixed(_fixed_tensors(model, spec), files)
+
+
+def rebuild_classifier(
+    spec: RunSpec, files: RunFiles, precision: Precision = "float32", device: str = "cpu"
+) -> RunModel:
+    """Everything but the values of the merged tensors. `precision` is that of a frozen base."""
+    config, adapter = checkpoint_config(str(files.model)), None
+    if spec.adapter:
+        model = pretrained_classifier(str(files.base), config, spec.seed, precision, device)
+        adapter = adapt(model, spec.adapter, spec.seed)
+    else:
+        model = new_classifier(config, spec.seed).to(device)
+    buffers = {name: tuple(buffer.shape) for name, buffer in merged_buffers(model).items()}
+    require_layout(parameter_shapes(model) | buffers, spec)
+    load_fixed(_fixed_tensors(model, spec), spec, files)
+    return RunModel(model, adapter)
+
+
+def _table(spec: ModelSpec) -> dict[str, Any]:
+    return dict(_PRESETS[spec.preset] if spec.preset else spec.config or {})
+
+
+def _patches_per_side(side: int) -> int:
+    return 4 if side < 32 else 8
+
+
+def _usable(config: PretrainedConfig, what: str) -> PretrainedConfig:
+    if config.model_type == "timm_wrapper":
+        raise UserError(
+            f"{what} is a model of timm, which needs torchvision; choose one of transformers, such "
+            "as microsoft/resnet-50 or google/vit-base-patch16-224"
+        )
+    if type(config) not in AutoModelForImageClassification._model_mapping:
+        raise UserError(
+            f"{what} is a {config.model_type} model, which does not classify images; choose one "
+            "such as ViT or ResNet, or another task"
+        )
+    if (num_channels := getattr(config, "num_channels", 3)) != 3:
+        raise UserError(
+            f"{what} has num_channels {num_channels}, expected 3: `pipeline` turns every image "
+            "into RGB, grey ones too"
+        )
+    return config
+
+
+def _head_of(model: PreTrainedModel) -> list[str]:
+    return [
+        name
+        for name, module in model.named_children()
+        if name.endswith(("classifier", "head", "norm", "fc")) and list(module.parameters())
+    ]
+
+
+def _reset_outputs(model: PreTrainedModel, head: Sequence[str]) -> None:
+    for layer in (each for name in head for each in model.get_submodule(name).modules()):
+        if isinstance(layer, torch.nn.Linear) and layer.out_features == model.config.num_labels:
+            torch.nn.init.normal_(layer.weight, std=NEW_HEAD_STD)
+            if layer.bias is not None:
+                torch.nn.init.zeros_(layer.bias)
+
+
+def _in_float32(_: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+    return tuple(each.float() for each in inputs)
+
+
+def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:
+    return a_matrices(model) if spec.adapter and spec.adapter.freeze_a else {}

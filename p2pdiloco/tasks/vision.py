@@ -1,0 +1,96 @@
+"""The task `vision`: tell the class of an image (docs/vision.md)."""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from functools import cached_property
+from pathlib import Path
+
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.image_shards import ImageShard, ImageStream
+from p2pdiloco.learn.image_loop import ImageLoop, loss_and_accuracy
+from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.image_processing import ImageProcessing
+from p2pdiloco.models.probes import probe_image_logits
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.models.vision import rebuild_classifier
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.run_files import HELD_OUT_SHARD, shards_in, training_shards
+from p2pdiloco.tasks.base import Score, Task
+
+SCORE_BATCHES = 8
+"""Held-out batches that a learner scores between two steps: about the work of three steps."""
+
+
+class VisionTask(Task):
+    """Learns from shards of images: those that the run carries, or the member's own."""
+
+    _stream: ImageStream | None = None
+
+    def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
+        return rebuild_classifier(self.spec, self.files, precision, device).model
+
+    def batches(self, node_key: str) -> ImageStream:
+        """This node's endless stream of images."""
+        num_shards = len(training_shards(self.spec) or shards_in(self.files.data))
+        self._stream = ImageStream(self.files.data, num_shards, self.spec.seed, node_key)
+        return self._stream
+
+    def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> ImageLoop:
+        return ImageLoop(
+            model,
+            self.batches(node_key),
+            self.processing,
+            self.spec.inner,
+            fragments_of(self.spec),
+            device,
+            fit=fit,
+            augment=self.spec.data.augment,
+        )
+
+    @property
+    def shard(self) -> int | None:
+        return self._stream.shard if self._stream else None
+
+    def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
+        count = SCORE_BATCHES * self.spec.inner.batch_size
+        examples = self.held_out if thorough else self.held_out[:count]
+        loss, accuracy = loss_and_accuracy(model, self.processing, examples)
+        return Score(loss, math.nan, accuracy)
+
+    def chance(self) -> float:
+        """The held-out accuracy of always naming the largest class."""
+        return max(Counter(each.label for each in self.held_out).values()) / len(self.held_out)
+
+    def probe(self, model: PreTrainedModel) -> Tensor:
+        return probe_image_logits(model, self.processing.size)
+
+    @cached_property
+    def processing(self) -> ImageProcessing:
+        return ImageProcessing.load(str(self.files.model))
+
+    @cached_property
+    def held_out(self) -> ImageShard:
+        return ImageShard(self.files.data / HELD_OUT_SHARD)
+
+    def export(
+        self,
+        anchors: Sequence[Vector],
+        folder: Path,
+        precision: Precision = "float32",
+        *,
+        adapter_only: bool = False,
+    ) -> None:
+        """Writes the model with these fragments, its classes and its image processor."""
+        built = rebuild_classifier(self.spec, self.files, "bf16" if adapter_only else precision)
+        set_weights(built.model, self.spec, anchors)
+        if adapter_only:
+            built.save_adapter(folder, base=str(self.spec.model.checkpoint))
+            built.model.config.save_pretrained(folder)  # the base's has other classes
+        else:
+            model = built.adapter.merge_and_unload() if built.adapter else built.model
+            (model.bfloat16() if precision == "bf16" else model).save_pretrained(folder)
+        self.processing.save(folder)
