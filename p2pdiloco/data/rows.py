@@ -1,7 +1,7 @@
 """Recognizes the shape of a row from its columns, and makes a document or conversation of it."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from pydantic import JsonValue
 
@@ -54,12 +54,17 @@ class Shapes:
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         return list(filter(set(map(column_name, names)).issuperset, self._shapes))
 
-    def mismatch(self, names: Iterable[str]) -> str:
+    def mismatch(self, names: Collection[str]) -> str:
         """Returns the cause for refusing a row that has these columns."""
         got = shown(", ".join(names)[:200]) or "none"
         if self.named:
             expected = " or ".join(" and ".join(shape) for shape in self.named)
             return f"the spec names the columns {expected}, but those found are: {got}"
+        if {"image", "img"}.intersection(names):
+            return (
+                f"the columns ({got}) hold no text that is recognized; to classify the images, "
+                'set task = "vision" (`new --task vision`), or else name data.text_column'
+            )
         return (
             f"the columns ({got}) are not recognized; name the right ones in data.text_column, "
             "data.messages_column, or data.prompt_column and data.completion_column"

@@ -89,6 +89,7 @@ class VisionTask(Task):
         set_weights(built.model, self.spec, anchors)
         if adapter_only:
             built.save_adapter(folder, base=str(self.spec.model.checkpoint))
+            built.model.config.dtype = "float32"
             built.model.config.save_pretrained(folder)  # the base's has other classes
         else:
             model = built.adapter.merge_and_unload() if built.adapter else built.model

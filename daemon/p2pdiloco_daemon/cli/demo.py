@@ -165,13 +165,14 @@ def report(outcome: JsonObject) -> list[str]:
         f"{tokens['processed']} processed = {tokens['merged']} merged + {tokens['pending']} "
         f"pending + {tokens['rejected']} rejected + {tokens['lost']} lost"
     )
+    unit = "tokens" if outcome["accuracy_after"] is None else "images"
     return [
         "",
         *_learnt(outcome),
         f"merges         {outcome['merges']}{first}",
         f"stall          at most {outcome['stall_share']:.2%} of a learner's time",
         f"anchors        {_anchors(outcome)}",
-        f"tokens         {ledger}{'' if outcome['ledger_adds_up'] else ' (DOES NOT ADD UP)'}",
+        f"{unit:15}{ledger}{'' if outcome['ledger_adds_up'] else ' (DOES NOT ADD UP)'}",
         f"checkpoint     {outcome['checkpoint']}",
         f"try it         p2pdiloco sample {outcome['checkpoint']} {_input(outcome)}",
         "",

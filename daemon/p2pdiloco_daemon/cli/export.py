@@ -11,6 +11,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import last_node
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
+from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.status.figures import UNITS
@@ -24,7 +25,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="write the run's model as a Hugging Face checkpoint",
         description="Writes the newest merged model that a node or first peer holds to DIR: "
         "weights (safetensors), config and tokenizer, as AutoModelForCausalLM.from_pretrained(DIR) "
-        "loads them. The node may be running.",
+        "loads them, or for an image classifier its image processor, as `pipeline` does. The node "
+        "may be running.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="must not exist, or be empty")
     parser.add_argument(
@@ -76,15 +78,28 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"{arguments.directory}: written from {node}, {merges}")
     print(f"fragment versions: {', '.join(map(str, exported.versions))}")
     if scored := exported.scored:
-        print(f"held-out loss: {scored.loss:.4f} nats per token, at {scored.tokens:,} tokens")
+        unit = "token" if scored.accuracy is None else "image"
+        accuracy = "" if scored.accuracy is None else f"; accuracy {scored.accuracy:.1%}"
+        when = f"at {scored.tokens:,} {unit}s"
+        print(f"held-out loss: {scored.loss:.4f} nats per {unit}, {when}{accuracy}")
     else:
         _tell_how_recent(node)
     if exported.is_state_dict:
         weights = str(arguments.directory / "model.safetensors")
         print(f"load it: model.load_state_dict(safetensors.torch.load_file({weights!r}))")
+    elif classifies_images(arguments.directory):
+        _tell_how_to_classify(arguments.directory, arguments.adapter)
     else:
         print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
     return 0
+
+
+def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
+    if is_adapter:
+        print("load it with peft, on the base with this config.json; docs/vision.md shows how")
+        return
+    print(f"try it: p2pdiloco sample {shlex.quote(str(directory))} --image FILE")
+    print(f'or in Python: transformers.pipeline("image-classification", model={str(directory)!r})')
 
 
 def _tell_how_recent(node: Path) -> None:

@@ -23,6 +23,7 @@ _STATE_STYLES = {
     "error": "bold red",
 }
 _TEXT_COLUMNS = ("step", "loss", "held out", "tokens/s", "merges", "up", "down", "stall")
+_VISION_COLUMNS = ("step", "loss", "accuracy", "images/s", "merges", "up", "down", "stall")
 _RL_COLUMNS = ("step", "reward", "drift", "tokens/s", "merges", "up", "down", "stall")
 
 PLAIN_REPORT_EVERY_S = 10.0
@@ -79,8 +80,7 @@ def view(
     table = Table(box=None, pad_edge=False, header_style="bold", padding=(0, 2, 0, 0))
     table.add_column("node")
     table.add_column("state")
-    learns_from_text = all(status["learning"] is None for status in statuses.values())
-    for name in _TEXT_COLUMNS if learns_from_text else _RL_COLUMNS:
+    for name in _columns(statuses):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("page")
     for node in nodes:
@@ -98,6 +98,16 @@ def newest_round(statuses: Mapping[str, JsonObject]) -> str:
         f"fragment {newest['fragment']} version {newest['version']}: {newest['outcome']}, "
         f"{len(newest['contributors'])} contributors, {newest['reason']}"
     )
+
+
+def _columns(statuses: Mapping[str, JsonObject]) -> tuple[str, ...]:
+    if any(status["learning"] is not None for status in statuses.values()):
+        return _RL_COLUMNS
+    return _VISION_COLUMNS if any(map(_classifies, statuses.values())) else _TEXT_COLUMNS
+
+
+def _classifies(status: JsonObject) -> bool:
+    return status["learner"]["held_out_accuracy"] is not None
 
 
 def _row(node: NodeProcess, status: JsonObject | None) -> list[RenderableType]:
@@ -123,6 +133,8 @@ def _row(node: NodeProcess, status: JsonObject | None) -> list[RenderableType]:
 
 def _scores(status: JsonObject) -> tuple[str, str]:
     learner, learning = status["learner"], status["learning"]
+    if _classifies(status):
+        return _number(learner["loss"], 3), f"{learner['held_out_accuracy']:.1%}"
     if learning is None:
         return _number(learner["loss"], 3), _number(learner["held_out_loss_per_token"], 3)
     return _number(learning["reward"], 3), _number(learning["drift"], 4)
@@ -131,6 +143,8 @@ def _scores(status: JsonObject) -> tuple[str, str]:
 def _progress(status: JsonObject | None) -> str:
     if status and status["learning"] is not None:
         return f"reward {_number(status['learning']['reward'], 3)}"
+    if status and _classifies(status):
+        return f"accuracy {_scores(status)[1]}"
     return f"loss {_number(status['learner']['loss'] if status else None, 3)}"
 
 

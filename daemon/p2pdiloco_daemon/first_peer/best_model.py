@@ -32,6 +32,8 @@ class ScoredModel(BaseModel, frozen=True):
     tokens: int
     loss: float
     """In nats per token."""
+    accuracy: float | None = None
+    """Of a classifier."""
 
 
 def best_path(directory: Path) -> Path:

@@ -17,6 +17,7 @@ from p2pdiloco_daemon.first_peer.best_model import (
 )
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.first_peer.scoring import Measured
 from p2pdiloco_daemon.shell import Expected, reason_of
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation
@@ -29,25 +30,25 @@ PAUSE_MIN_S = 60.0
 """The first score waits this long as well, so that a run's start has the machine to itself."""
 LOOK_S = 1.0
 
-Score = Callable[[Sequence[Vector], bool], Awaitable[float]]
+Score = Callable[[Sequence[Vector], bool], Awaitable[Measured]]
 """Takes the anchors, and whether they are the final ones, for which the owner is waiting."""
+
+_Curve = tuple[tuple[int, float], ...]
 
 logger = logging.getLogger(__name__)
 
 
 class _Scores(BaseModel, frozen=True):
     newest: ScoredModel | None = None
-    curve: tuple[tuple[int, float], ...] = ()
+    curve: _Curve = ()
+    accuracy_curve: _Curve = ()
 
     def followed_by(self, scored: ScoredModel) -> "_Scores":
-        """Drops points that a rollback has undone. A full curve is thinned where it is densest."""
-        curve = [point for point in self.curve if point[0] < scored.tokens]
-        curve.append((scored.tokens, scored.loss))
-        if len(curve) > CURVE_POINTS_MAX:
-            del curve[
-                min(range(1, len(curve) - 1), key=lambda i: curve[i + 1][0] - curve[i - 1][0])
-            ]
-        return _Scores(newest=scored, curve=tuple(curve))
+        return _Scores(
+            newest=scored,
+            curve=_extended(self.curve, scored.tokens, scored.loss),
+            accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
+        )
 
 
 class Evaluator:
@@ -74,6 +75,8 @@ class Evaluator:
         newest, best = self._scores.newest, self.best
         return Evaluation(
             loss=newest.loss if newest else None,
+            accuracy=newest.accuracy if newest else None,
+            accuracy_curve=self._scores.accuracy_curve,
             best_loss=best.loss if best else None,
             best_tokens=best.tokens if best else None,
             curve=self._scores.curve,
@@ -113,9 +116,12 @@ class Evaluator:
         versions, digests = tuple(state.version for state in states), _digests(states)
         tokens = self._node.strategy.tokens_merged
         try:
-            if (loss := await self._score(anchors, score)) is None:
+            if (measured := await self._score(anchors, score)) is None:
                 return
-            scored = ScoredModel(versions=versions, digests=digests, tokens=tokens, loss=loss)
+            loss, accuracy = measured
+            scored = ScoredModel(
+                versions=versions, digests=digests, tokens=tokens, loss=loss, accuracy=accuracy
+            )
             if self._is_void(scored):
                 return
             if self.best is None or loss < self.best.loss:
@@ -127,10 +133,11 @@ class Evaluator:
             return
         self._scores, self.problem = self._scores.followed_by(scored), None
         disk.save("scores", write_model, self._path, self._scores)
-        disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss})
+        accuracies = {} if accuracy is None else {"accuracy/held_out": accuracy}
+        disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss, **accuracies})
         logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
 
-    async def _score(self, anchors: Sequence[Vector], score: Score) -> float | None:
+    async def _score(self, anchors: Sequence[Vector], score: Score) -> Measured | None:
         """Returns None if the run finishes first, so that the final model need not wait."""
         is_final = self._is_finished
         scoring = asyncio.ensure_future(score(anchors, is_final))
@@ -160,6 +167,16 @@ class Evaluator:
                 if record is None or record.state_digest != scored.digests[register.index]:
                     return True
         return False
+
+
+def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:
+    """Drops points that a rollback has undone. A full curve is thinned where it is densest."""
+    if value is None:
+        return points
+    curve = [*(point for point in points if point[0] < tokens), (tokens, value)]
+    if len(curve) > CURVE_POINTS_MAX:
+        del curve[min(range(1, len(curve) - 1), key=lambda i: curve[i + 1][0] - curve[i - 1][0])]
+    return tuple(curve)
 
 
 def _digests(states: Sequence[FragmentState]) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.preflight.report import sharing_of
+from p2pdiloco_daemon.run_report import unit_of
 from p2pdiloco_daemon.status.whole_run import Evaluation
 
 INVITE_DAYS = 30
@@ -54,13 +55,16 @@ def not_following(reason: str) -> list[str]:
 
 
 def farewell(options: FirstPeerOptions, tokens: int, how: str, scores: Evaluation) -> str:
-    loss = f" (held-out loss {scores.loss:.4f})" if scores.loss and not scores.problem else ""
+    unit = unit_of(options.signed.spec)
+    accuracy = "" if scores.accuracy is None else f", accuracy {scores.accuracy:.1%}"
+    is_scored = scores.loss and not scores.problem
+    loss = f" (held-out loss {scores.loss:.4f}{accuracy})" if is_scored else ""
     lines = [
-        f"the run is finished after {tokens:,} tokens; {how}",
+        f"the run is finished after {tokens:,} {unit}s; {how}",
         f"the final model{loss}: {options.export_command}",
     ]
     if scores.best_loss is not None and scores.best_loss != scores.loss:
-        best = f"{scores.best_loss:.4f}, at {scores.best_tokens:,} tokens"
+        best = f"{scores.best_loss:.4f}, at {scores.best_tokens:,} {unit}s"
         lines.append(f"the best model ({best}): {options.export_command} --best")
     return "\n".join([*lines, "this peer serves late members until you press Ctrl-C"])
 

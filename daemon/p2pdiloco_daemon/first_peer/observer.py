@@ -29,7 +29,7 @@ from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.messages import farewell
-from p2pdiloco_daemon.first_peer.scoring import held_out_loss, why_unscored
+from p2pdiloco_daemon.first_peer.scoring import held_out_score, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.node import NodeShell
@@ -98,7 +98,7 @@ class Observer:
             "the end": self._tell_of_end(),
         }
         if not self.why_unscored:
-            score = partial(held_out_loss, options.signed.spec, options.directory)
+            score = partial(held_out_score, options.signed.spec, options.directory)
             background["evaluation"] = self._evaluator.run(score)
         return background
 

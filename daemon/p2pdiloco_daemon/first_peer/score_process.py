@@ -1,15 +1,16 @@
 """The child that scores one model. Its arguments are the first peer's directory and its priority,
-"low" or "normal". Its input is a file of all anchors, and its last line of output the loss in nats
-per token as JSON."""
+"low" or "normal". Its input is a file of all anchors, and its last line of output a JSON list of
+the loss in nats per token and the accuracy, if any."""
 
 import json
+import math
 import sys
 from pathlib import Path
 
 from p2pdiloco_daemon.children.background import work_in_background
 
 
-def score(directory: Path) -> float | None:
+def score(directory: Path) -> tuple[float, float | None] | None:
     """Returns None if the run's task has no score."""
     # imported late: this takes seconds, which should be spent at low priority too
     import numpy as np
@@ -30,7 +31,9 @@ def score(directory: Path) -> float | None:
     sizes = [fragment.size for fragment in fragments_of(signed.spec)]
     set_weights(model, task.spec, split_anchors(values, sizes))
     found = task.score(model)
-    return found.nats_per_token if found else None
+    if found is None:
+        return None
+    return found.nats_per_token, None if math.isnan(found.accuracy) else found.accuracy
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO
+from typing import IO, NamedTuple
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
@@ -17,6 +17,12 @@ from p2pdiloco_daemon.storage.scratch import pieces
 
 SCORE_TIMEOUT_S = 3600.0
 """Enough for billions of parameters on one busy core."""
+
+
+class Measured(NamedTuple):
+    loss: float
+    """In nats per token."""
+    accuracy: float | None = None
 
 
 def why_unscored(spec: RunSpec) -> str | None:
@@ -30,11 +36,11 @@ def why_unscored(spec: RunSpec) -> str | None:
     return None
 
 
-async def held_out_loss(
+async def held_out_score(
     spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_final: bool
-) -> float:
-    """Returns nats per token. Raises UserError or OSError with the reason for a failure. Only the
-    final model is scored at normal priority."""
+) -> Measured:
+    """Raises UserError or OSError with the reason for a failure. Only the final model is scored at
+    normal priority."""
     await asyncio.to_thread(require_room_to_score, spec)
     weights = await asyncio.to_thread(_unnamed_file, directory, anchors)
     try:
@@ -48,12 +54,12 @@ async def held_out_loss(
         raise UserError(str(error).splitlines()[-1]) from error
     finally:
         await asyncio.to_thread(weights.close)
-    loss: float | None = json.loads(output.splitlines()[-1])
-    if loss is None:
+    if (numbers := json.loads(output.splitlines()[-1])) is None:
         raise UserError("the run's task has no held-out score")
-    if not math.isfinite(loss):
-        raise UserError(f"its loss is {loss}")
-    return loss
+    measured = Measured(*numbers)
+    if not math.isfinite(measured.loss):
+        raise UserError(f"its loss is {measured.loss}")
+    return measured
 
 
 def _unnamed_file(directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:

@@ -128,8 +128,9 @@ def test_a_table_that_a_run_need_not_have_is_there_as_comments() -> None:
 
 
 def test_every_key_of_the_spec_is_in_the_draft() -> None:
-    lines = [line.removeprefix("# ") for line in draft_text(RunSpec(name="a")).splitlines()]
-    keys = {line.split(" =")[0] for line in lines}
+    vision = parse_spec('name = "a"\ntask = "vision"\ndata.paths = ["photos"]', "run.toml")
+    text = draft_text(RunSpec(name="a")) + draft_text(vision)
+    keys = {line.removeprefix("# ").split(" =")[0] for line in text.splitlines()} | {"module"}
     for section in (ModelSpec, DataSpec, InnerSpec, OuterSpec, SyncSpec, RlSpec):
         assert set(section.model_fields) <= keys
 

@@ -21,6 +21,7 @@ from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
+from p2pdiloco_daemon.first_peer.scoring import Measured
 from p2pdiloco_daemon.storage.replica import NO_MOMENTUM, Vector, make_state
 
 SCORE_S = 10.0
@@ -71,7 +72,7 @@ class Run:
         run_virtual(main())
         return evaluator
 
-    async def _score(self, anchors: Sequence[Vector], is_final: bool) -> float:
+    async def _score(self, anchors: Sequence[Vector], is_final: bool) -> Measured:
         self.num_scores += 1
         if self.finishes_meanwhile and not is_final:
             self.merge(2)
@@ -79,7 +80,7 @@ class Run:
         await asyncio.sleep(SCORE_S)
         if anchors[0][0] < 0:
             raise UserError("no memory")
-        return float(anchors[0][0])
+        return Measured(float(anchors[0][0]))
 
 
 @pytest.fixture
