@@ -45,6 +45,7 @@ _PRESETS: Mapping[str, Mapping[str, Any]] = {
         "num_hidden_layers": 4,
         "num_attention_heads": 4,
         "intermediate_size": 192,
+        "initializer_range": 0.1,  # 1 / sqrt(width); from the usual 0.02 it starts far more slowly
     },
     "tiny-resnet": {
         "model_type": "resnet",
@@ -185,7 +186,7 @@ def _table(spec: ModelSpec) -> dict[str, Any]:
 
 
 def _patches_per_side(side: int) -> int:
-    return 4 if side < 32 else 8
+    return 2 if side < 16 else 4 if side < 32 else 8
 
 
 def _usable(config: PretrainedConfig, what: str) -> PretrainedConfig:
