@@ -1,6 +1,7 @@
 """Trains one model together over ordinary links: the part that decides and computes.
 
-The names exported here are the public API (docs/api.md). Each is imported on first use.
+The names exported here are the public API (docs/api.md). Each is imported on first use. Those
+that attach a script do I/O, so they live in the daemon's package.
 """
 
 from importlib import import_module
@@ -28,25 +29,32 @@ if TYPE_CHECKING:
     from p2pdiloco.spec import RunSpec as RunSpec
     from p2pdiloco.spec_file import parse_spec as parse_spec
     from p2pdiloco.spec_file import read_spec_file as read_spec_file
+    from p2pdiloco_daemon.attach.callback import SwarmCallback as SwarmCallback
+    from p2pdiloco_daemon.attach.owner import new_run as new_run
+    from p2pdiloco_daemon.attach.swarm import Swarm as Swarm
+    from p2pdiloco_daemon.attach.swarm import attach as attach
 else:
     _EXPORTS = {
-        "compress.codec": ["decode", "encode"],
-        "errors": ["P2PDilocoError", "PayloadError", "UserError"],
-        "learn.inner_loop": ["InnerLoop"],
-        "learn.text": ["TextStream", "open_text"],
-        "models.presets": ["build_model", "embedding_names", "parameter_shapes"],
-        "optim.fragments": ["Fragment", "plan_fragments"],
-        "optim.merge": ["merge", "token_weight"],
-        "optim.outer": ["nesterov_step"],
-        "spec": ["RunSpec"],
-        "spec_file": ["parse_spec", "read_spec_file"],
+        ".compress.codec": ["decode", "encode"],
+        ".errors": ["P2PDilocoError", "PayloadError", "UserError"],
+        ".learn.inner_loop": ["InnerLoop"],
+        ".learn.text": ["TextStream", "open_text"],
+        ".models.presets": ["build_model", "embedding_names", "parameter_shapes"],
+        ".optim.fragments": ["Fragment", "plan_fragments"],
+        ".optim.merge": ["merge", "token_weight"],
+        ".optim.outer": ["nesterov_step"],
+        ".spec": ["RunSpec"],
+        ".spec_file": ["parse_spec", "read_spec_file"],
+        "p2pdiloco_daemon.attach.callback": ["SwarmCallback"],
+        "p2pdiloco_daemon.attach.owner": ["new_run"],
+        "p2pdiloco_daemon.attach.swarm": ["Swarm", "attach"],
     }
     __all__ = [name for names in _EXPORTS.values() for name in names]
 
     def __getattr__(name):
         for module, names in _EXPORTS.items():
             if name in names:
-                return getattr(import_module(f"{__name__}.{module}"), name)
+                return getattr(import_module(module, __name__), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__():

@@ -41,8 +41,8 @@ class StatusBoard:
     def doing(self) -> str:
         """The page's sentence, with what is being fetched or is in the way."""
         status = self.read()
-        problem = status.files.problem if status.files else None
-        return " ".join(filter(None, [status.sentence, problem]))
+        bars = (f"{bar.words}." for bar in status.progress)
+        return " ".join(filter(None, [status.sentence, self.provision.files.problem, *bars]))
 
     def _starting(self) -> view.Status:
         return view.Status(

@@ -6,6 +6,7 @@ base, it has only the digest.
 """
 
 import hashlib
+import math
 from pathlib import Path
 
 import torch
@@ -45,6 +46,9 @@ class ModuleLayout(BaseModel, frozen=True):
 
     def names(self, *roles: Role) -> list[str]:
         return [name for name, tensor in self.tensors.items() if tensor.role in roles]
+
+    def num_values(self, role: Role) -> int:
+        return sum(math.prod(self.tensors[name].shape) for name in self.names(role))
 
 
 def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:

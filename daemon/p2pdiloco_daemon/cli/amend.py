@@ -84,6 +84,8 @@ def _rate(most: float) -> Callable[[str], float]:
 
 
 def _rates(arguments: argparse.Namespace, spec: RunSpec) -> dict[str, float]:
+    if spec.model.module and (arguments.inner_lr or arguments.muon_lr):
+        raise UserError(f"in the run {spec.name} each member's script sets its own learning rate")
     if arguments.muon_lr and spec.inner.optimizer != "muon":
         raise UserError(f"the run {spec.name} does not use Muon; its rate is --inner-lr")
     given = {

@@ -31,7 +31,9 @@ LOOK_S = 0.2
 
 
 def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
-    """UserError unless the run suits the kind of learner that this node has."""
+    """UserError unless the run suits the kind of learner and worker that this node has."""
+    if options.rollouts and spec.task_name in ("script", "vision"):
+        raise UserError(f"--rollouts needs a language model, which the run {spec.name} lacks")
     if not options.attaches:
         if spec.model.module:
             raise UserError(
@@ -39,9 +41,8 @@ def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
                 "that from the owner, and give the invite to its call of p2pdiloco.attach"
             )
         return
-    if options.data or (options.rollouts and spec.model.module):
-        flag = "--data" if options.data else "--rollouts"
-        raise UserError(f"{flag} needs a learner of the node's own; leave it out")
+    if options.data:
+        raise UserError("a script reads its own data; leave out --data")
     if reason := why_not_attachable(spec):
         raise UserError(f"no script can attach to the run {spec.name}: {reason}")
 
@@ -89,9 +90,7 @@ class AttachedLearner(Learner):
 
     async def keep_alive(self) -> None:
         self._on_event(Detached("no script has attached yet"))
-        self._listener.opening = Opening(
-            self._memory_fd, lambda: bool(self._anchors()), self._serve
-        )
+        self._listener.opening = Opening(self._memory_fd, self._has_model, self._serve)
         await self._stopping.wait()
 
     async def stop(self) -> None:
@@ -99,6 +98,9 @@ class AttachedLearner(Learner):
         self._stopping.set()
         if self._script:
             self._script.writer.transport.abort()
+
+    def _has_model(self) -> bool:
+        return self._anchors() is not None
 
     def _ready_child(self) -> Connection[Command] | None:
         return self._script if self._script and self._script.is_ready else None
@@ -149,4 +151,4 @@ class AttachedLearner(Learner):
 
     def _is_up_to_date(self, script: Connection[Command]) -> bool:
         is_busy = script.installing or self._to_install or self._to_discard
-        return script.is_ready and not is_busy and bool(self._anchors())
+        return script.is_ready and not is_busy and self._has_model()

@@ -40,14 +40,14 @@ class ModuleReport(BaseModel):
     disk_bytes: int
 
     def lines(self) -> list[str]:
+        sent, compared = self.num_carried_tensors, self.num_compared_tensors
+        memory, disk = decimal(self.memory_bytes), decimal(self.disk_bytes)
         return [
             f"run {self.name}: each member's script builds and trains a {self.class_name}",
-            f"merged: {self.num_trained_parameters:,} parameters by the codec {self.codec}, and "
-            f"{self.num_buffer_values:,} values of buffers by their mean",
-            f"fixed tensors: {self.num_carried_tensors} are sent to the members, and "
-            f"{self.num_compared_tensors} compared by digest",
-            f"beside its script, a node needs about {decimal(self.memory_bytes)} of memory and "
-            f"{decimal(self.disk_bytes)} of disk",
+            f"parameters: {self.num_trained_parameters:,}, sent with the codec {self.codec}",
+            f"buffers: {self.num_buffer_values:,} values, merged by their mean",
+            f"fixed tensors: {sent} sent to the members, {compared} compared by digest",
+            f"beside its script, a node needs about {memory} of memory and {disk} of disk",
         ]
 
 
@@ -129,8 +129,8 @@ def _report(spec: RunSpec, layout: ModuleLayout, values: dict[str, Tensor]) -> M
     return ModuleReport(
         name=spec.name,
         class_name=layout.class_name,
-        num_trained_parameters=sum(values[name].numel() for name in layout.names("trained")),
-        num_buffer_values=sum(values[name].numel() for name in layout.names("buffer")),
+        num_trained_parameters=layout.num_values("trained"),
+        num_buffer_values=layout.num_values("buffer"),
         num_carried_tensors=sum(name in values for name in fixed),
         num_compared_tensors=sum(name not in values for name in fixed),
         codec=spec.sync.wire,

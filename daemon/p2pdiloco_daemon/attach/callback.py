@@ -1,0 +1,52 @@
+"""`attach` for `transformers.Trainer` and the trainers that build on it, such as TRL's."""
+
+from typing import Any
+
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.attach.swarm import Swarm, attach
+
+
+class SwarmCallback(TrainerCallback):  # type: ignore[misc]
+    """Attaches while `train()` runs, and stops it when the run is finished.
+
+    It takes the arguments of `attach` other than the model and the optimizer.
+    """
+
+    def __init__(self, invite: str | None = None, **options: Any) -> None:
+        self.swarm: Swarm | None = None
+        """What `attach` has returned, from the start of training on."""
+        self._invite = invite
+        self._options = options
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        if args.deepspeed:
+            raise UserError("DeepSpeed keeps weights of its own; train with DDP or FSDP2 instead")
+        if self.swarm:  # train() has failed, or is retried with a smaller batch
+            self.swarm.close(linger=False)
+        self.swarm = attach(parts["model"], parts["optimizer"], self._invite, **self._options)
+
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        """It leaves after the last step, so that the last checkpoint has the last merges."""
+        assert self.swarm
+        control.should_training_stop |= self.swarm.finished
+        if control.should_training_stop:
+            self.swarm.close()
+
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        if self.swarm:
+            self.swarm.report(loss=parts["logs"].get("loss"))
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        """The model may be an earlier, better checkpoint by now, which must stay as it is."""
+        if self.swarm:
+            self.swarm.close(linger=False)

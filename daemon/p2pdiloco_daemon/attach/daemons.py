@@ -1,0 +1,101 @@
+"""The daemons that a script starts. Each leaves by itself when the script ends in any way."""
+
+import logging
+import subprocess
+import sys
+import threading
+from collections import deque
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco_bootstrap.invite import PREFIX
+from p2pdiloco_daemon.storage.files import lock_directory
+
+LEAVE_S = 10.0
+"""A daemon promises to be out within this time."""
+
+LINES_KEPT = 12
+LINE_BYTES_MAX = 1 << 14
+
+_ERROR_PREFIXES = ("p2pdiloco: ", "p2pdiloco join: ", "p2pdiloco bootstrap: ")
+
+logger = logging.getLogger("p2pdiloco.daemon")
+
+
+class OwnDaemon:
+    """Runs `p2pdiloco ARGUMENTS`. Its output goes to the logger `p2pdiloco.daemon`, at DEBUG.
+
+    It watches its stdin, which only this process holds open, and its own session keeps Ctrl-C away.
+    """
+
+    def __init__(self, arguments: Sequence[str]) -> None:
+        command = [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", *arguments]
+        try:
+            self._process = subprocess.Popen(
+                [*command, "--supervisor-fd", "0"],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                bufsize=0,
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise UserError(f"`p2pdiloco {arguments[0]}` cannot be started: {error}") from error
+        self.invite: str | None = None
+        """The invite that a first peer has printed."""
+        self._lines: deque[str] = deque(maxlen=LINES_KEPT)
+        self._reader = threading.Thread(target=self._read, name="p2pdiloco daemon", daemon=True)
+        self._reader.start()
+
+    def why_ended(self) -> str | None:
+        """None while it runs."""
+        if (code := self._process.poll()) is None:
+            return None
+        self.release()
+        if code <= 0:
+            return f"it was killed by signal {-code}" if code else "it was stopped"
+        self._reader.join(0.1)
+        lines = list(self._lines)
+        for index, line in reversed(list(enumerate(lines))):
+            if line.startswith(_ERROR_PREFIXES):
+                return "\n".join([line.partition(": ")[2], *lines[index + 1 :]])
+        return f"it ended with status {code}: {lines[-1] if lines else 'no message'}"
+
+    def release(self) -> None:
+        """Lets go of it. Once no process holds it any more, it leaves."""
+        assert self._process.stdin
+        self._process.stdin.close()
+
+    def wait(self) -> None:
+        """Waits for a released daemon, and kills one that hangs."""
+        try:
+            self._process.wait(LEAVE_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+
+    def _read(self) -> None:
+        assert self._process.stdout
+        with self._process.stdout as output:
+            rest = b""
+            while data := output.read(LINE_BYTES_MAX):
+                *lines, rest = (rest[-LINE_BYTES_MAX:] + data).split(b"\n")
+                for line in lines:
+                    self._take(line.decode(errors="replace"))
+
+    def _take(self, line: str) -> None:
+        if line.startswith(PREFIX) and " " not in line:
+            self.invite = line  # a secret, which no log should have
+        else:
+            self._lines.append(line)
+            logger.debug("%s", line)
+
+
+def user_of(directory: Path) -> str | None:
+    """Says which daemon runs in the directory, if one does."""
+    try:
+        lock_directory(directory).close()
+    except DirectoryInUseError as error:
+        return str(error)
+    return None

@@ -1,0 +1,75 @@
+"""The processes of a script: one, or all ranks of torch.distributed, of which rank 0 leads."""
+
+from collections.abc import Callable
+from enum import IntEnum
+
+import torch
+from torch import distributed as dist
+
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.models.fragment_tensors import FragmentAccess, FragmentTensors
+from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
+
+
+class _Signal(IntEnum):
+    DONE = 0
+    STILL_WORKING = 1
+    FAILED = 2
+
+
+class Group:
+    """Every rank must make the same calls of `lead` and `shared`."""
+
+    def __init__(self) -> None:
+        has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+        self._ranks = Ranks() if has_ranks else None
+        self._tensors: GroupTensors | None = None
+        self.size = self._ranks.size if self._ranks else 1
+        self.leads = self._ranks is None or self._ranks.rank == 0
+
+    def spread(self, tensors: FragmentTensors) -> FragmentAccess:
+        """Within `lead`, all ranks repeat what rank 0 does to the result."""
+        if self._ranks is None:
+            return tensors
+        self._tensors = GroupTensors(tensors, self._ranks)
+        return self._tensors
+
+    def lead(self, work: Callable[[], bool | None]) -> bool:
+        """Calls `work` on rank 0. Every rank gets its answer, or its P2PDilocoError."""
+        ranks = self._ranks
+        if ranks is None:
+            return bool(work())
+        if not self.leads:
+            return self._follow(ranks)
+        try:
+            answer = bool(work())
+        except P2PDilocoError as error:
+            ranks.send(_Signal.FAILED)
+            ranks.shared_text(str(error))
+            raise
+        ranks.send(_Signal.DONE, answer)
+        return answer
+
+    def keep_waiting(self) -> None:
+        """Within a long `lead`, it keeps the other ranks from running into a timeout."""
+        if self._ranks:
+            self._ranks.send(_Signal.STILL_WORKING)
+
+    def shared(self, data: bytes) -> bytes:
+        """Returns the bytes of rank 0."""
+        if self._ranks is None:
+            return data
+        length = torch.tensor(len(data), device="cpu")
+        self._ranks.broadcast(length)
+        buffer = bytearray(data if self.leads else int(length))
+        if buffer:
+            self._ranks.broadcast(torch.frombuffer(buffer, dtype=torch.uint8))
+        return bytes(buffer)
+
+    def _follow(self, ranks: Ranks) -> bool:
+        while True:
+            signal, answer, _ = self._tensors.follow() if self._tensors else ranks.receive()
+            if signal == _Signal.FAILED:
+                raise UserError(ranks.shared_text(""))
+            if signal == _Signal.DONE:
+                return bool(answer)

@@ -1,0 +1,156 @@
+"""Takes a script from its call of `attach` to the run's weights. Only here does it wait."""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+import safetensors.torch
+from torch import nn
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fragment_tensors import FragmentTensors, is_sharded
+from p2pdiloco.models.module_file import FIXED_FILE, ModuleLayout, describe
+from p2pdiloco.models.module_match import MatchedState, layout_of
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.run_files import RunFiles, listed
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.invite import read_invite
+from p2pdiloco_daemon.attach.group import Group
+from p2pdiloco_daemon.attach.leader import Leader
+from p2pdiloco_daemon.attach.link import Attachment, NodeLink
+from p2pdiloco_daemon.attach.owner import FirstPeer, write_run
+from p2pdiloco_daemon.storage.node_directory import open_directory
+
+LOOK_S = 0.05
+TELL_S = 10.0
+"""The reason for a wait is shown after this long, and then at most this often."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The arguments of `attach`."""
+
+    invite: str | None
+    start: Path | None
+    directory: Path | None
+    join_options: Sequence[str]
+    bootstrap_options: Sequence[str]
+    timeout_s: float
+    say: Callable[[str], None]
+
+
+class Membership:
+    """What `join` sets up. All but `spec`, `state` and `tensors` is rank 0's alone."""
+
+    spec: RunSpec
+    state: MatchedState
+    tensors: FragmentTensors
+
+    def __init__(self, request: Request, group: Group) -> None:
+        self.invite = request.invite
+        self.link: NodeLink | None = None
+        self.leader: Leader | None = None
+        self._request = request
+        self._group = group
+        self._first_peer: FirstPeer | None = None
+        self._attachment: Attachment | None = None
+        self._tell_at = time.monotonic() + TELL_S
+        self._deadline = time.monotonic() + request.timeout_s
+
+    def join(self, model: nn.Module) -> None:
+        """Returns when the model has the run's weights. Raises UserError on every rank."""
+        group, start = self._group, self._request.start
+        if start and not group.lead(start.exists):
+            layout, values = describe(model)
+            group.lead(lambda: write_run(start, layout, values))
+            values.clear()
+        found: list[bytes] = []
+        group.lead(lambda: found.extend(self._find_run()))
+        spec, wanted, fixed = map(group.shared, found or (b"", b"", b""))
+        self.spec = RunSpec.model_validate_json(spec)
+        self.state = MatchedState(model, self.spec, ModuleLayout.model_validate_json(wanted))
+        self.state.set_fixed(safetensors.torch.load(fixed) if fixed else {})
+        self.tensors = FragmentTensors(self.state, fragments_of(self.spec))
+        spread = group.spread(self.tensors)
+
+        def receive_weights() -> None:
+            assert self.link and self._attachment
+            self.leader = Leader(self.link, spread, self._device(), self._request.say)
+            self.leader.adopt(self._attachment)
+            self._attachment = None
+            self._wait(self._has_weights, lambda: "copying the weights from the node")
+
+        group.lead(receive_weights)
+
+    @property
+    def is_sharded(self) -> bool:
+        return any(map(is_sharded, self.state.values()))
+
+    def release(self) -> None:
+        """Closes what this process holds, without a word to the node."""
+        if self.leader:
+            self.leader.hang_up(flush=False)
+        if self._attachment:
+            self._attachment.close()
+            self._attachment = None
+        for part in (self.link, self._first_peer):
+            if part:
+                part.release()
+
+    def leave(self) -> None:
+        """Also waits for the daemons that this script has started."""
+        if self.leader:
+            self.leader.hang_up(flush=True)
+        self.release()
+        for part in (self.link, self._first_peer):
+            if part:
+                part.wait()
+
+    def _find_run(self) -> tuple[bytes, bytes, bytes]:
+        """Returns the spec, the layout and the fixed tensors, for all ranks."""
+        request = self._request
+        if request.start:
+            self._first_peer = FirstPeer(request.start, request.bootstrap_options)
+            self.invite = self._wait(self._first_peer.invite, lambda: "starting the first peer")
+            request.say(f"the invite to the run in {request.start}:\n\n{self.invite}\n")
+        self.link = link = NodeLink(self.invite, request.directory, request.join_options)
+        self._attachment = self._wait(link.poll, lambda: link.reason)
+        signed = open_directory(link.directory, None).spec()
+        assert signed, "a node that holds the model has its spec"
+        if self.invite and signed.run_id != read_invite(self.invite).run_id:
+            raise UserError(f"the node in {link.directory} is in another run than the invite's")
+        spec, run_files = signed.spec, RunFiles.in_directory(link.directory)
+        has_fixed = listed(spec, f"model/{FIXED_FILE}")
+        fixed = (run_files.model / FIXED_FILE).read_bytes() if has_fixed else b""
+        return signed.spec_bytes, layout_of(spec, run_files).model_dump_json().encode(), fixed
+
+    def _has_weights(self) -> bool:
+        assert self.leader
+        self.leader.wait(LOOK_S)
+        return self.leader.has_model
+
+    def _wait(self, result: Callable[[], T | None], reason: Callable[[], str]) -> T:
+        told = None
+        while not (value := result()):
+            if (now := time.monotonic()) > self._deadline:
+                raise UserError(
+                    f"the run's weights have not arrived within timeout_s = "
+                    f"{self._request.timeout_s:g} s: {reason()}"
+                )
+            if now > self._tell_at and reason() != told:
+                self._tell_at, told = now + TELL_S, reason()
+                self._request.say(f"waiting for the run's weights: {told}")
+            self._group.keep_waiting()
+            time.sleep(LOOK_S)
+        return value
+
+    def _device(self) -> str:
+        device = next(iter(self.state.values())).device
+        if self._group.size == 1:
+            return f"{device} (script)"
+        how = "sharded" if self.is_sharded else "replicated"
+        return f"{self._group.size} x {device.type} (script, {how})"

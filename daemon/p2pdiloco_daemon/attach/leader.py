@@ -1,0 +1,166 @@
+"""Serves a node from the step boundaries of a script: of its only process, or of its rank 0."""
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.learn.local_fragments import LocalFragments
+from p2pdiloco.models.fragment_tensors import FragmentAccess
+from p2pdiloco_daemon.attach.link import Attachment, NodeLink
+from p2pdiloco_daemon.children.shared_memory import SharedTensors
+from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.fragment_server import FragmentServer
+
+EXPECTED_INSTALL_SHARE = 0.01
+"""The share of its step time for which a slow script waits for an announced install."""
+
+LINGER_S, SILENCE_S = 5.0, 1.0
+"""A leaving script serves the rounds of its last steps this long, unless none comes for so long."""
+
+
+class Leader:
+    """`say` shows a line to the user. Only `linger` and `wait` wait."""
+
+    def __init__(
+        self, link: NodeLink, tensors: FragmentAccess, device: str, say: Callable[[str], None]
+    ) -> None:
+        self.page_url = ""
+        self.is_finished = False
+        self._tensors = tensors
+        self._link = link
+        self._device = device
+        self._say = say
+        self._session: _Session | None = None
+        self._num_steps = 0
+        self._step_started = time.perf_counter()
+        self._stall_s = 0.0
+        self._problem: str | None = None
+        """What the user was last told, while there is no node."""
+
+    @property
+    def has_model(self) -> bool:
+        return self.is_finished or bool(self._session and self._session.server.has_model)
+
+    def adopt(self, attachment: Attachment) -> None:
+        self.page_url = attachment.page_url
+        self._session = _Session(attachment, self._tensors, self._say)
+        with suppress(EOFError):  # the next call notices it too
+            size = sum(fragment.size for fragment in self._tensors.fragments)
+            self._session.control.post(messages.Ready(size, self._device, self._num_steps))
+
+    def go_on_with(self, tensors: FragmentAccess) -> None:
+        self._tensors = tensors
+        if self._session:
+            self._session.local.tensors = tensors
+
+    def wait(self, timeout_s: float) -> None:
+        """Serves the node without a step, after waiting for a command from it."""
+        if self._session:
+            with suppress(EOFError):
+                self._session.control.wait(timeout_s)
+        else:
+            time.sleep(timeout_s)
+        self._serve(0.0)
+        self._step_started = time.perf_counter()
+
+    def after_step(self, tokens: int, loss: float, learning_rate: float) -> None:
+        ended = time.perf_counter()
+        step_s, self._num_steps = ended - self._step_started, self._num_steps + 1
+        if (session := self._session) and session.counts_steps:
+            session.local.count_step(tokens)
+            done = self._num_steps, 1, tokens, step_s, self._stall_s, loss
+            session.control.post(messages.StepsDone(*done, learning_rate=learning_rate))
+        self._serve(EXPECTED_INSTALL_SHARE * step_s)
+        self._step_started = time.perf_counter()
+        self._stall_s = self._step_started - ended
+
+    def linger(self) -> None:
+        """Offers the last steps to rounds that are due, and takes in their merges."""
+        now = time.monotonic()
+        deadline, quiet_at, before = now + LINGER_S, now + SILENCE_S, None
+        while (session := self._session) and any(session.local.steps):
+            if (now := time.monotonic()) > min(deadline, quiet_at):
+                return
+            self.wait(SILENCE_S / 10)
+            if before != session.local.steps:
+                before, quiet_at = list(session.local.steps), now + SILENCE_S
+
+    def hang_up(self, *, flush: bool) -> None:
+        if session := self._session:
+            self._session = None
+            if flush:
+                with suppress(EOFError):
+                    session.control.drain()
+            session.connection.close()
+
+    def _serve(self, expected_s: float) -> None:
+        if self._session is None:
+            if not self.is_finished:
+                self._reattach()
+            return
+        try:
+            self._session.serve(expected_s)
+        except EOFError:
+            self.hang_up(flush=False)
+            self._link.note_loss()
+            self._tell("the node is gone")
+            return
+        if self._session.server.is_stopping:
+            self.is_finished = True
+            self.hang_up(flush=False)
+            self._say("the run is finished, and the model holds its final weights")
+        elif self._problem and self._session.server.has_model:
+            self._problem = None
+            self._say(f"attached again, with the run's weights; status page at {self.page_url}")
+
+    def _reattach(self) -> None:
+        try:
+            if attachment := self._link.poll():
+                self.adopt(attachment)
+        except P2PDilocoError as error:
+            self._tell(str(error))
+
+    def _tell(self, problem: str) -> None:
+        if problem != self._problem:
+            self._problem = problem
+            self._say(f"{problem}; training goes on alone until the script can attach again")
+
+
+class _Session:
+    """One attachment. Its counters start at zero, as the node expects of a new learner."""
+
+    def __init__(
+        self, attachment: Attachment, tensors: FragmentAccess, say: Callable[[str], None]
+    ) -> None:
+        try:
+            self._memory = SharedTensors(attachment.memory_fd, [p.size for p in tensors.fragments])
+        finally:
+            os.close(attachment.memory_fd)
+        self._say = say
+        self.connection = attachment.connection
+        self.control = Control(attachment.connection)
+        self.local = LocalFragments(tensors)
+        self.server = FragmentServer(
+            self.control, self._memory, self.local, self._on_command, time.perf_counter
+        )
+
+    @property
+    def counts_steps(self) -> bool:
+        """A script cannot be paused, but its steps can be left out."""
+        return self.server.has_model and not self.server.is_paused
+
+    def serve(self, expected_s: float) -> None:
+        self.server.receive(expected_s)
+        if self.server.is_stopping:
+            for p, final in enumerate(self._memory.incoming):
+                self.local.overwrite_fragment(p, final)
+        else:
+            self.server.answer()
+            self.server.send_eager_snapshots()
+
+    def _on_command(self, command: messages.TrainingCommand) -> None:
+        if isinstance(command, messages.SetPeaks):
+            self._say("the owner has amended the learning rates; this script keeps its own")

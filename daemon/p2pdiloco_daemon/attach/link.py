@@ -1,0 +1,204 @@
+"""Finds the node of a script or starts one, and connects to it. No call waits."""
+
+import fcntl
+import os
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib.metadata import version
+from itertools import count
+from pathlib import Path
+from typing import BinaryIO, get_args
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.invite import read_invite
+from p2pdiloco_bootstrap.ports import probe_port
+from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
+from p2pdiloco_daemon.children.channel import MessageReader
+from p2pdiloco_daemon.cli.directories import node_directory, remember_last_node
+from p2pdiloco_daemon.cli.ports import STATUS_PORT
+from p2pdiloco_daemon.learner.control import READ_BYTES
+from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
+from p2pdiloco_daemon.storage.files import disk_access
+
+LOCK_FILE = "attach.lock"
+"""The script that uses a node's directory holds it."""
+
+RETRY_S = 0.2
+RESTART_S = (1.0, 60.0)
+"""The first and the longest pause before a node is started again; it doubles."""
+FOREIGN_S = 15.0
+"""A node that somebody else has started gets this long to open its socket, or to come back."""
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """The receiver owns the socket and the descriptor."""
+
+    connection: socket.socket
+    memory_fd: int
+    page_url: str
+
+    def close(self) -> None:
+        self.connection.close()
+        os.close(self.memory_fd)
+
+
+class NodeLink:
+    """Without a `directory` it takes the first of the run's default ones that no script uses."""
+
+    def __init__(self, invite: str | None, directory: Path | None, options: Sequence[str]) -> None:
+        self.reason = "starting the node"
+        """Why there is no attachment yet."""
+        if directory is None:
+            assert invite
+            self.directory, self._lock = _free_directory(read_invite(invite).run_id)
+            remember_last_node(self.directory)
+        else:
+            self.directory, self._lock = directory, _locked_or_refused(directory)
+        self._arguments = [*filter(None, [invite]), "--dir", str(self.directory), "--attach"]
+        self._options = options
+        self._daemon: OwnDaemon | None = None
+        self._port = 0
+        self._connection: socket.socket | None = None
+        self._reader: MessageReader[Greeting] = MessageReader(get_args(Greeting))
+        self._try_at = self._start_at = 0.0
+        self._pause_s = RESTART_S[0]
+        self._foreign_since: float | None = None
+
+    def poll(self) -> Attachment | None:
+        """Takes the next step towards an attachment. An error says why the node has ended or
+        refuses, and later calls try again."""
+        if (now := time.monotonic()) < self._try_at:
+            return None
+        self._try_at = now + RETRY_S
+        if self._connection or self._connect():
+            return self._read_greetings()
+        self._keep_daemon(now)
+        return None
+
+    def note_loss(self) -> None:
+        """Call it when an attachment has broken."""
+        self._start_at = time.monotonic() + (0.0 if self._daemon else FOREIGN_S)
+
+    def release(self) -> None:
+        """Closes what this process holds. A node that it has started leaves."""
+        self._hang_up()
+        self._lock.close()
+        if self._daemon:
+            self._daemon.release()
+
+    def wait(self) -> None:
+        if self._daemon:
+            self._daemon.wait()
+
+    def _connect(self) -> bool:
+        path, connection = socket_path(self.directory), socket.socket(socket.AF_UNIX)
+        connection.setblocking(False)
+        with suppress(OSError):
+            if path.stat().st_uid == os.getuid():
+                connection.connect(str(path))
+                self._connection, self._reader = connection, MessageReader(get_args(Greeting))
+                self._foreign_since = None
+                return True
+        connection.close()
+        return False
+
+    def _read_greetings(self) -> Attachment | None:
+        assert self._connection
+        try:
+            data, fds, _, _ = socket.recv_fds(self._connection, READ_BYTES, 1)
+        except BlockingIOError:
+            return None
+        except OSError:
+            data, fds = b"", []
+        for greeting in self._reader.feed(data):
+            match greeting:
+                case Waiting():
+                    self.reason = greeting.reason
+                case Refused():
+                    self._hang_up()
+                    raise UserError(f"{self.directory}: {greeting.reason}")
+                case Welcome():
+                    return self._attachment(greeting, fds[0])
+        if not data:
+            self._hang_up()
+        return None
+
+    def _attachment(self, welcome: Welcome, memory_fd: int) -> Attachment:
+        assert self._connection
+        if welcome.version != (ours := version("p2pdiloco")):
+            os.close(memory_fd)
+            self._hang_up()
+            raise UserError(
+                f"the node in {self.directory} runs p2pdiloco {welcome.version}, this script "
+                f"{ours}; stop that node"
+            )
+        attachment = Attachment(self._connection, memory_fd, welcome.page_url)
+        self._connection, self._pause_s = None, RESTART_S[0]
+        return attachment
+
+    def _hang_up(self) -> None:
+        if self._connection:
+            self._connection.close()
+            self._connection = None
+
+    def _keep_daemon(self, now: float) -> None:
+        if self._daemon is None:
+            if now >= self._start_at and not self._is_foreign(now):
+                self._start()
+        elif reason := self._daemon.why_ended():
+            self._daemon, self._start_at = None, now + self._pause_s
+            self._pause_s = min(2 * self._pause_s, RESTART_S[1])
+            if not self._port or _is_free(self._port):  # else another node was quicker to take it
+                raise UserError(f"the node has ended: {reason}")
+
+    def _is_foreign(self, now: float) -> bool:
+        if (user := user_of(self.directory)) is None:
+            return False
+        self.reason = f"waiting for the node that runs in {self.directory}"
+        self._foreign_since = self._foreign_since or now
+        if now > self._foreign_since + FOREIGN_S:
+            raise UserError(f"{user} It takes a script only if it is started with --attach.")
+        return True
+
+    def _start(self) -> None:
+        self.reason, self._foreign_since = "starting the node", None
+        self._port = STATUS_PORT if _is_free(STATUS_PORT) else 0
+        port = ["--port", str(self._port)]
+        self._daemon = OwnDaemon(["join", *self._arguments, *port, *self._options])
+
+
+def _is_free(port: int) -> bool:
+    with suppress(OSError):
+        return bool(probe_port("127.0.0.1", port))
+    return False
+
+
+def _free_directory(run_id: str) -> tuple[Path, BinaryIO]:
+    first = node_directory(run_id)
+    others = (first.with_name(f"{first.name}-{number}") for number in count(2))
+    directory = first
+    while (lock := _locked(directory)) is None:
+        directory = next(others)
+    return directory, lock
+
+
+def _locked_or_refused(directory: Path) -> BinaryIO:
+    if (lock := _locked(directory)) is None:
+        raise UserError(f"another script uses the node in {directory}; choose another directory")
+    return lock
+
+
+def _locked(directory: Path) -> BinaryIO | None:
+    with disk_access(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        file = (directory / LOCK_FILE).open("ab", buffering=0)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        return None
+    return file

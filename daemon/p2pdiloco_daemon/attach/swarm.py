@@ -1,0 +1,258 @@
+"""`attach`: makes the loop of a training script a learner of a run (docs/attach.md)."""
+
+import atexit
+import math
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.module_match import require_own_parameters
+from p2pdiloco.round_settings import step_tokens_max
+from p2pdiloco_daemon.attach.group import Group
+from p2pdiloco_daemon.attach.joining import Membership, Request
+from p2pdiloco_daemon.attach.step_tokens import StepTokens
+
+LOOK_PERIOD_S = 1.0
+"""How often the loss is read, which waits for the device, and frozen tensors are checked."""
+
+_OPEN: "list[Swarm]" = []
+
+
+def attach(
+    model: nn.Module,
+    optimizer: Optimizer | Sequence[Optimizer],
+    invite: str | None = None,
+    *,
+    start: str | os.PathLike[str] | None = None,
+    directory: str | os.PathLike[str] | None = None,
+    join_options: str | Sequence[str] = (),
+    bootstrap_options: str | Sequence[str] = (),
+    timeout_s: float = 1800.0,
+    say: Callable[[str], None] | None = None,
+) -> "Swarm":
+    """Gives the model a run's weights, and from then on merges it after the optimizer's steps.
+
+    It waits for those first weights, and never for the network again. Under torch.distributed
+    every rank calls it, and together they are one learner.
+
+    Args:
+        model: On its device and with its wrappers.
+        optimizer: Of several, the one that steps last must come last.
+        invite: The invite to the run.
+        start: In place of an invite, the owner's spec file, such as "run.toml". It is written from
+            the model unless it exists, and the run's first peer is started unless it is running.
+        directory: The node's directory. With neither `invite` nor `start`, it names the run.
+        join_options: Further flags for `p2pdiloco join`.
+        bootstrap_options: Further flags for `p2pdiloco bootstrap`.
+        timeout_s: The longest wait for the first weights.
+        say: Shows a line to the user; by default on stderr.
+
+    Raises:
+        UserError: If the model does not match the run, or the run cannot be reached.
+    """
+    if not isinstance(model, nn.Module):
+        raise UserError(f"attach takes an nn.Module first, got {type(model).__name__}")
+    if invite is not None and start is not None:
+        raise UserError("give attach either an invite or, to start a run, start; not both")
+    if not (invite or start or directory):
+        raise UserError('attach needs an invite, or start="run.toml" to start a run')
+    request = Request(
+        invite=invite or None,
+        start=Path(start).expanduser().absolute() if start else None,
+        directory=Path(directory).expanduser().absolute() if directory else None,
+        join_options=_flags(join_options),
+        bootstrap_options=_flags(bootstrap_options),
+        timeout_s=timeout_s,
+        say=say or _say_on_stderr,
+    )
+    _reshard(model)
+    return Swarm(model, _last_optimizer(model, optimizer), request)
+
+
+class Swarm:
+    """A script's place in a run, as `attach` returns it. It is closed when the script exits."""
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer, request: Request) -> None:
+        if any(each._optimizer is optimizer or each._model is model for each in _OPEN):
+            raise UserError("this model is attached already; close() the earlier result first")
+        self.finished = False
+        """Whether the run has ended. The model gets the final weights in the step that sets it."""
+        self._model, self._optimizer, self._say = model, optimizer, request.say
+        self._group = Group()
+        self._membership = Membership(request, self._group)
+        self._removals: list[Callable[[], None]] = []
+        self._loss: Tensor | float = math.nan
+        self._shown_loss = math.nan
+        self._look_at = 0.0
+        self._unfrozen: str | None = None
+        _OPEN.append(self)
+        try:
+            self._membership.join(model)
+        except BaseException:
+            self.close(linger=False)
+            raise
+        self._tokens = StepTokens(model)
+        self._tokens_max = step_tokens_max(self._membership.spec)
+        self._removals += [self._tokens.stop, optimizer.register_step_post_hook(self._hook).remove]
+        self.finished = self._group.lead(self._greet)
+        atexit.unregister(_close_all)
+        atexit.register(_close_all)  # the last one runs first, while torch is still whole
+
+    @property
+    def invite(self) -> str | None:
+        """The invite that was given, or on rank 0 that of the run which was started."""
+        return self._membership.invite
+
+    @property
+    def page_url(self) -> str | None:
+        """The address of the node's status page; None on the other ranks."""
+        return self._membership.leader.page_url if self._membership.leader else None
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether a node takes this script's steps now; always False on the other ranks."""
+        leader = self._membership.leader
+        return bool(leader and leader.has_model and not self.finished)
+
+    def report(self, *, loss: Tensor | float | None = None, tokens: int | None = None) -> None:
+        """Optional. `loss` is shown on the status page. `tokens` are this rank's since the last
+        report, and replace the estimate from the model's inputs."""
+        if loss is not None:
+            self._loss = loss.detach() if isinstance(loss, Tensor) else loss
+        if tokens is not None:
+            if tokens < 0:
+                raise UserError(f"report takes a number of tokens from 0 up, got {tokens}")
+            self._tokens.report(int(tokens))
+
+    def close(self, *, linger: bool = True) -> None:
+        """Leaves the run, and stops the daemons that `attach` has started. With `linger` it first
+        takes part, for at most five seconds, in the merges that its last steps have made due."""
+        if self not in _OPEN:
+            return
+        self._unhook()
+        try:
+            if linger and not self.finished:
+                _reshard(self._model)
+                self._group.lead(self._linger)
+        finally:
+            self._membership.leave()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.close(linger=error is None)
+
+    def _greet(self) -> bool:
+        leader = self._membership.leader
+        assert leader
+        if not leader.is_finished:
+            name = self._membership.spec.name
+            self._say(f"attached to the run {name}; status page at {leader.page_url}")
+        return leader.is_finished
+
+    def _hook(self, *_step: object) -> None:
+        if not self.finished:
+            tokens = self._tokens.take()
+            self.finished = self._group.lead(lambda: self._after_step(tokens))
+
+    def _after_step(self, tokens: int) -> bool:
+        leader = self._membership.leader
+        assert leader
+        if self._tokens.is_unknown:
+            self._say("a step counts as one token, unless the script calls report(tokens=...)")
+        if (now := time.monotonic()) >= self._look_at:
+            self._look_at = now + LOOK_PERIOD_S
+            self._look()
+        rate = self._optimizer.param_groups[0].get("lr")
+        tokens = min(tokens * self._group.size, self._tokens_max)
+        leader.after_step(tokens, self._shown_loss, float(rate) if isinstance(rate, float) else 0.0)
+        return leader.is_finished
+
+    def _look(self) -> None:
+        loss = self._loss
+        self._shown_loss = float(loss.float().mean() if isinstance(loss, Tensor) else loss)
+        if not self._unfrozen and (name := self._membership.state.unfrozen()):
+            self._unfrozen = name
+            self._say(
+                f"{name} is frozen in the run, so what this script learns in it is not merged"
+            )
+
+    def _linger(self) -> None:
+        assert self._membership.leader
+        self._membership.leader.linger()
+
+    def _unhook(self) -> None:
+        _OPEN.remove(self)
+        while self._removals:
+            self._removals.pop()()
+
+    def _close_at_exit(self) -> None:
+        """The other ranks may be gone by now, so rank 0 lingers alone if it holds the model."""
+        leader, has_failed = self._membership.leader, hasattr(sys, "last_value")
+        try:
+            if leader and not (has_failed or self.finished or self._membership.is_sharded):
+                leader.go_on_with(self._membership.tensors)
+                leader.linger()
+        finally:
+            self.close(linger=False)
+
+
+def _last_optimizer(model: nn.Module, given: Optimizer | Sequence[Optimizer]) -> Optimizer:
+    listed = given if isinstance(given, list | tuple) and given else [given]
+    optimizers = [_unwrapped(each) for each in listed]
+    require_own_parameters(model, optimizers)
+    return optimizers[-1]
+
+
+def _unwrapped(given: object) -> Optimizer:
+    """The wrappers of accelerate and Lightning call no hooks of their own."""
+    optimizer = getattr(given, "optimizer", given)
+    if not (isinstance(optimizer, Optimizer) and hasattr(optimizer, "_optimizer_step_post_hooks")):
+        raise UserError(f"attach takes a torch.optim.Optimizer, got {type(given).__name__}")
+    return optimizer
+
+
+def _reshard(model: nn.Module) -> None:
+    """After a forward pass without a backward one, FSDP2 shows copies of the parameters."""
+    for module in model.modules():
+        if hasattr(module, "_get_fsdp_state"):
+            module.reshard()  # type: ignore[operator]
+
+
+def _flags(options: str | Sequence[str]) -> list[str]:
+    return shlex.split(options) if isinstance(options, str) else [str(each) for each in options]
+
+
+def _say_on_stderr(line: str) -> None:
+    sys.stderr.write(f"p2pdiloco: {line}\n")
+    sys.stderr.flush()
+
+
+def _close_all() -> None:
+    for swarm in _OPEN:
+        swarm._close_at_exit()
+
+
+def _forget_all() -> None:
+    """A forked data loader must not keep the node's socket open after the script has died."""
+    for swarm in _OPEN:
+        swarm._unhook()
+        swarm._membership.release()
+
+
+os.register_at_fork(after_in_child=_forget_all)

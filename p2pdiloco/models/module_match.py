@@ -1,0 +1,144 @@
+"""Checks a script's model against its run, tensor by tensor, and gives it the fixed values.
+
+Every rank of a sharded model must make the same calls.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from safetensors import safe_open
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fragment_tensors import local_shard, shard_like
+from p2pdiloco.models.module_file import ModuleLayout, ModuleTensor, digest_of, read_layout
+from p2pdiloco.models.module_state import ModuleState, unwrapped
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import RunSpec
+
+PROBLEMS_SHOWN = 5
+
+_PEFT_PREFIX = "base_model.model."
+"""A PeftModel puts it before the names that a run's own adapter has."""
+
+
+class MatchedState(Mapping[str, Tensor]):
+    """The model's tensors under the run's names. Raises UserError unless the two agree."""
+
+    def __init__(self, model: nn.Module, spec: RunSpec, layout: ModuleLayout) -> None:
+        self._state = state = ModuleState(model)
+        self._layout = layout
+        own = {name: name for name in state} | state.aliases
+        if spec.adapter:
+            own = {_as_in_adapter_run(name): first for name, first in own.items()}
+        self._names = {name: own[name] for name in layout.tensors if name in own}
+        problems = [*self._missing(spec), *self._surplus(spec), *_adapter_problems(model, spec)]
+        if problems := problems or list(self._other_values()):
+            more = len(problems) - PROBLEMS_SHOWN
+            shown = [*problems[:PROBLEMS_SHOWN], *([f"and {more} more"] if more > 0 else [])]
+            raise UserError(
+                f"the model does not match the run {spec.name}; build it as the run's owner does:"
+                + "".join(f"\n  {line}" for line in shown)
+            )
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._state[self._names[name]]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    def set_fixed(self, values: Mapping[str, Tensor]) -> None:
+        """Overwrites the fixed tensors that the run carries."""
+        for name in sorted(values.keys() & self._names.keys()):
+            if values[name].shape != self[name].shape:
+                raise UserError(f"the run's values of {name} have another shape than its layout")
+            local_shard(self[name]).copy_(shard_like(values[name], self[name]))
+
+    def unfrozen(self) -> str | None:
+        """Names a tensor that the script now trains although the run keeps it fixed."""
+        fixed = (name for name in self._layout.names("fixed") if name in self._names)
+        return next((name for name in fixed if self[name].requires_grad), None)
+
+    def _missing(self, spec: RunSpec) -> Iterator[str]:
+        taken: dict[str, str] = {}
+        for name, wanted in self._layout.tensors.items():
+            if name not in self._names:
+                if spec.model.module or wanted.role != "fixed":
+                    yield f"{name}: the run has it, but the model does not"
+            elif (shape := tuple(self[name].shape)) != wanted.shape:
+                yield f"{name}: the run has the shape {wanted.shape}, the model {shape}"
+            elif (other := taken.setdefault(self._names[name], name)) != name:
+                yield f"{name}: the model ties it to {other}, but the run does not"
+            elif wanted.role == "fixed" and self[name].requires_grad:
+                yield f"{name}: the run keeps it frozen, but the model trains it"
+            elif wanted.role != "fixed" and not self[name].is_floating_point():
+                yield f"{name}: the run has floats, the model {self[name].dtype}"
+
+    def _surplus(self, spec: RunSpec) -> Iterator[str]:
+        """A run that nodes build themselves does not list all of its frozen tensors."""
+        matched = set(self._names.values())
+        for name, tensor in self._state.items():
+            if name in matched or not (spec.model.module or tensor.requires_grad):
+                continue
+            if tied := self._layout.aliases.get(name):
+                yield f"{name}: the run ties it to {tied}, but the model does not"
+            else:
+                yield f"{name}: the model has it, but the run does not"
+
+    def _other_values(self) -> Iterator[str]:
+        for name in self._names:
+            if (digest := self._layout.tensors[name].digest) and digest != digest_of(self[name]):
+                yield f"{name}: it is frozen, and has other values than in the run"
+
+
+def layout_of(spec: RunSpec, files: RunFiles) -> ModuleLayout:
+    """What a model must have to attach to this run. Of a base under the run's own adapter it lists
+    the vectors, which tell checkpoints apart and survive quantization."""
+    assert spec.genesis
+    signed = {
+        t.name: ModuleTensor(shape=t.shape, role="buffer" if t.is_buffer else "trained")
+        for t in spec.genesis.tensors
+    }
+    if spec.model.module:
+        layout = read_layout(files.model)
+        return layout.model_copy(update={"tensors": layout.tensors | signed})
+    tensors = dict(_fixed_tensors(files)) | signed
+    return ModuleLayout(class_name="", tensors=tensors, aliases={})
+
+
+def _fixed_tensors(files: RunFiles) -> Iterator[tuple[str, ModuleTensor]]:
+    for path in sorted([*files.base.glob("*.safetensors"), *files.model.glob("*.safetensors")]):
+        with safe_open(path, "pt") as file:
+            for name in file.keys():  # noqa: SIM118 (it is no dict)
+                shape = tuple(file.get_slice(name).get_shape())
+                if path.parent == files.model:
+                    yield name, ModuleTensor(shape=shape, role="fixed")
+                elif len(shape) == 1:
+                    digest = digest_of(file.get_tensor(name))
+                    yield name, ModuleTensor(shape=shape, role="fixed", digest=digest)
+
+
+def _as_in_adapter_run(name: str) -> str:
+    return name.removeprefix(_PEFT_PREFIX).replace(".base_layer.", ".")
+
+
+def _adapter_problems(model: nn.Module, spec: RunSpec) -> Iterator[str]:
+    configs = getattr(unwrapped(model), "peft_config", {})
+    for config in configs.values() if spec.adapter else ():
+        assert spec.adapter
+        if (alpha := getattr(config, "lora_alpha", None)) != spec.adapter.alpha:
+            yield f"lora_alpha: the run has {spec.adapter.alpha:g}, the model {alpha}"
+
+
+def require_own_parameters(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """UserError if the optimizers step only copies, which would undo every merge."""
+    own = {id(tensor) for tensor in ModuleState(model).values()}
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    if not any(id(parameter) in own for group in groups for parameter in group["params"]):
+        raise UserError(
+            "the optimizer steps none of the model's parameters; create it from model.parameters() "
+            "after fully_shard, and use torch.autocast instead of separate master weights"
+        )
