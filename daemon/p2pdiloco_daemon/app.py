@@ -148,7 +148,8 @@ async def run_node(options: NodeOptions) -> None:
 
 def _require_room(spec: RunSpec, options: NodeOptions) -> None:
     if not options.attaches:
-        require_room(spec, options.device, options.preferences, options.directory)
+        ranks = options.more_devices, options.is_sharded
+        require_room(spec, options.device, options.preferences, options.directory, *ranks)
         return
     try:
         require_room_to_follow(spec, options.directory)

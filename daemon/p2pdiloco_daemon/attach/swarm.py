@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_match import require_own_parameters
+from p2pdiloco.models.module_state import unwrapped
 from p2pdiloco.round_settings import step_tokens_max
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import Membership, Request
@@ -65,6 +66,8 @@ def attach(
         raise UserError("give attach either an invite or, to start a run, start; not both")
     if not (invite or start or directory):
         raise UserError('attach needs an invite, or start="run.toml" to start a run')
+    for earlier in [each for each in _OPEN if unwrapped(each._model) is unwrapped(model)]:
+        earlier.close(linger=False)  # as when a notebook's cell is run again
     request = Request(
         invite=invite or None,
         start=Path(start).expanduser().absolute() if start else None,
@@ -82,11 +85,10 @@ class Swarm:
     """A script's place in a run, as `attach` returns it. It is closed when the script exits."""
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, request: Request) -> None:
-        if any(each._optimizer is optimizer or each._model is model for each in _OPEN):
-            raise UserError("this model is attached already; close() the earlier result first")
         self.finished = False
         """Whether the run has ended. The model gets the final weights in the step that sets it."""
-        self._model, self._optimizer, self._say = model, optimizer, request.say
+        self._model: nn.Module = model
+        self._optimizer, self._say = optimizer, request.say
         self._group = Group()
         self._membership = Membership(request, self._group)
         self._removals: list[Callable[[], None]] = []
@@ -244,13 +246,14 @@ def _say_on_stderr(line: str) -> None:
 
 
 def _close_all() -> None:
-    for swarm in _OPEN:
-        swarm._close_at_exit()
+    while _OPEN:
+        _OPEN[-1]._close_at_exit()
 
 
 def _forget_all() -> None:
     """A forked data loader must not keep the node's socket open after the script has died."""
-    for swarm in _OPEN:
+    while _OPEN:
+        swarm = _OPEN[-1]
         swarm._unhook()
         swarm._membership.release()
 

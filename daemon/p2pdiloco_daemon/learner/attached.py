@@ -89,7 +89,7 @@ class AttachedLearner(Learner):
         self._script: Connection[Command] | None = None
 
     async def keep_alive(self) -> None:
-        self._on_event(Detached("no script has attached yet"))
+        self._on_event(Detached("no script has attached yet", is_first=True))
         self._listener.opening = Opening(self._memory_fd, self._has_model, self._serve)
         await self._stopping.wait()
 
@@ -107,7 +107,8 @@ class AttachedLearner(Learner):
 
     async def _serve(self, connection: socket.socket) -> None:
         reader, writer = await asyncio.open_unix_connection(sock=connection)
-        self._script = script = Connection(reader=reader, writer=writer)
+        script: Connection[Command] = Connection(reader=reader, writer=writer)
+        self._script = script
         try:
             async with asyncio.TaskGroup() as tasks:
                 beside = [

@@ -7,7 +7,7 @@ from time import perf_counter
 from typing import get_args
 
 from p2pdiloco_daemon.children.channel import MessageReader, pack
-from p2pdiloco_daemon.learner.messages import Command, Message, StepsDone
+from p2pdiloco_daemon.learner.messages import Command, Message, Routed, StepsDone
 from p2pdiloco_daemon.learner.stopwatch import Clock
 
 REPORT_PERIOD_S = 0.2
@@ -59,6 +59,8 @@ class Control:
     def post(self, message: Message) -> None:
         """Sends it, now or at a later boundary; order is kept."""
         match message, self._waiting[-1] if self._waiting else None:
+            case Routed(), _ if self._unsent:
+                pass  # the daemon is not reading, and a newer one follows
             case StepsDone(), StepsDone() as earlier:
                 self._waiting[-1] = _sum(earlier, message)
             case StepsDone(), _:

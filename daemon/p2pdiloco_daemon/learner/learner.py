@@ -59,6 +59,7 @@ from p2pdiloco_daemon.learner.messages import (
     TakeSnapshot,
     pieces_of_share,
 )
+from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system_memory import count_oom_kills
 
 __all__ = [
@@ -132,6 +133,8 @@ class Detached(Died):
     """No script is attached, which is no error."""
 
     restart_in_s: float = 0.0
+    is_first: bool = False
+    """Whether none has been attached before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,6 +372,8 @@ class Learner(ChildKeeper[Command, Message]):
         return await super()._live()
 
     async def _cause_of_death(self, child: Child[Command]) -> str:
+        if child.process.returncode == OUT_OF_MEMORY_CODE:
+            self._num_oom_kills += 1
         was_killed = child.process.returncode == -signal.SIGKILL and not child.was_killed_here
         if was_killed and await asyncio.to_thread(count_oom_kills) > self._system_oom_kills:
             self._num_oom_kills += 1

@@ -54,6 +54,8 @@ class StrategyHandlers(ABC):
                 post(events.FragmentInstalled(fragment, version, tokens, kept_steps, kept_tokens))
             case learners.RoundLeft():
                 post(events.FragmentInstalled(event.fragment, event.version, event.tokens))
+            case learners.Detached() if event.is_first:
+                pass
             case learners.Died():
                 post(events.LearnerStopped(event.reason))
 

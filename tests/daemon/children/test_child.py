@@ -25,8 +25,8 @@ def test_a_death_is_told_with_its_last_words(code: int, was_killed_here: bool, w
     child = Child[Stop](
         "the learner process",
         cast(asyncio.subprocess.Process, SimpleNamespace(returncode=code)),
-        cast(asyncio.StreamReader, None),
-        cast(asyncio.StreamWriter, None),
+        reader=cast(asyncio.StreamReader, None),
+        writer=cast(asyncio.StreamWriter, None),
         stderr_tail=b"no such text\n",
         was_killed_here=was_killed_here,
     )

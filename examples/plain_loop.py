@@ -1,0 +1,48 @@
+"""A plain PyTorch loop as a learner: a small CNN reads the digits of scikit-learn.
+
+python examples/plain_loop.py            # starts a run, and prints its invite
+python examples/plain_loop.py INVITE     # joins it, here or on another machine
+"""
+
+import argparse
+
+import torch
+from sklearn.datasets import load_digits
+from torch import nn
+
+import p2pdiloco
+
+parser = argparse.ArgumentParser()
+parser.add_argument("invite", nargs="?")
+parser.add_argument("--steps", type=int, default=20_000)
+arguments = parser.parse_args()
+
+digits = load_digits()
+images = torch.tensor(digits.images, dtype=torch.float32)[:, None] / 16
+labels = torch.tensor(digits.target)
+num_held_out = 300
+
+model = nn.Sequential(
+    *(nn.Conv2d(1, 32, 3), nn.BatchNorm2d(32), nn.ReLU()),
+    *(nn.Conv2d(32, 64, 3), nn.BatchNorm2d(64), nn.ReLU()),
+    *(nn.Flatten(), nn.Linear(64 * 4 * 4, 10)),
+)
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+
+if arguments.invite:
+    swarm = p2pdiloco.attach(model, optimizer, invite=arguments.invite)
+else:
+    swarm = p2pdiloco.attach(model, optimizer, start="digits.toml")
+
+for step in range(1, arguments.steps + 1):
+    batch = torch.randint(num_held_out, len(images), (32,))
+    loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    if step % 1000 == 0 or step == arguments.steps:
+        guesses = model.eval()(images[:num_held_out]).argmax(1)
+        print(f"step {step}: accuracy {(guesses == labels[:num_held_out]).float().mean():.3f}")
+        model.train()
+    if swarm.finished:  # by the owner's `p2pdiloco finish`
+        break
