@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import peft  # noqa: F401 (once, before the ranks are forked)
 import pytest
 import torch
 import torch.distributed as dist
@@ -186,12 +185,20 @@ def _go_on_alike(alone: InnerLoop, folder: Path, group: Group) -> None:
     _step_alike(group, alone, folder)
 
 
+def before_compare_all() -> None:
+    """These import for seconds."""
+    _lora(), _experts()
+
+
 def _compare_all(folder: str) -> None:
     muon.has_native_bf16 = lambda device: False  # whose rounding would hide a mistake
     _compare(_llama(), "adamw", 5, Fit("float32", 2), Path(folder))
     _compare(_llama(), "muon", 1, Fit("float32", 1), Path(folder))
     _compare(_experts(), "muon", 3, Fit("float32", 1, gradient_checkpointing=True), Path(folder))
     _compare(_lora(), "muon", 4, Fit("float32", 2), Path(folder))
+    model, spec, fit = _lora(torch.bfloat16), InnerSpec(batch_size=2), Fit("bf16", 1)
+    alone, loop = _loop(model, spec, fit), _loop(model, spec, fit, True)
+    assert loop.step().loss == pytest.approx(alone.step().loss)
 
 
 def test_steps_scores_and_checkpoints_equal_those_of_one_device(tmp_path: Path) -> None:
@@ -231,9 +238,7 @@ def _meet_mishaps() -> None:
     assert loop.fit.micro_batch_size == (2, 1)[dist.get_rank()]
     np.testing.assert_allclose(_weights(loop), _weights(alone), atol=1e-6)
 
-    model, fit = _lora(torch.bfloat16), Fit("bf16", 5)
-    alone, loop = _loop(model, spec, fit), _loop(model, spec, fit, True)
-    assert loop.step().loss == pytest.approx(alone.step().loss, rel=0.02)
+    loop = _loop(_llama(), spec, Fit("float32", 5), True)
     loop.model.model.norm.register_forward_hook(lambda _m, _i, output: _lacking_memory(output))
     with pytest.raises(MemoryError, match="micro-batches of 5"):
         loop.step()

@@ -22,7 +22,10 @@ PATIENCE = timedelta(seconds=120)
 
 
 def on_two_ranks(function: Callable[..., None], *arguments: object) -> None:
-    """Fails with their output unless both return. The arguments travel as JSON."""
+    """Fails with their output unless both return. The arguments travel as JSON.
+
+    For a function `_f`, the module's `before_f` runs once before the ranks part, if there is one.
+    """
     with (
         tempfile.TemporaryDirectory() as folder,
         tempfile.TemporaryFile() as job,
@@ -48,7 +51,9 @@ def on_two_ranks(function: Callable[..., None], *arguments: object) -> None:
 def _main(job_fd: int) -> None:
     with open(job_fd, "rb") as job:
         module, name, arguments, folder = json.load(job)
-    function = getattr(importlib.import_module(module), name)
+    tests = importlib.import_module(module)
+    function = getattr(tests, name)
+    getattr(tests, f"before{name}", lambda: None)()
     first, second = os.getpid(), os.fork()
     assert second or bind_to(first)
     torch.set_num_threads(1)
