@@ -4,10 +4,13 @@ import sys
 
 from setproctitle import setproctitle
 
+from p2pdiloco_daemon.children.piped import run_forked
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.demo.forked_command import receive_order
+from p2pdiloco_daemon.preflight import launch
 
 if __name__ == "__main__":
     arguments = receive_order(*map(int, sys.argv[1:]))
     setproctitle(" ".join([sys.executable, "-m", main.__module__, *arguments]))
+    launch.run_child = run_forked
     sys.exit(main(arguments))

@@ -1,7 +1,6 @@
 """Runs `trial.py` in a child process, which releases the model's memory when it exits."""
 
 import signal
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,7 +9,7 @@ from rich.console import Console
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.bound import bound_command
+from p2pdiloco_daemon.children.piped import run_executed
 from p2pdiloco_daemon.preflight.report import Checked
 from p2pdiloco_daemon.signals import interruptible
 
@@ -21,6 +20,9 @@ OUT_OF_MEMORY = (
     "there is not enough memory for this model; describe a smaller one, close other programs, or "
     "start the run on a larger machine"
 )
+
+run_child = run_executed
+"""How a trial is started. A forked command has the imports already, and forks it instead."""
 
 
 class TrialRequest(BaseModel):
@@ -39,20 +41,15 @@ def check_draft(request: TrialRequest) -> Checked:
     """Builds and tries the run in a child process; UserError if it cannot be trained."""
     try:
         with interruptible():
-            child = subprocess.run(
-                bound_command("p2pdiloco_daemon.preflight.trial"),
-                input=request.model_dump_json(exclude_unset=True).encode(),
-                stdout=subprocess.PIPE,
-                check=False,
-                start_new_session=True,  # Ctrl-C reaches only this process, which kills the child
-            )
+            given = request.model_dump_json(exclude_unset=True).encode()
+            status, output = run_child("p2pdiloco_daemon.preflight.trial", given)
     finally:
         with suppress(OSError):  # the terminal is gone
             Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden
-    if child.returncode == REFUSED and child.stdout:
-        raise UserError(child.stdout.decode(errors="replace"))
-    if child.returncode == -signal.SIGKILL:
+    if status == REFUSED and output:
+        raise UserError(output.decode(errors="replace"))
+    if status == -signal.SIGKILL:
         raise UserError(f"the trial of the run was killed; probably {OUT_OF_MEMORY}")
-    if child.returncode != 0:
-        raise UserError(f"the trial of the run ended with status {child.returncode}; see above")
-    return Checked.model_validate_json(child.stdout)
+    if status != 0:
+        raise UserError(f"the trial of the run ended with status {status}; see above")
+    return Checked.model_validate_json(output)
