@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
+from forked import shared_forkserver
 
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
@@ -87,13 +88,17 @@ def initial_values(fragments: tuple[Fragment, ...]) -> list[np.ndarray]:
 
 
 @asynccontextmanager
-async def open_stage(directory: Path, spec: RunSpec) -> AsyncIterator[Stage]:
+async def open_stage(
+    directory: Path, spec: RunSpec, *, is_forked: bool = True
+) -> AsyncIterator[Stage]:
+    """A learner that is not forked takes seconds to import, and has this process's environment."""
     stage = Stage(
         LearnerOptions(
             spec=spec,
             fragments=fragments_of(spec),
             directory=directory,
             node_key="node",
+            forkserver=shared_forkserver() if is_forked else None,
             eval_every_steps=1_000_000,
         )
     )

@@ -275,7 +275,7 @@ def test_a_stop_remembers_and_leaves_nothing(
     monkeypatch.setenv("TMPDIR", str(elsewhere))
 
     async def first_life() -> StepsDone:
-        async with open_stage(tmp_path, SPEC) as stage:
+        async with open_stage(tmp_path, SPEC, is_forked=False) as stage:
             stage.install_all(version=0)
             await stage.steps(2)
             pid = stage.learner.pid
@@ -383,7 +383,7 @@ def process_exists(pid: int) -> bool:
 
 
 async def _be_a_daemon(directory: Path) -> None:
-    async with open_stage(directory, SPEC) as stage:
+    async with open_stage(directory, SPEC, is_forked=False) as stage:
         stage.install_all(version=0)
         await stage.steps(1)
         print(stage.learner.pid, flush=True)  # noqa: T201

@@ -13,6 +13,7 @@ from itertools import cycle
 import numpy as np
 import pytest
 import torch
+from forked import shared_forkserver
 from torch.nn.functional import cross_entropy
 
 from benchmarks.harness.unsigned_run import made_up_spec
@@ -105,7 +106,11 @@ class Worker:
 async def working() -> AsyncIterator[Worker]:
     worker = Worker()
     options = RolloutOptions(
-        spec=SPEC, run_id=RUN_ID, fragments=(FRAGMENT,), newest=lambda: worker.newest
+        spec=SPEC,
+        run_id=RUN_ID,
+        fragments=(FRAGMENT,),
+        newest=lambda: worker.newest,
+        forkserver=shared_forkserver(),
     )
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(asyncio.timeout(PATIENCE_S))

@@ -3,7 +3,6 @@
 import importlib
 import json
 import os
-import select
 import sys
 import tempfile
 from collections.abc import Callable
@@ -13,10 +12,9 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
-from forked import FORK_S, ForkedDaemon, _server
+from forked_module import fork_module
 
 from p2pdiloco_daemon.children.bound import bind_to
-from p2pdiloco_daemon.children.forkserver import order
 
 PATIENCE = timedelta(seconds=120)
 
@@ -34,12 +32,7 @@ def on_two_ranks(function: Callable[..., None], *arguments: object) -> None:
         module = Path(function.__code__.co_filename).stem
         job.write(json.dumps([module, function.__name__, arguments, folder]).encode())
         job.seek(0)
-        told, pid_fd = os.pipe()
-        with open(told, "rb") as answer:
-            order(_server()[1], "two_ranks", [pid_fd, output.fileno(), job.fileno()])
-            os.close(pid_fd)
-            assert select.select([answer], [], [], FORK_S)[0], "no rank was forked"
-            first = ForkedDaemon(int(answer.read()))
+        first = fork_module(__name__, [output.fileno(), job.fileno()])
         try:
             code = first.wait()
         finally:
