@@ -87,8 +87,18 @@ def expand(patterns: Sequence[str], base: Path) -> list[Path]:
 def glance(paths: Sequence[Path]) -> Counter[str]:
     """Counts the lower-case endings of the first visible files. Those of images count as ""."""
     search = Search(DataReport(), "train")
-    files = (file for path in paths for file in islice(search.below(path, ()), GLANCE_FILES))
+    files = (
+        file
+        for path in paths[:GLANCE_FILES]
+        for file in islice(search.below(path, ()), GLANCE_FILES)
+    )
     return Counter("" if is_named_like_image(f.name) else f.suffix.lower() or "." for f in files)
+
+
+def has_metadata(path: Path) -> bool:
+    """Whether a table beside the images names their classes, as `datasets` defines it."""
+    folders = (folder for folder in (path, path / "train") if not _content(folder)[1])
+    return any((f / f"metadata.{ending}").is_file() for f in folders for ending in ("csv", "jsonl"))
 
 
 def look_like_images(patterns: Sequence[str], base: Path) -> bool:

@@ -45,6 +45,9 @@ def parquet_images(paths: Sequence[Path], data: DataSpec, report: DataReport) ->
     """All rows of the files are one split."""
     import datasets
 
+    for path in paths:
+        if set(re.findall("[a-z]+", path.name.lower())).intersection(HELD_OUT_SPLITS):
+            report.warn("a file that is named like test data is trained on", shown(path))
     name, files = ", ".join(map(str, paths[:3])), [str(path.absolute()) for path in paths]
     with explained(shown(name)):
         rows = datasets.load_dataset("parquet", data_files=files, split="train", streaming=True)

@@ -15,7 +15,7 @@ from statistics import median_low
 from PIL import Image
 
 from p2pdiloco.data.image_decoding import decode_image
-from p2pdiloco.data.image_folders import LAYOUT, expand, folder_images, glance
+from p2pdiloco.data.image_folders import LAYOUT, expand, folder_images, glance, has_metadata
 from p2pdiloco.data.image_tables import dataset_images, is_saved_dataset, parquet_images
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import locate, shown, skipped_lines
@@ -67,12 +67,18 @@ def open_images(
     endings = glance(paths)
     if all(path.is_file() and path.suffix.lower() == ".parquet" for path in paths):
         return parquet_images(paths, data, report)
-    if len(paths) == 1 and (is_saved_dataset(paths[0]) or endings[".parquet"] > endings[""]):
+    is_table = endings[".parquet"] > endings[""] or data.label_column or data.image_column
+    if len(paths) == 1 and (is_table or is_saved_dataset(paths[0]) or has_metadata(paths[0])):
         return dataset_images(str(paths[0].absolute()), data, report)
     if not any(path.is_dir() for path in paths):
         raise UserError(
             f"{shown(paths[0])} is no folder; name Parquet files, or a folder that has {LAYOUT}. "
             "Unpack an archive first"
+        )
+    if data.split != "train":
+        raise UserError(
+            f'data.split "{data.split}" is for datasets; remove it, and name the folder of that '
+            "split in data.paths"
         )
     return folder_images(paths, report, known)
 

@@ -111,7 +111,7 @@ def _logits_and_labels(
 
 def _shifted(side: int, rng: np.random.Generator) -> np.ndarray:
     reach = round(side * SHIFT_SHARE)
-    return np.clip(np.arange(side) + rng.integers(-reach, reach + 1), 0, side - 1)
+    return (np.arange(side) + int(rng.integers(-reach, reach + 1))).clip(0, side - 1)
 
 
 @contextmanager

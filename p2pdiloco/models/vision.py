@@ -80,7 +80,7 @@ def new_config(spec: ModelSpec, side: int) -> PretrainedConfig:
     table = _table(spec)
     model_type = table.pop("model_type")
     if model_type == "vit":
-        table.setdefault("patch_size", min(16, side // _patches_per_side(side)))
+        table.setdefault("patch_size", _patch_for(side))
     try:
         config = AutoConfig.for_model(model_type, **table)
     except (KeyError, ValueError, TypeError, StrictDataclassError) as error:
@@ -187,6 +187,13 @@ def _table(spec: ModelSpec) -> dict[str, Any]:
 
 def _patches_per_side(side: int) -> int:
     return 2 if side < 16 else 4 if side < 32 else 8
+
+
+def _patch_for(side: int) -> int:
+    """The divisor of the side that is nearest to the ideal patch, if one is near enough."""
+    ideal = min(16, side // _patches_per_side(side))
+    near = [size for size in range(-(-2 * ideal // 3), 2 * ideal) if side % size == 0]
+    return min(near, key=lambda size: abs(size - ideal), default=ideal)
 
 
 def _usable(config: PretrainedConfig, what: str) -> PretrainedConfig:

@@ -166,6 +166,7 @@ def report(outcome: JsonObject) -> list[str]:
         f"pending + {tokens['rejected']} rejected + {tokens['lost']} lost"
     )
     unit = "tokens" if outcome["accuracy_after"] is None else "images"
+    ledger += "" if unit == "tokens" else ", counted once per fragment"
     return [
         "",
         *_learnt(outcome),

@@ -1,6 +1,7 @@
 """Photos as people have them become shards, and what is left out is named."""
 
 import io
+import json
 import struct
 import unicodedata
 import zlib
@@ -257,3 +258,11 @@ def test_a_plain_parquet_file_of_bytes_and_numbers_is_read(tmp_path: Path) -> No
     written = Written(tmp_path, "rows.parquet")
     assert list(written.counts.items()) == [("9", 3), ("10", 3)]
     assert "row 1" in written.report.skipped["not an image"].places[0]
+
+
+@pytest.mark.usefixtures("tables")
+def test_a_table_beside_the_images_may_name_their_classes(tmp_path: Path) -> None:
+    folder = write_photos(tmp_path, ["flat"], 6) / "flat"
+    rows = [{"file_name": f"{n}.png", "label": "odd" if n % 2 else "even"} for n in range(6)]
+    (folder / "metadata.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    assert Written(tmp_path, "flat").counts == {"even": 2, "odd": 2}
