@@ -547,6 +547,12 @@ class RunSpec(Section):
         return registry.TASKS[self.task_name].data_format
 
     @property
+    def directions_agree(self) -> bool:
+        """Whether honest contributions point the same way, so that screening may compare them. A
+        classifier that has fitted its data follows the few images that it still gets wrong."""
+        return self.data.source != "own" and self.data_format != "images"
+
+    @property
     def needs_protocol_3(self) -> bool:
         """Whether the draft uses something that protocol 2 does not have."""
         sync = self.sync

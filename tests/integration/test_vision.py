@@ -97,7 +97,7 @@ def test_a_folder_of_images_is_enough_for_a_classifier_that_pipeline_and_sample_
     run = Run(tmp_path)
     told = "\n".join(run.report.lines())
     assert "27 images to train on, 3 held out" in told and "blue (9); green (9); red (9)" in told
-    assert "token" not in told
+    assert "token" not in told and not run.spec.directions_agree
     loop = run.trained(8)
     assert run.task.score(loop.model).accuracy == 1 and loop.model.training
     out, image = run.export(loop), photo(0, 99, (50, 70))

@@ -12,7 +12,7 @@ from p2pdiloco_daemon.strategies.quorum.handlers import QuorumHandlers
 
 
 def handlers_of(spec: RunSpec, shell: Shell) -> StrategyHandlers:
-    shares_data = spec.data.source != "own"
+    shares_data = spec.directions_agree
     match shell.node.strategy:
         case GossipStrategy():
             return GossipHandlers(shell, MixSettings.of(spec, shell.node.state.me))
