@@ -13,9 +13,9 @@ class LocalFragments:
         self.steps = [0] * len(self.fragments)
         self.tokens = [0] * len(self.fragments)
 
-    def count_step(self, num_tokens: int) -> None:
+    def count_step(self, num_tokens: int, num_steps: int = 1) -> None:
         for p in range(len(self.fragments)):
-            self.steps[p] += 1
+            self.steps[p] += num_steps
             self.tokens[p] += num_tokens
 
     def read_fragment(self, p: int, out: Vector) -> None:

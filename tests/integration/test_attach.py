@@ -96,8 +96,7 @@ def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) 
         for _ in range(50):
             late.step()
         late_node.kill()
-        late.step()
-        assert "the node is gone; training goes on alone" in late.said[-1]
+        train_until("a word", lambda: "is gone; training goes on alone" in late.said[-1], *both)
         late_node = run.node("late")
         train_until("a new attachment", lambda: "attached again" in late.said[-1], *both)
 

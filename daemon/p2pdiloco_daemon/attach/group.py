@@ -34,15 +34,15 @@ class Group:
         self._tensors = GroupTensors(tensors, self._ranks)
         return self._tensors
 
-    def lead(self, work: Callable[[], bool | None]) -> bool:
+    def lead(self, work: Callable[[], int | None]) -> int:
         """Calls `work` on rank 0. Every rank gets its answer, or its P2PDilocoError."""
         ranks = self._ranks
         if ranks is None:
-            return bool(work())
+            return work() or 0
         if not self.leads:
             return self._follow(ranks)
         try:
-            answer = bool(work())
+            answer = work() or 0
         except P2PDilocoError as error:
             ranks.send(_Signal.FAILED)
             ranks.shared_text(str(error))
@@ -66,10 +66,10 @@ class Group:
             self._ranks.broadcast(torch.frombuffer(buffer, dtype=torch.uint8))
         return bytes(buffer)
 
-    def _follow(self, ranks: Ranks) -> bool:
+    def _follow(self, ranks: Ranks) -> int:
         while True:
             signal, answer, _ = self._tensors.follow() if self._tensors else ranks.receive()
             if signal == _Signal.FAILED:
                 raise UserError(ranks.shared_text(""))
             if signal == _Signal.DONE:
-                return bool(answer)
+                return answer

@@ -66,16 +66,19 @@ class Leader:
         self._serve(0.0)
         self._step_started = time.perf_counter()
 
-    def after_step(self, tokens: int, loss: float, learning_rate: float) -> None:
+    def after_steps(self, num_steps: int, tokens: int, loss: float, learning_rate: float) -> float:
+        """Counts the steps since the last call, serves the node, and returns a step's seconds."""
         ended = time.perf_counter()
-        step_s, self._num_steps = ended - self._step_started, self._num_steps + 1
+        steps_s = ended - self._step_started
+        self._num_steps += num_steps
         if (session := self._session) and session.counts_steps:
-            session.local.count_step(tokens)
-            done = self._num_steps, 1, tokens, step_s, self._stall_s, loss
+            session.local.count_step(tokens, num_steps)
+            done = self._num_steps, num_steps, tokens, steps_s, self._stall_s, loss
             session.control.post(messages.StepsDone(*done, learning_rate=learning_rate))
-        self._serve(EXPECTED_INSTALL_SHARE * step_s)
+        self._serve(EXPECTED_INSTALL_SHARE * steps_s)
         self._step_started = time.perf_counter()
         self._stall_s = self._step_started - ended
+        return steps_s / num_steps
 
     def linger(self) -> None:
         """Offers the last steps to rounds that are due, and takes in their merges."""

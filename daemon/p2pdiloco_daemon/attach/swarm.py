@@ -21,9 +21,14 @@ from p2pdiloco.round_settings import step_tokens_max
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import Membership, Request
 from p2pdiloco_daemon.attach.step_tokens import StepTokens
+from p2pdiloco_daemon.preflight.merge_costs import adapts
 
 LOOK_PERIOD_S = 1.0
 """How often the loss is read, which waits for the device, and frozen tensors are checked."""
+
+SERVE_PERIOD_S = 0.1
+"""Serving the node takes about 0.5 ms with cold caches, so quick steps share one turn. It is
+counted in steps, so that the other ranks need no message in between."""
 
 _OPEN: "list[Swarm]" = []
 
@@ -95,6 +100,9 @@ class Swarm:
         self._loss: Tensor | float = math.nan
         self._shown_loss = math.nan
         self._look_at = 0.0
+        self._num_steps = self._num_tokens = 0
+        """Since the node was last served."""
+        self._serve_after = 1
         self._unfrozen: str | None = None
         _OPEN.append(self)
         try:
@@ -105,7 +113,7 @@ class Swarm:
         self._tokens = StepTokens(model)
         self._tokens_max = step_tokens_max(self._membership.spec)
         self._removals += [self._tokens.stop, optimizer.register_step_post_hook(self._hook).remove]
-        self.finished = self._group.lead(self._greet)
+        self.finished = bool(self._group.lead(self._greet))
         atexit.unregister(_close_all)
         atexit.register(_close_all)  # the last one runs first, while torch is still whole
 
@@ -168,22 +176,32 @@ class Swarm:
         return leader.is_finished
 
     def _hook(self, *_step: object) -> None:
-        if not self.finished:
-            tokens = self._tokens.take()
-            self.finished = self._group.lead(lambda: self._after_step(tokens))
+        if self.finished:
+            return
+        self._num_steps += 1
+        self._num_tokens += min(self._tokens.take() * self._group.size, self._tokens_max)
+        if self._tokens.is_unknown and self._group.leads:
+            self._say("a step counts as one token, unless the script calls report(tokens=...)")
+        if self._num_steps >= self._serve_after:
+            self._serve_after = self._group.lead(self._serve)
+            self.finished = not self._serve_after
+            self._num_steps = self._num_tokens = 0
 
-    def _after_step(self, tokens: int) -> bool:
+    def _serve(self) -> int:
+        """Returns after how many steps the node is served again; 0 once the run is finished."""
         leader = self._membership.leader
         assert leader
-        if self._tokens.is_unknown:
-            self._say("a step counts as one token, unless the script calls report(tokens=...)")
         if (now := time.monotonic()) >= self._look_at:
             self._look_at = now + LOOK_PERIOD_S
             self._look()
         rate = self._optimizer.param_groups[0].get("lr")
-        tokens = min(tokens * self._group.size, self._tokens_max)
-        leader.after_step(tokens, self._shown_loss, float(rate) if isinstance(rate, float) else 0.0)
-        return leader.is_finished
+        rate = float(rate) if isinstance(rate, float) else 0.0
+        step_s = leader.after_steps(self._num_steps, self._num_tokens, self._shown_loss, rate)
+        if leader.is_finished:
+            return 0
+        if not adapts(self._membership.spec):  # its rounds wait for a few steps, however short
+            return 1
+        return max(1, min(2 * self._num_steps, int(SERVE_PERIOD_S / step_s)))
 
     def _look(self) -> None:
         loss = self._loss
@@ -196,6 +214,8 @@ class Swarm:
 
     def _linger(self) -> None:
         assert self._membership.leader
+        if self._num_steps:
+            self._serve()
         self._membership.leader.linger()
 
     def _unhook(self) -> None:
@@ -209,7 +229,7 @@ class Swarm:
         try:
             if leader and not (has_failed or self.finished or self._membership.is_sharded):
                 leader.go_on_with(self._membership.tensors)
-                leader.linger()
+                self._linger()
         finally:
             self.close(linger=False)
 

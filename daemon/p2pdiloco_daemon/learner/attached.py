@@ -17,7 +17,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader
 from p2pdiloco_daemon.children.child import Connection
 from p2pdiloco_daemon.children.keeper import READ_BYTES, kept_alive
-from p2pdiloco_daemon.children.shared_memory import Vector
+from p2pdiloco_daemon.children.shared_memory import Vector, memory_bytes
 from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
 from p2pdiloco_daemon.learner.listener import Opening, ScriptListener
 from p2pdiloco_daemon.learner.messages import Command, Message, Stop
@@ -25,6 +25,10 @@ from p2pdiloco_daemon.options import NodeOptions
 
 UNREAD_BYTES_MAX = 1 << 20
 """A script that takes no steps reads no commands. After so many it must attach again."""
+
+KEPT_BYTES_MAX = 1 << 30
+"""Shared memory up to this size stays allocated between transfers. Faulting it in again takes the
+script several times as long as the copy."""
 
 LOOK_S = 0.2
 """How often the backlog and the end of the run are looked at."""
@@ -83,6 +87,7 @@ class AttachedLearner(Learner):
         finished: asyncio.Event,
     ) -> None:
         super().__init__(options, on_event, executor, memory_fd)
+        self._returns_memory = memory_bytes(self._sizes) > KEPT_BYTES_MAX
         self._listener = listener
         self._anchors = anchors
         self._finished = finished

@@ -225,6 +225,7 @@ class Learner(ChildKeeper[Command, Message]):
         self._serials = [0] * len(self._sizes)
         self._last_request = 0
         self._paused = False
+        self._returns_memory = True
         self._to_discard: set[int] = set()
         """Fragments whose `incoming` vector the process has read."""
         self._num_oom_kills = 0
@@ -427,7 +428,7 @@ class Learner(ChildKeeper[Command, Message]):
 
     def _was_read(self, child: Connection[Command], fragment: int) -> None:
         child.installing.discard(fragment)
-        if self._memory.incoming[fragment].nbytes > LOOP_COPY_BYTES_MAX:
+        if self._returns_memory and self._memory.incoming[fragment].nbytes > LOOP_COPY_BYTES_MAX:
             self._to_discard.add(fragment)
         self._installable.set()
 
@@ -446,8 +447,8 @@ class Learner(ChildKeeper[Command, Message]):
         if shared.nbytes <= LOOP_COPY_BYTES_MAX:
             values = shared.copy()
         else:
-            loop = asyncio.get_running_loop()
-            values = await loop.run_in_executor(self._executor, self._memory.move_out, shared)
+            take = self._memory.move_out if self._returns_memory else np.copy
+            values = await asyncio.get_running_loop().run_in_executor(self._executor, take, shared)
         child.send(ReleaseSnapshot(fragment))
         return values
 
