@@ -70,6 +70,7 @@ from p2pdiloco_daemon.rollouts.worker import (
     Rollouts,
     running_rollouts,
 )
+from p2pdiloco_daemon.run_report import unit_of
 from p2pdiloco_daemon.shell import Expected
 from p2pdiloco_daemon.signals import stop_signals
 from p2pdiloco_daemon.status.app import COMPLETIONS_PATH, build_app, serving_page
@@ -429,7 +430,10 @@ def _background_tasks(
         "settling": settle_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),
         "the end": leave_when_finished(
-            run.shell, context.options.say, None if stays else context.stop.set
+            run.shell,
+            context.options.say,
+            None if stays else context.stop.set,
+            unit_of(run.signed.spec),
         ),
         "first fetch": show_first_fetch(
             run.storage.replica, context.exchange, context.board.provision

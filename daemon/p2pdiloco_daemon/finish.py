@@ -24,7 +24,10 @@ def export_command(directory: Path) -> str:
 
 
 async def leave_when_finished(
-    shell: NodeShell, say: Callable[[str], None], leave: Callable[[], None] | None
+    shell: NodeShell,
+    say: Callable[[str], None],
+    leave: Callable[[], None] | None,
+    unit: str = "token",
 ) -> None:
     """Without `leave` the node stays. An amendment can take the run up again until it has left."""
     while True:
@@ -35,7 +38,7 @@ async def leave_when_finished(
     node, command = shell.node, export_command(shell.storage.store.directory)
     tokens, how = node.strategy.tokens_merged, node.ending.explanation
     lines = [
-        f"the run is finished after {tokens:,} tokens; {how}",
+        f"the run is finished after {tokens:,} {unit}s; {how}",
         f"export the final model: {command}",
         *(() if leave else ["this node serves it until you press Ctrl-C"]),
     ]

@@ -54,6 +54,11 @@ class NodeOptions:
                 "leave out --devices, and start a node on each with its own --device, --dir and "
                 "--port"
             )
+        if self.rollouts and spec.task_name in ("script", "vision"):
+            raise UserError(
+                f"--rollouts generates text, which a node cannot do with the model of the run "
+                f"{spec.name}; leave out --rollouts"
+            )
         if self.data and spec.data.source != "own":
             raise UserError(
                 f"the run {spec.name} trains on what its owner chose, so your data would not be "

@@ -35,9 +35,7 @@ LOOK_S = 0.2
 
 
 def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
-    """UserError unless the run suits the kind of learner and worker that this node has."""
-    if options.rollouts and spec.task_name in ("script", "vision"):
-        raise UserError(f"--rollouts needs a language model, which the run {spec.name} lacks")
+    """UserError unless the run suits the kind of learner that this node has."""
     if not options.attaches:
         if spec.model.module:
             raise UserError(

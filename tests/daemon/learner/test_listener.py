@@ -1,0 +1,76 @@
+"""A node takes one script at a time, tells it why it waits, and refuses runs that do not suit."""
+
+import asyncio
+import os
+import socket
+import stat
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec_file import parse_spec
+from p2pdiloco_daemon.children.channel import MessageReader
+from p2pdiloco_daemon.learner.attached import require_attachable
+from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
+from p2pdiloco_daemon.learner.listener import Opening, ScriptListener, listening_for_scripts
+from p2pdiloco_daemon.options import NodeOptions
+
+
+async def greeting(script: socket.socket) -> tuple[Greeting, list[int]]:
+    script.settimeout(60)
+    data, fds, _, _ = await asyncio.to_thread(socket.recv_fds, script, 4096, 1)
+    (message,) = MessageReader(get_args(Greeting)).feed(data)
+    return message, fds
+
+
+@pytest.mark.parametrize("name", ["node", "a long name " * 15])
+def test_a_script_waits_for_the_model_and_a_second_is_refused(name: str, tmp_path: Path) -> None:
+    directory = tmp_path / name
+    directory.mkdir()
+    path = socket_path(directory)
+
+    async def serve(_script: socket.socket) -> None:
+        pass
+
+    async def scene() -> None:
+        listener = ScriptListener(lambda: "Fetching.", "http://127.0.0.1:1/")
+        async with listening_for_scripts(directory, listener):
+            assert stat.S_IMODE(path.stat().st_mode) == 0o600
+            with socket.socket(socket.AF_UNIX) as first, socket.socket(socket.AF_UNIX) as second:
+                first.connect(str(path))
+                assert await greeting(first) == (Waiting("Fetching."), [])
+                second.connect(str(path))
+                assert isinstance((await greeting(second))[0], Refused)
+                listener.opening = Opening(second.fileno(), lambda: True, serve)
+                welcome, (fd,) = await greeting(first)
+                os.close(fd)
+                assert isinstance(welcome, Welcome)
+
+    asyncio.run(scene())
+    assert not path.exists()
+
+
+@pytest.mark.parametrize(
+    ("spec", "options", "message"),
+    [
+        ('model.module = "m"', {}, "call of p2pdiloco.attach"),
+        ('model.module = "m"', {"attaches": True, "rollouts": True}, "leave out --rollouts"),
+        (
+            'task = "vision"\nmodel.preset = "tiny-vit"\ndata.paths = "p"',
+            {"rollouts": True},
+            "text",
+        ),
+        ('data.source = "own"', {"attaches": True, "data": ("a",)}, "leave out --data"),
+        ("rl = {}\nsync.num_fragments = 1", {"attaches": True}, "rollouts"),
+        ('sync.strategy = "factored"', {"attaches": True}, "makes learners wait"),
+    ],
+)
+def test_a_node_refuses_what_its_run_cannot_do(spec: str, options: dict, message: str) -> None:
+    run = parse_spec(f'name = "run"\n{spec}', "run.toml")
+    usual = {"invite": None, "status_port": 0, "listen": ("127.0.0.1", 0), "threads": 1}
+    node = NodeOptions(directory=Path(), device="cpu", **usual, **options)
+    with pytest.raises(UserError, match=message):
+        node.require_suitable(run)
+        require_attachable(run, node)
