@@ -241,7 +241,7 @@ function scaleFor(points, width, height, limit = Infinity) {
     y: (value) => MARGIN.top + (h * (top - value)) / (top - bottom),
     stepAt: (x) => first + ((x - MARGIN.left) * extent) / w,
     xTicks: ticks(first, last, Math.max(2, Math.round(width / 110))).filter(Number.isInteger),
-    yTicks: ticks(bottom, top, Math.max(3, Math.round(height / 50))),
+    yTicks: ticks(bottom, top, Math.max(5, Math.round(height / 50))),
   };
 }
 

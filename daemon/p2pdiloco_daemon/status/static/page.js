@@ -32,7 +32,7 @@ const STATES = {
 const ADVICE = {
   isolated: "Nothing is lost: this node goes on by itself, and merging resumes as soon as another "
     + "node answers. If it stays like this, check this machine’s internet connection.",
-  detached: "Meanwhile this node keeps up with the run, so that a script starts from the newest model.",
+  detached: "This node keeps up with the run, so that a script starts from the newest model.",
   error: "Starting the node again is safe: it continues from its last checkpoint.",
 };
 
