@@ -31,7 +31,11 @@ mixture has 4 experts, of which a token uses 2.
 
 *Gap closed* is (alone - swarm) / (alone - data parallel), for the swarm's merged model; the goal is
 {GOAL:.0%}. Each arm's learning rate was tuned on seed {TUNING_SEED}, which the first table omits.
-*Mean of the learners* scores the average of their own weights, with their last unmerged steps."""
+*Mean of the learners* scores the average of their own weights, with their last unmerged steps.
+
+The runs are short and the models small; longer ones were not measured. The other settings were
+chosen on seed {TUNING_SEED}, and their learning rate was not tuned again. With `sync.inner_steps=3`
+the swarm chose H = 4."""
 
 
 def report(stored: Mapping[str, Sequence[Run]]) -> str:
