@@ -37,7 +37,7 @@ class MatchedState(Mapping[str, Tensor]):
             more = len(problems) - PROBLEMS_SHOWN
             shown = [*problems[:PROBLEMS_SHOWN], *([f"and {more} more"] if more > 0 else [])]
             raise UserError(
-                f"the model does not match the run {spec.name}; build it as the run's owner does:"
+                f"the model does not match the run {spec.name}:"
                 + "".join(f"\n  {line}" for line in shown)
             )
 

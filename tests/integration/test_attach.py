@@ -81,8 +81,13 @@ def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) 
         with pytest.raises(p2pdiloco.UserError, match=r"embed\.weight: the run has the shape"):
             attach(wrong, torch.optim.SGD(wrong.parameters()), directory=first_node.directory)
 
+        short = Script(first_node, seed=1)
+        torch.testing.assert_close(short.model.state_dict(), Model(seed=0).state_dict())
+        short.step()
+        short.swarm.close()
+        assert "the run lacks some of what it has learnt" in short.said[-1]
+
         first = Script(first_node, seed=1)
-        torch.testing.assert_close(first.model.state_dict(), Model(seed=0).state_dict())
         train_until("merges", lambda: min(late_node.versions() or [0]) >= 15, first.step)
         assert first_node.get()["learner"]["loss"] < 1
 

@@ -1,6 +1,7 @@
 """The daemons that a script starts. Each leaves by itself when the script ends in any way."""
 
 import logging
+import re
 import subprocess
 import sys
 import threading
@@ -18,6 +19,10 @@ LEAVE_S = 10.0
 LINES_KEPT = 12
 LINE_BYTES_MAX = 1 << 14
 
+WARNINGS_MAX = 20
+"""Kinds of warnings that a script's user is shown. The status page has all that still apply."""
+
+_WARNING = re.compile(r"[\d:]+ (?:WARNING|ERROR) (.*)")
 _ERROR_PREFIXES = ("p2pdiloco: ", "p2pdiloco join: ", "p2pdiloco bootstrap: ")
 
 logger = logging.getLogger("p2pdiloco.daemon")
@@ -44,6 +49,9 @@ class OwnDaemon:
             raise UserError(f"`p2pdiloco {arguments[0]}` cannot be started: {error}") from error
         self.invite: str | None = None
         """The invite that a first peer has printed."""
+        self._options_name = f"{arguments[0]}_options"
+        self._warnings: deque[str] = deque()
+        self._kinds_warned: set[str] = set()
         self._lines: deque[str] = deque(maxlen=LINES_KEPT)
         self._reader = threading.Thread(target=self._read, name="p2pdiloco daemon", daemon=True)
         self._reader.start()
@@ -59,7 +67,8 @@ class OwnDaemon:
         lines = list(self._lines)
         for index, line in reversed(list(enumerate(lines))):
             if line.startswith(_ERROR_PREFIXES):
-                return "\n".join([line.partition(": ")[2], *lines[index + 1 :]])
+                hint = f" (flags go in {self._options_name})" if " --" in line else ""
+                return "\n".join([line.partition(": ")[2] + hint, *lines[index + 1 :]])
         return f"it ended with status {code}: {lines[-1] if lines else 'no message'}"
 
     def release(self) -> None:
@@ -67,8 +76,16 @@ class OwnDaemon:
         assert self._process.stdin
         self._process.stdin.close()
 
+    def take_warnings(self) -> list[str]:
+        """The warnings since the last call, each kind only once."""
+        return [self._warnings.popleft() for _ in range(len(self._warnings))]
+
+    def ask_to_leave(self) -> None:
+        """Unlike `release`, this also reaches a daemon that is still importing."""
+        self._process.terminate()
+
     def wait(self) -> None:
-        """Waits for a released daemon, and kills one that hangs."""
+        """Waits for a daemon that is leaving, and kills one that hangs."""
         try:
             self._process.wait(LEAVE_S)
         except subprocess.TimeoutExpired:
@@ -87,9 +104,14 @@ class OwnDaemon:
     def _take(self, line: str) -> None:
         if line.startswith(PREFIX) and " " not in line:
             self.invite = line  # a secret, which no log should have
-        else:
-            self._lines.append(line)
-            logger.debug("%s", line)
+            return
+        self._lines.append(line)
+        logger.debug("%s", line)
+        if warning := _WARNING.match(line):
+            kind = re.sub(r"\S*\d\S*", "", warning[1])
+            if kind not in self._kinds_warned and len(self._kinds_warned) < WARNINGS_MAX:
+                self._kinds_warned.add(kind)
+                self._warnings.append(warning[1])
 
 
 def user_of(directory: Path) -> str | None:

@@ -17,6 +17,7 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.invite import read_invite
+from p2pdiloco_daemon.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.leader import Leader
 from p2pdiloco_daemon.attach.link import Attachment, NodeLink
@@ -72,7 +73,11 @@ class Membership:
         group.lead(lambda: found.extend(self._find_run()))
         spec, wanted, fixed = map(group.shared, found or (b"", b"", b""))
         self.spec = RunSpec.model_validate_json(spec)
-        self.state = MatchedState(model, self.spec, ModuleLayout.model_validate_json(wanted))
+        try:
+            self.state = MatchedState(model, self.spec, ModuleLayout.model_validate_json(wanted))
+        except UserError as error:
+            afresh = f"\n{start} describes that run; for a new one, name another file in start"
+            raise UserError(f"{error}{afresh if start else ''}") from None
         self.state.set_fixed(safetensors.torch.load(fixed) if fixed else {})
         self.tensors = FragmentTensors(self.state, fragments_of(self.spec))
         spread = group.spread(self.tensors)
@@ -87,6 +92,11 @@ class Membership:
         group.lead(receive_weights)
 
     @property
+    def daemons(self) -> list[OwnDaemon]:
+        """Those that this script has started."""
+        return [part.daemon for part in (self.link, self._first_peer) if part and part.daemon]
+
+    @property
     def is_sharded(self) -> bool:
         return any(map(is_sharded, self.state.values()))
 
@@ -97,18 +107,22 @@ class Membership:
         if self._attachment:
             self._attachment.close()
             self._attachment = None
-        for part in (self.link, self._first_peer):
-            if part:
-                part.release()
+        if self.link:
+            self.link.release()
+        for daemon in self.daemons:
+            daemon.release()
 
     def leave(self) -> None:
         """Also waits for the daemons that this script has started."""
-        if self.leader:
-            self.leader.hang_up(flush=True)
-        self.release()
-        for part in (self.link, self._first_peer):
-            if part:
-                part.wait()
+        try:
+            if self.leader:
+                self.leader.hang_up(flush=True)
+            for daemon in self.daemons:
+                daemon.ask_to_leave()
+            for daemon in self.daemons:
+                daemon.wait()
+        finally:
+            self.release()
 
     def _find_run(self) -> tuple[bytes, bytes, bytes]:
         """Returns the spec, the layout and the fixed tensors, for all ranks."""

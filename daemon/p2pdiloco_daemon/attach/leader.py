@@ -73,6 +73,7 @@ class Leader:
         self._num_steps += num_steps
         if (session := self._session) and session.counts_steps:
             session.local.count_step(tokens, num_steps)
+            session.num_steps += num_steps
             done = self._num_steps, num_steps, tokens, steps_s, self._stall_s, loss
             session.control.post(messages.StepsDone(*done, learning_rate=learning_rate))
         self._serve(EXPECTED_INSTALL_SHARE * steps_s)
@@ -82,6 +83,15 @@ class Leader:
 
     def linger(self) -> None:
         """Offers the last steps to rounds that are due, and takes in their merges."""
+        self._serve_last_rounds()
+        session = self._session
+        if session and session.num_steps and max(session.local.steps) >= session.num_steps:
+            self._say(
+                f"the script ends after {session.num_steps} steps, before all of the model was due "
+                "for a merge, so the run lacks some of what it has learnt"
+            )
+
+    def _serve_last_rounds(self) -> None:
         now = time.monotonic()
         deadline, quiet_at, before = now + LINGER_S, now + SILENCE_S, None
         while (session := self._session) and any(session.local.steps):
@@ -143,6 +153,7 @@ class _Session:
         finally:
             os.close(attachment.memory_fd)
         self._say = say
+        self.num_steps = 0
         self.connection = attachment.connection
         self.control = Control(attachment.connection)
         self.local = LocalFragments(tensors)

@@ -21,7 +21,6 @@ from p2pdiloco_daemon.cli.directories import node_directory, remember_last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT
 from p2pdiloco_daemon.learner.control import READ_BYTES
 from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
-from p2pdiloco_daemon.storage.files import disk_access
 
 LOCK_FILE = "attach.lock"
 """The script that uses a node's directory holds it."""
@@ -60,7 +59,7 @@ class NodeLink:
             self.directory, self._lock = directory, _locked_or_refused(directory)
         self._arguments = [*filter(None, [invite]), "--dir", str(self.directory), "--attach"]
         self._options = options
-        self._daemon: OwnDaemon | None = None
+        self.daemon: OwnDaemon | None = None
         self._port = 0
         self._connection: socket.socket | None = None
         self._reader: MessageReader[Greeting] = MessageReader(get_args(Greeting))
@@ -81,18 +80,11 @@ class NodeLink:
 
     def note_loss(self) -> None:
         """Call it when an attachment has broken."""
-        self._start_at = time.monotonic() + (0.0 if self._daemon else FOREIGN_S)
+        self._start_at = time.monotonic() + (0.0 if self.daemon else FOREIGN_S)
 
     def release(self) -> None:
-        """Closes what this process holds. A node that it has started leaves."""
         self._hang_up()
         self._lock.close()
-        if self._daemon:
-            self._daemon.release()
-
-    def wait(self) -> None:
-        if self._daemon:
-            self._daemon.wait()
 
     def _connect(self) -> bool:
         path, connection = socket_path(self.directory), socket.socket(socket.AF_UNIX)
@@ -146,11 +138,11 @@ class NodeLink:
             self._connection = None
 
     def _keep_daemon(self, now: float) -> None:
-        if self._daemon is None:
+        if self.daemon is None:
             if now >= self._start_at and not self._is_foreign(now):
                 self._start()
-        elif reason := self._daemon.why_ended():
-            self._daemon, self._start_at = None, now + self._pause_s
+        elif reason := self.daemon.why_ended():
+            self.daemon, self._start_at = None, now + self._pause_s
             self._pause_s = min(2 * self._pause_s, RESTART_S[1])
             if not self._port or _is_free(self._port):  # else another node was quicker to take it
                 raise UserError(f"the node has ended: {reason}")
@@ -168,7 +160,7 @@ class NodeLink:
         self.reason, self._foreign_since = "starting the node", None
         self._port = STATUS_PORT if _is_free(STATUS_PORT) else 0
         port = ["--port", str(self._port)]
-        self._daemon = OwnDaemon(["join", *self._arguments, *port, *self._options])
+        self.daemon = OwnDaemon(["join", *self._arguments, *port, *self._options])
 
 
 def _is_free(port: int) -> bool:
@@ -193,9 +185,13 @@ def _locked_or_refused(directory: Path) -> BinaryIO:
 
 
 def _locked(directory: Path) -> BinaryIO | None:
-    with disk_access(directory):
+    try:
         directory.mkdir(parents=True, exist_ok=True)
         file = (directory / LOCK_FILE).open("ab", buffering=0)
+    except OSError as error:
+        raise UserError(
+            f"{directory} cannot be the node's directory ({error.strerror}); choose another"
+        ) from error
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

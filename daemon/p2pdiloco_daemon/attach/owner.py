@@ -121,19 +121,19 @@ class FirstPeer:
         self._directory = chosen or bootstrap_directory(read_spec_file(path).name)
         self._key = owner_key_path(path)
         self._since = time.time()
-        self._daemon = None
+        self.daemon: OwnDaemon | None = None
         if user_of(self._directory) is None:
-            self._daemon = OwnDaemon(["bootstrap", str(path), *options])
+            self.daemon = OwnDaemon(["bootstrap", str(path), *options])
         if chosen is None:
             remember_first_peer(self._directory)
 
     def invite(self) -> str | None:
         """None until the peer serves. Raises UserError if it has ended."""
-        if self._daemon is None:
+        if self.daemon is None:
             return self._invite_to_running_peer()
-        if reason := self._daemon.why_ended():
-            raise UserError(f"the first peer has ended: {reason}; flags go in bootstrap_options")
-        return self._daemon.invite
+        if reason := self.daemon.why_ended():
+            raise UserError(f"the first peer has ended: {reason}")
+        return self.daemon.invite
 
     def _invite_to_running_peer(self) -> str | None:
         known = read_members(self._directory)
@@ -147,11 +147,3 @@ class FirstPeer:
         return OwnerFiles(self._directory, signed).default_invite(
             owner, known.addresses, expires_at
         )
-
-    def release(self) -> None:
-        if self._daemon:
-            self._daemon.release()
-
-    def wait(self) -> None:
-        if self._daemon:
-            self._daemon.wait()

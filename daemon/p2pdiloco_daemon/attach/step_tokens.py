@@ -1,7 +1,7 @@
 """How many tokens a step of a script has, which decides the script's weight in a merge.
 
 Unless the script reports them, they are estimated from the shapes of the model's inputs in the
-first steps. The hook is then removed, so it costs nothing and is in no saved model.
+first steps. The hook is then removed, so that it costs nothing.
 """
 
 from collections.abc import Mapping
@@ -60,7 +60,7 @@ def tokens_in(inputs: object) -> int:
 
 
 def _sample(model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-    if torch.compiler.is_compiling() or not torch.is_grad_enabled():
+    if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
         return
-    if counter := _SAMPLING.get(model):
+    if torch.is_grad_enabled() and (counter := _SAMPLING.get(model)):
         counter._sampled += tokens_in([args, kwargs])

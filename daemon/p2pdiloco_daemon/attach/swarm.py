@@ -170,6 +170,8 @@ class Swarm:
     def _greet(self) -> bool:
         leader = self._membership.leader
         assert leader
+        for daemon in self._membership.daemons:
+            daemon.take_warnings()  # those of the wait are over
         if not leader.is_finished:
             name = self._membership.spec.name
             self._say(f"attached to the run {name}; status page at {leader.page_url}")
@@ -181,7 +183,10 @@ class Swarm:
         self._num_steps += 1
         self._num_tokens += min(self._tokens.take() * self._group.size, self._tokens_max)
         if self._tokens.is_unknown and self._group.leads:
-            self._say("a step counts as one token, unless the script calls report(tokens=...)")
+            self._say(
+                "the model's inputs cannot be seen, as it is compiled or never called itself, so a "
+                "step counts as one token; pass attach what the loop calls, or use report(tokens=)"
+            )
         if self._num_steps >= self._serve_after:
             self._serve_after = self._group.lead(self._serve)
             self.finished = not self._serve_after
@@ -204,6 +209,9 @@ class Swarm:
         return max(1, min(2 * self._num_steps, int(SERVE_PERIOD_S / step_s)))
 
     def _look(self) -> None:
+        for daemon in self._membership.daemons:
+            for warning in daemon.take_warnings():
+                self._say(f"the node warns: {warning}")
         loss = self._loss
         self._shown_loss = float(loss.float().mean() if isinstance(loss, Tensor) else loss)
         if not self._unfrozen and (name := self._membership.state.unfrozen()):
@@ -257,7 +265,10 @@ def _reshard(model: nn.Module) -> None:
 
 
 def _flags(options: str | Sequence[str]) -> list[str]:
-    return shlex.split(options) if isinstance(options, str) else [str(each) for each in options]
+    try:
+        return shlex.split(options) if isinstance(options, str) else list(map(str, options))
+    except ValueError as error:
+        raise UserError(f"the options {options!r} cannot be split ({error}); give a list") from None
 
 
 def _say_on_stderr(line: str) -> None:
