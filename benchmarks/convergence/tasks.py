@@ -44,13 +44,19 @@ class Cell:
             losses[untried[0]] = self.run(arm, untried[0], TUNING_SEED)["loss"]
 
     def run(
-        self, arm: Arm, factor: float, seed: int, changes: Mapping[str, Any] | None = None
+        self,
+        arm: Arm,
+        factor: float,
+        seed: int,
+        changes: Mapping[str, Any] | None = None,
+        steps: int = STEPS,
     ) -> dict[str, Any]:
         key = {"arm": arm, "factor": factor, "seed": seed, "changes": dict(changes or {})}
+        key |= {} if steps == STEPS else {"steps": steps}
         for run in read_json(self.output).get(self.name, []):
-            if key.items() <= run.items():
+            if key.items() <= run.items() and run.get("steps", STEPS) == steps:
                 return dict(run)
-        run = key | measure(self.workload, arm, factor, seed, STEPS, changes or {})
+        run = key | measure(self.workload, arm, factor, seed, steps, changes or {})
         print(self.name, run, flush=True)
         stored = read_json(self.output)
         stored.setdefault(self.name, []).append(run)
@@ -70,7 +76,8 @@ def workloads(images: Path) -> dict[str, Workload]:
 def main() -> None:
     parser = argparse.ArgumentParser("python -m benchmarks.convergence.tasks", description=__doc__)
     parser.add_argument("--cells", nargs="*", choices=workloads(FASHION_MNIST))
-    parser.add_argument("--seeds", nargs="*", type=int, default=SEEDS, help="none: only tune")
+    parser.add_argument("--seeds", nargs="*", type=int, default=SEEDS, help="none: the tuning seed")
+    parser.add_argument("--steps", type=int, default=STEPS, help=f"rates stay tuned for {STEPS}")
     parser.add_argument("--set", nargs="+", default=[], metavar="TABLE.KEY=JSON")
     parser.add_argument("--images", type=Path, default=FASHION_MNIST, help="the folder of the data")
     parser.add_argument("--output", type=Path, default=RESULTS / "tasks")
@@ -82,8 +89,8 @@ def main() -> None:
         cell, factor = Cell(name, known[name], arguments.output), 1.0
         for arm in get_args(Arm):
             factor = cell.tune(arm, factor)
-            for seed in (TUNING_SEED, *arguments.seeds):
-                cell.run(arm, factor, seed, changes if arm == "swarm" else None)
+            for seed in arguments.seeds or (TUNING_SEED,):
+                cell.run(arm, factor, seed, changes if arm == "swarm" else None, arguments.steps)
     arguments.output.with_suffix(".md").write_text(report(read_json(arguments.output)))
 
 

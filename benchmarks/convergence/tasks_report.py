@@ -33,7 +33,7 @@ mixture has 4 experts, of which a token uses 2.
 {GOAL:.0%}. Each arm's learning rate was tuned on seed {TUNING_SEED}, which the first table omits.
 *Mean of the learners* scores the average of their own weights, with their last unmerged steps.
 
-The runs are short and the models small; longer ones were not measured. The other settings were
+The runs are short and the models small. The other settings were
 chosen on seed {TUNING_SEED}, and their learning rate was not tuned again. With `sync.inner_steps=3`
 the swarm chose H = 4."""
 
@@ -45,11 +45,19 @@ def report(stored: Mapping[str, Sequence[Run]]) -> str:
             ["cell", "settings", "seed", "loss", "mean of the learners", "gap closed"],
             _variants,
         ),
+        "Longer runs, at the same learning rates": (
+            ["cell", "steps", "seed", "settings", *ARMS, "gap closed"],
+            _longer,
+        ),
         "Tuning": (["cell", "arm", "factor on the default learning rates: loss"], _tuning),
     }
     parts = [_INTRODUCTION]
     for title, (columns, rows_of) in sections.items():
-        rows = [[cell, *row] for cell, runs in sorted(stored.items()) for row in rows_of(runs)]
+        rows = [
+            [cell, *row]
+            for cell, runs in sorted(stored.items())
+            for row in rows_of([run for run in runs if ("steps" in run) == (rows_of is _longer)])
+        ]
         parts += [f"## {title}", table(columns, rows)]
     return "\n\n".join(parts) + "\n"
 
@@ -88,6 +96,18 @@ def _variants(runs: Sequence[Run]) -> Iterator[list[object]]:
                 of_mean = f"{run['loss_of_mean']:.3f}" if "loss_of_mean" in run else ""
                 settings = " ".join(changes) or "those of a new run"
                 yield [settings, seed, f"{run['loss']:.3f}", of_mean, f"{gap:.0%}"]
+
+
+def _longer(runs: Sequence[Run]) -> Iterator[list[object]]:
+    for swarm in (run for run in runs if run["arm"] == "swarm"):
+        alike = [r for r in runs if (r["steps"], r["seed"]) == (swarm["steps"], swarm["seed"])]
+        by_arm = {run["arm"]: run for run in alike} | {"swarm": swarm}
+        if len(by_arm) == len(ARMS):
+            arms = [by_arm[arm] for arm in ARMS]
+            changes = " ".join(f"`{key}={value}`" for key, value in swarm["changes"].items())
+            gap = gap_closed(*(run["loss"] for run in arms))
+            scores = [_score([run]) for run in arms]
+            yield [swarm["steps"], swarm["seed"], changes or "a new run's", *scores, f"{gap:.0%}"]
 
 
 def _tuning(runs: Sequence[Run]) -> Iterator[list[str]]:
