@@ -23,7 +23,7 @@ from p2pdiloco_daemon.attach.joining import Membership, Request
 from p2pdiloco_daemon.attach.step_tokens import StepTokens
 from p2pdiloco_daemon.preflight.merge_costs import adapts
 
-LOOK_PERIOD_S = 1.0
+LOOK_PERIOD_S = 0.2
 """How often the loss is read, which waits for the device, and frozen tensors are checked."""
 
 SERVE_PERIOD_S = 0.1
