@@ -53,8 +53,8 @@ class Process(Child[Command]):
         super().__init__(
             "the rollout worker",
             cast(asyncio.subprocess.Process, SimpleNamespace(returncode=0, wait=self.ended.wait)),
-            asyncio.StreamReader(),
-            cast(asyncio.StreamWriter, SimpleNamespace(close=lambda: None)),
+            reader=asyncio.StreamReader(),
+            writer=cast(asyncio.StreamWriter, SimpleNamespace(close=lambda: None)),
         )
 
     @property
