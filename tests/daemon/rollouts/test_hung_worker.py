@@ -42,6 +42,7 @@ from p2pdiloco_daemon.rollouts.worker import (
 FRAGMENTS = plan_fragments({"weight": (4,)}, 1, ())
 SPEC = RunSpec(name="hanging", seed=0, rl=RlSpec(), sync=SyncSpec(num_fragments=1))
 TURN = TurnId(3, 0, 0)
+NO_PID = 1 << 30
 SPEEDS = Speeds(1, 64, 1.0, array("i", [1]).tobytes(), array("f", [1.0]).tobytes())
 
 
@@ -50,9 +51,10 @@ class Process(Child[Command]):
 
     def __init__(self) -> None:
         self.ended = asyncio.Event()
+        process = SimpleNamespace(pid=NO_PID, returncode=0, wait=self.ended.wait)
         super().__init__(
             "the rollout worker",
-            cast(asyncio.subprocess.Process, SimpleNamespace(returncode=0, wait=self.ended.wait)),
+            cast(asyncio.subprocess.Process, process),
             reader=asyncio.StreamReader(),
             writer=cast(asyncio.StreamWriter, SimpleNamespace(close=lambda: None)),
         )
