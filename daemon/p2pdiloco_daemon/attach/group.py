@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from enum import IntEnum
 
-import torch
 from torch import distributed as dist
 
 from p2pdiloco.errors import P2PDilocoError, UserError
@@ -13,8 +12,7 @@ from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
 
 class _Signal(IntEnum):
     DONE = 0
-    STILL_WORKING = 1
-    FAILED = 2
+    FAILED = 1
 
 
 class Group:
@@ -50,26 +48,12 @@ class Group:
         ranks.send(_Signal.DONE, answer)
         return answer
 
-    def keep_waiting(self) -> None:
-        """Within a long `lead`, it keeps the other ranks from running into a timeout."""
-        if self._ranks:
-            self._ranks.send(_Signal.STILL_WORKING)
-
     def shared(self, data: bytes) -> bytes:
         """Returns the bytes of rank 0."""
-        if self._ranks is None:
-            return data
-        length = torch.tensor(len(data), device="cpu")
-        self._ranks.broadcast(length)
-        buffer = bytearray(data if self.leads else int(length))
-        if buffer:
-            self._ranks.broadcast(torch.frombuffer(buffer, dtype=torch.uint8))
-        return bytes(buffer)
+        return self._ranks.shared_bytes(data) if self._ranks else data
 
     def _follow(self, ranks: Ranks) -> int:
-        while True:
-            signal, answer, _ = self._tensors.follow() if self._tensors else ranks.receive()
-            if signal == _Signal.FAILED:
-                raise UserError(ranks.shared_text(""))
-            if signal == _Signal.DONE:
-                return answer
+        signal, answer, _ = self._tensors.follow() if self._tensors else ranks.receive()
+        if signal == _Signal.FAILED:
+            raise UserError(ranks.shared_text(""))
+        return answer

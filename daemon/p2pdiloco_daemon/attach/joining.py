@@ -158,7 +158,6 @@ class Membership:
             if now > self._tell_at and reason() != told:
                 self._tell_at, told = now + TELL_S, reason()
                 self._request.say(f"waiting for the run's weights: {told}")
-            self._group.keep_waiting()
             time.sleep(LOOK_S)
         return value
 

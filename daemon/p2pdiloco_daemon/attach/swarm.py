@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_match import require_own_parameters
 from p2pdiloco.models.module_state import unwrapped
+from p2pdiloco.models.sharding import reshard
 from p2pdiloco.round_settings import step_tokens_max
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import Membership, Request
@@ -82,7 +83,7 @@ def attach(
         timeout_s=timeout_s,
         say=say or _say_on_stderr,
     )
-    _reshard(model)
+    reshard(model)
     return Swarm(model, _last_optimizer(model, optimizer), request)
 
 
@@ -151,7 +152,7 @@ class Swarm:
         self._unhook()
         try:
             if linger and not self.finished:
-                _reshard(self._model)
+                reshard(self._model)
                 self._group.lead(self._linger)
         finally:
             self._membership.leave()
@@ -255,13 +256,6 @@ def _unwrapped(given: object) -> Optimizer:
     if not (isinstance(optimizer, Optimizer) and hasattr(optimizer, "_optimizer_step_post_hooks")):
         raise UserError(f"attach takes a torch.optim.Optimizer, got {type(given).__name__}")
     return optimizer
-
-
-def _reshard(model: nn.Module) -> None:
-    """After a forward pass without a backward one, FSDP2 shows copies of the parameters."""
-    for module in model.modules():
-        if hasattr(module, "_get_fsdp_state"):
-            module.reshard()  # type: ignore[operator]
 
 
 def _flags(options: str | Sequence[str]) -> list[str]:

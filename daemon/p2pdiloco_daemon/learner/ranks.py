@@ -53,14 +53,17 @@ class Ranks:
         """Overwrites a contiguous CPU tensor with that of rank 0."""
         dist.broadcast(tensor, 0, self._group)
 
-    def shared_text(self, text: str) -> str:
-        """Returns the text of rank 0 on every rank."""
-        data = np.frombuffer(text.encode(errors="backslashreplace"), np.uint8).copy()
-        length = torch.tensor(data.size, device="cpu")
+    def shared_bytes(self, data: bytes) -> bytes:
+        """Returns the bytes of rank 0 on every rank."""
+        length = torch.tensor(len(data), device="cpu")
         self.broadcast(length)
-        shared = data if self.rank == 0 else np.empty(int(length), np.uint8)
-        self.broadcast(torch.from_numpy(shared))
-        return shared.tobytes().decode()
+        buffer = bytearray(int(length) if self.rank else data)
+        if buffer:
+            self.broadcast(torch.frombuffer(buffer, dtype=torch.uint8))
+        return bytes(buffer)
+
+    def shared_text(self, text: str) -> str:
+        return self.shared_bytes(text.encode(errors="backslashreplace")).decode()
 
 
 class GroupTensors:
