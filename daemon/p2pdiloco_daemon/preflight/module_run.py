@@ -4,7 +4,6 @@ import shutil
 from importlib.metadata import version
 from pathlib import Path
 
-import numpy as np
 from pydantic import BaseModel, ValidationError
 from rich.filesize import decimal
 from safetensors import SafetensorError
@@ -14,15 +13,14 @@ from torch import Tensor
 from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.module_file import FIXED_FILE, LAYOUT_FILE, ModuleLayout, read_module_file
-from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.run_files import RunFiles, listed, sha256_of
+from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.signed_spec import MAX_SPEC_BYTES, canonical_bytes
-from p2pdiloco.spec import DataSpec, GenesisSpec, Manifest, RunFile, RunSpec, TensorLayout
+from p2pdiloco.spec import DataSpec, GenesisSpec, Manifest, RunSpec
 from p2pdiloco.spec_file import describe_errors
 from p2pdiloco_daemon.learner.attached import why_not_attachable
 from p2pdiloco_daemon.memory import DAEMON_FIXED_BYTES, daemon_bytes, disk_bytes
+from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
-from p2pdiloco_daemon.storage.genesis_states import write_genesis
 
 
 class ModuleReport(BaseModel):
@@ -84,26 +82,12 @@ def _require_meaningful(draft: RunSpec) -> None:
 def _write_states(
     draft: RunSpec, layout: ModuleLayout, values: dict[str, Tensor], directory: Path
 ) -> GenesisSpec:
-    merged = {name: layout.tensors[name] for name in layout.names("trained", "buffer")}
+    merged = {name: values[name] for name in layout.names("trained", "buffer")}
     if broken := [name for name in merged if not values[name].isfinite().all()]:
         raise UserError(f"the first weights are not finite in {broken[0]}")
-    shapes = {name: tensor.shape for name, tensor in merged.items()}
-    embeddings = [name for name, tensor in merged.items() if tensor.is_embedding]
-    digests = []
-    for p in plan_fragments(shapes, draft.sync.num_fragments, embeddings, layout.names("buffer")):
-        anchor = np.concatenate([values[slot.name].numpy() for slot in p.slots], axis=None)
-        with disk_access(directory):
-            digests.append(write_genesis(directory, p.index, anchor, draft.stores_momentum))
-    return GenesisSpec(
-        num_parameters=sum(values[name].numel() for name in merged),
-        tensors=tuple(
-            TensorLayout(
-                name=name, shape=t.shape, is_embedding=t.is_embedding, is_buffer=t.role == "buffer"
-            )
-            for name, t in merged.items()
-        ),
-        state_digests=tuple(digests),
-    )
+    embeddings = [name for name in merged if layout.tensors[name].is_embedding]
+    with disk_access(directory):
+        return write_first_states(draft, merged, embeddings, layout.names("buffer"), directory)
 
 
 def _write_files(layout: ModuleLayout, values: dict[str, Tensor], files: RunFiles) -> Manifest:
@@ -116,10 +100,8 @@ def _write_files(layout: ModuleLayout, values: dict[str, Tensor], files: RunFile
             save_file(fixed, files.model / FIXED_FILE)
         except (OSError, SafetensorError) as error:
             raise UserError(f"{files.model} cannot be written: {one_line(error)}") from error
-    carried = [
-        RunFile(name=f"model/{path.name}", num_bytes=path.stat().st_size, sha256=sha256_of(path))
-        for path in sorted(files.model.iterdir())
-    ]
+    with disk_access(files.model):
+        carried = [describe_file(path, files) for path in sorted(files.model.iterdir())]
     versions = {name: version(name) for name in ("p2pdiloco", "torch")}
     return Manifest(task="script", files=tuple(carried), footprint=None, versions=versions)
 

@@ -1,6 +1,5 @@
 """The steps of building a run that do not depend on its task."""
 
-import os
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
@@ -8,7 +7,6 @@ from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
 
-import numpy as np
 import torch
 from transformers import PreTrainedModel
 
@@ -17,9 +15,8 @@ from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
 from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
-from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.registry import TaskName
-from p2pdiloco.run_files import RunFiles, sha256_of
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import (
     Footprint,
     GenesisSpec,
@@ -27,12 +24,11 @@ from p2pdiloco.spec import (
     Manifest,
     RunFile,
     RunSpec,
-    TensorLayout,
 )
 from p2pdiloco_daemon.memory import free_memory_bytes
+from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
-from p2pdiloco_daemon.storage.genesis_states import write_genesis
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,20 +60,7 @@ def write_states(
 ) -> GenesisSpec:
     """Writes version 0 of each fragment, from the trained parameters and these buffers."""
     state = {**presets.trained_parameters(model), **buffers}
-    shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
-    embeddings, digests = presets.embedding_names(model), []
-    for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings, buffers):
-        tensors = [state[slot.name].detach().numpy() for slot in fragment.slots]
-        anchor = np.concatenate(tensors, axis=None)
-        digests.append(write_genesis(directory, fragment.index, anchor, draft.stores_momentum))
-    return GenesisSpec(
-        num_parameters=sum(tensor.numel() for tensor in state.values()),
-        tensors=tuple(
-            TensorLayout(name=n, shape=shape, is_embedding=n in embeddings, is_buffer=n in buffers)
-            for n, shape in shapes.items()
-        ),
-        state_digests=tuple(digests),
-    )
+    return write_first_states(draft, state, presets.embedding_names(model), buffers, directory)
 
 
 def finish_files(
@@ -128,12 +111,4 @@ def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
     paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
     if draft.data.source == "own":
         paths = [path for path in paths if path.parent != files.data]
-    return tuple(_describe(path, files) for path in paths)
-
-
-def _describe(path: Path, files: RunFiles) -> RunFile:
-    if not path.is_symlink():
-        with path.open("rb") as file:
-            os.fsync(file.fileno())  # what is signed must survive a power cut
-    name = path.relative_to(files.root).as_posix()
-    return RunFile(name=name, num_bytes=path.stat().st_size, sha256=sha256_of(path))
+    return tuple(describe_file(path, files) for path in paths)

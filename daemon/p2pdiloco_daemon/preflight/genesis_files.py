@@ -1,0 +1,45 @@
+"""Writes and describes what a genesis signs, for any kind of run. It needs no model code."""
+
+import os
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+import numpy as np
+from torch import Tensor
+
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.run_files import RunFiles, sha256_of
+from p2pdiloco.spec import GenesisSpec, RunFile, RunSpec, TensorLayout
+from p2pdiloco_daemon.storage.genesis_states import write_genesis
+
+
+def write_first_states(
+    draft: RunSpec,
+    state: Mapping[str, Tensor],
+    embeddings: Collection[str],
+    buffers: Collection[str],
+    directory: Path,
+) -> GenesisSpec:
+    """Writes version 0 of each fragment. `embeddings` and `buffers` name tensors of `state`."""
+    shapes, digests = {name: tuple(tensor.shape) for name, tensor in state.items()}, []
+    for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings, buffers):
+        tensors = [state[slot.name].detach().numpy() for slot in fragment.slots]
+        anchor = np.concatenate(tensors, axis=None)
+        digests.append(write_genesis(directory, fragment.index, anchor, draft.stores_momentum))
+    return GenesisSpec(
+        num_parameters=sum(tensor.numel() for tensor in state.values()),
+        tensors=tuple(
+            TensorLayout(name=n, shape=shape, is_embedding=n in embeddings, is_buffer=n in buffers)
+            for n, shape in shapes.items()
+        ),
+        state_digests=tuple(digests),
+    )
+
+
+def describe_file(path: Path, files: RunFiles) -> RunFile:
+    """Returns its entry in the manifest, once it is safely on disk."""
+    if not path.is_symlink():
+        with path.open("rb") as file:
+            os.fsync(file.fileno())  # what is signed must survive a power cut
+    name = path.relative_to(files.root).as_posix()
+    return RunFile(name=name, num_bytes=path.stat().st_size, sha256=sha256_of(path))
