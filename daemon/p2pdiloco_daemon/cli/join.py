@@ -49,36 +49,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="port of the status page, on this machine only (default: %(default)s)",
     )
     parser.add_argument(
-        "--device",
-        default="auto",
-        help="where to train: auto, cpu, cuda, cuda:1, mps (default: auto, the fastest there is)",
-    )
-    # These abbreviated --device before there was --devices.
-    parser.add_argument(
-        *("--de", "--dev", "--devi", "--devic"),
-        dest="device",
-        default=argparse.SUPPRESS,
-        help=argparse.SUPPRESS,
-    )
-    parser.add_argument(
-        "--devices",
-        metavar="LIST",
-        help="train on several GPUs as one learner: cuda:0,cuda:1, or a count, or all; cpu,cpu "
-        "tries it without a GPU",
-    )
-    parser.add_argument(
-        "--shard",
-        action="store_true",
-        help="with --devices: hold a part of the model on each device (FSDP2), so that a larger "
-        "one fits (default: all of it on each, which is faster)",
-    )
-    parser.add_argument(
-        "--threads",
-        type=count_of("threads"),
-        default=1,
-        help="CPU threads to train with, for each of --devices (default: 1)",
-    )
-    parser.add_argument(
         "--rollouts",
         action="store_true",
         help="answer POST /v1/completions on the port of the status page, and of the other nodes, "
@@ -119,10 +89,45 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="start no learner, and wait for a script that calls p2pdiloco.attach; such a script "
         "starts a node by itself, but this one outlives it",
     )
+    _add_device_options(parser)
     _add_file_options(parser)
     _add_fit_options(parser)
     add_supervisor_option(parser)
     parser.set_defaults(run=run)
+
+
+def _add_device_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("devices")
+    group.add_argument(
+        "--device",
+        default="auto",
+        help="where to train: auto, cpu, cuda, cuda:1, mps (default: auto, the fastest there is)",
+    )
+    # These abbreviated --device before there was --devices.
+    group.add_argument(
+        *("--de", "--dev", "--devi", "--devic"),
+        dest="device",
+        default=argparse.SUPPRESS,
+        help=argparse.SUPPRESS,
+    )
+    group.add_argument(
+        "--devices",
+        metavar="LIST",
+        help="train on several GPUs as one learner: cuda:0,cuda:1, or a count, or all; cpu,cpu "
+        "tries it without a GPU",
+    )
+    group.add_argument(
+        "--shard",
+        action="store_true",
+        help="with --devices: hold a part of the model on each device (FSDP2), so that a larger "
+        "one fits (default: all of it on each, which is faster)",
+    )
+    group.add_argument(
+        "--threads",
+        type=count_of("threads"),
+        default=1,
+        help="CPU threads to train with, for each of --devices (default: 1)",
+    )
 
 
 def _add_file_options(parser: argparse.ArgumentParser) -> None:
