@@ -22,6 +22,7 @@ from p2pdiloco_bootstrap.app import PEER_KEY
 from p2pdiloco_bootstrap.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import PREFIX
+from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
 from p2pdiloco_daemon.status.app import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
@@ -164,7 +165,7 @@ class Daemon:
         for child in self.orphans():
             with contextlib.suppress(psutil.NoSuchProcess):
                 child.kill()
-        for key in (IDENTITY_FILE, PEER_KEY):
+        for key in (SOCKET_OWNER, IDENTITY_FILE, PEER_KEY):
             remove_leftovers(self.directory / key)
 
 
