@@ -1,11 +1,12 @@
 """How much longer does a script's step take once it is attached?
 
-    python -m benchmarks.attach.step_time [--models cnn 1m 10m] [--pairs 8]
+    python -m benchmarks.attach.step_time [--models cnn 1m 10m] [--pairs N]
 
 One process holds two copies of a model. One is attached to a new run with default settings, whose
-node and first peer run on the same machine; the other knows nothing of us. They train in turns, and
-each turn is divided by its neighbour. On loopback merges come as often as the run allows, so this
-is the worst case. A turn includes the hook, with every snapshot and install.
+node runs on the same machine; the other knows nothing of us. They train in turns, and each turn is
+divided by its neighbour. On loopback merges come as often as the run allows, so this is the worst
+case. A turn includes the hook, with every snapshot and install. The first peer, which a member does
+not have beside it, does not follow the merges.
 
 "On a core" is the CPU time of the training thread, which other programs disturb less.
 """
@@ -30,15 +31,17 @@ from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco.spec import ModelSpec
 
 OUTPUT = RESULTS / "attach_step_time"
-TURN_S = 2.0
-STEPS_MIN = 12
-"""A turn holds at least two periods of the run."""
+TURN_S = 0.3
+"""Short, so that neighbouring turns meet the same disturbances."""
+STEPS_MIN = 7
+"""A turn holds at least one period of the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
     build: Callable[[], nn.Module]
     loss: Callable[[nn.Module], Tensor]
+    num_pairs: int
 
 
 def _cnn() -> nn.Module:
@@ -60,9 +63,11 @@ def _text_loss(model: nn.Module) -> Tensor:
 
 
 WORKLOADS = {
-    "cnn": Workload(_cnn, _image_loss),
-    "1m": Workload(lambda: p2pdiloco.build_model(ModelSpec(preset="tiny"), 0, 128), _text_loss),
-    "10m": Workload(lambda: p2pdiloco.build_model(ModelSpec(preset="small"), 0, 128), _text_loss),
+    "cnn": Workload(_cnn, _image_loss, 80),
+    "1m": Workload(lambda: p2pdiloco.build_model(ModelSpec(preset="tiny"), 0, 128), _text_loss, 48),
+    "10m": Workload(
+        lambda: p2pdiloco.build_model(ModelSpec(preset="small"), 0, 128), _text_loss, 16
+    ),
 }
 
 
@@ -86,7 +91,7 @@ def measure(workload: Workload, num_pairs: int, folder: Path) -> dict[str, Any]:
     plain, attached = Loop(copy.deepcopy(model), workload), Loop(model, workload)
     plain.turn(2)
     num_steps = max(STEPS_MIN, round(TURN_S / plain.turn(3)[0]))
-    first_peer = ["--listen", "127.0.0.1", "--port", "0", "--status-port", "0"]
+    first_peer = ["--listen", "127.0.0.1", "--port", "0", "--status-port", "0", "--no-follow"]
     with p2pdiloco.attach(
         model,
         attached.optimizer,
@@ -144,14 +149,15 @@ def report(results: dict[str, dict[str, Any]]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--models", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    parser.add_argument("--pairs", type=int, default=8)
+    parser.add_argument("--pairs", type=int, help="of turns; by default enough for 1 to 3 minutes")
     parser.add_argument("--output", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     load, results = machine(), {}
     for name in arguments.models:
+        workload = WORKLOADS[name]
         with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
-            results[name] = measure(WORKLOADS[name], arguments.pairs, Path(folder))
+            results[name] = measure(workload, arguments.pairs or workload.num_pairs, Path(folder))
     write(arguments.output, {"machine": load, "models": results}, report(results))
 
 
