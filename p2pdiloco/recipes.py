@@ -12,6 +12,9 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, OuterSpe
 ADAPTIVE: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Mapping[str, Any] = {"wire": "sparse", "merge": "senders"}
 SPARSE_INNER_STEPS = 6
+NEW_MODEL_STEPS = 4
+"""H and P for a model that starts from random weights, where learners drift apart fastest."""
+NEW_MODEL_LOOKAHEAD = 0.25
 ERROR_FEEDBACK: Mapping[str, Any] = {"error_decay": 0.97, "error_lookahead": 0.5}
 SPARSE_OUTER: Mapping[str, Any] = {"learning_rate": 0.7, "momentum": 0.0}
 GOSSIP_ERROR_FEEDBACK: Mapping[str, Any] = {"error_decay": 0.8}
@@ -33,6 +36,8 @@ SEQUENCE_LENGTH = 1024
 
 VISION_INNER: Mapping[str, Any] = {"batch_size": 32, "learning_rate": 1e-3, "weight_decay": 0.05}
 """For a new image classifier."""
+VISION_OUTER: Mapping[str, Any] = {"learning_rate": 0.5, "momentum": 0.0}
+"""With AdamW's longer memory, the usual outer step overshoots."""
 FINE_TUNING_IMAGES = 16
 """Per step: few, since pretrained models are slow, but enough for batch normalization."""
 
@@ -48,11 +53,9 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
         return draft
     sync, inner = draft.sync, draft.inner
     if _is_sparse(draft):
-        least = max(SPARSE_INNER_STEPS, sync.num_fragments, sync.overlap_steps + 1)
-        period = {} if sync.slack_steps else {"inner_steps": least}
         feedback = GOSSIP_ERROR_FEEDBACK if sync.gossips else ERROR_FEEDBACK
-        draft = _filled(draft, "sync", {**SPARSE, **period, **feedback}, started)
-        draft = _filled(draft, "outer", GOSSIP_OUTER if sync.gossips else SPARSE_OUTER, started)
+        draft = _filled(draft, "sync", {**SPARSE, **feedback, **_rounds(draft)}, started)
+        draft = _filled(draft, "outer", _sparse_outer(draft), started)
     is_new_text_model = not (draft.model.checkpoint or draft.model.module or draft.rl or is_vision)
     if is_new_text_model and "learning_rate" not in inner.model_fields_set:
         keys = {key: getattr(inner, key) for key in _OPTIMIZER_KEYS}
@@ -68,6 +71,27 @@ def _is_tuned_for_fixed_rounds(draft: RunSpec) -> bool:
         return False
     has_tuning = draft.outer.model_fields_set or sync.model_fields_set & _TUNING_KEYS
     return bool(has_tuning or sync.strategy != "quorum" or draft.rl)
+
+
+def _sparse_outer(draft: RunSpec) -> Mapping[str, Any]:
+    if draft.sync.gossips:
+        return GOSSIP_OUTER
+    return VISION_OUTER if draft.data_format == "images" else SPARSE_OUTER
+
+
+def _rounds(draft: RunSpec) -> dict[str, float]:
+    """The shortest period of sparse rounds, and what goes with it."""
+    sync = draft.sync
+    if sync.slack_steps:
+        return {}
+    if sync.strategy != "quorum" or draft.model.checkpoint or draft.model.module:
+        return {"inner_steps": max(SPARSE_INNER_STEPS, sync.num_fragments, sync.overlap_steps + 1)}
+    fragments = sync.num_fragments if "num_fragments" in sync.model_fields_set else NEW_MODEL_STEPS
+    return {
+        "inner_steps": max(NEW_MODEL_STEPS, fragments, sync.overlap_steps + 1),
+        "num_fragments": fragments,
+        "error_lookahead": NEW_MODEL_LOOKAHEAD,
+    }
 
 
 def _is_sparse(draft: RunSpec) -> bool:

@@ -18,7 +18,8 @@ _INTRODUCTION = f"""# Text and vision, dense and with experts
 
 Made by `python -m benchmarks.convergence.tasks`. The swarm is four of the daemon's cores, with
 handlers and storage, on a virtual clock, and has the settings of a new run: sparse, adaptive and
-robust. It measures no uplink there, so H stays at 6 and the density at 1/32.
+robust. It plans for uplinks of 20 Mbit/s, on which models this small are sent at a density of 1/4.
+With `link.mbit_s=0` it measures none, and the density stays at 1/32.
 
 Every learner takes {STEPS} steps, with a cosine decay to a tenth. Data parallel joins the four
 learners' batches; the learner alone has one of them. All models are 64 wide and have 2 layers. A
@@ -33,9 +34,8 @@ mixture has 4 experts, of which a token uses 2.
 {GOAL:.0%}. Each arm's learning rate was tuned on seed {TUNING_SEED}, which the first table omits.
 *Mean of the learners* scores the average of their own weights, with their last unmerged steps.
 
-The runs are short and the models small. The other settings were
-chosen on seed {TUNING_SEED}, and their learning rate was not tuned again. With `sync.inner_steps=3`
-the swarm chose H = 4."""
+The runs are short and the models small. The defaults of a new run were chosen with seed
+{TUNING_SEED} of these cells. Those of vision were revised once after its other seeds had been seen."""
 
 
 def report(stored: Mapping[str, Sequence[Run]]) -> str:

@@ -20,6 +20,7 @@ from p2pdiloco.spec import RunSpec
 Arm = Literal["alone", "data parallel", "swarm"]
 LEARNERS = ("a", "b", "c", "d")
 STEP_S = 1.0
+UPLINK_KEY, UPLINK_MBIT_S = "link.mbit_s", 20.0
 
 
 class Workload(Protocol):
@@ -39,7 +40,10 @@ class Workload(Protocol):
 def measure(
     workload: Workload, arm: Arm, factor: float, seed: int, steps: int, changes: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """`factor` scales the default rates of AdamW and Muon. `changes` has keys like "sync.wire"."""
+    """`factor` scales the default rates of AdamW and Muon. `changes` has keys like "sync.wire",
+    and `UPLINK_KEY`, where 0 keeps the density of the spec."""
+    changes = dict(changes)
+    uplink = changes.pop(UPLINK_KEY, UPLINK_MBIT_S)
     begun, spec = time.process_time(), with_defaults(workload.draft(seed))
     inner = {
         "inner.learning_rate": factor * spec.inner.learning_rate,
@@ -53,7 +57,7 @@ def measure(
     facts: dict[str, Any] = {}
     if arm == "swarm":
         trainers = [workload.trainer(copy.deepcopy(model), spec, [name]) for name in LEARNERS]
-        anchors, facts = _train_as_swarm(spec, trainers, steps)
+        anchors, facts = _train_as_swarm(spec, trainers, steps, uplink)
         _install(
             trainers[0], [np.mean(each, axis=0) for each in zip(*map(_read, trainers), strict=True)]
         )
@@ -80,10 +84,13 @@ def _changed(spec: RunSpec, changes: Mapping[str, Any]) -> RunSpec:
 
 
 def _train_as_swarm(
-    spec: RunSpec, trainers: Sequence[LocalModel], steps: int
+    spec: RunSpec, trainers: Sequence[LocalModel], steps: int, uplink_mbit_s: float
 ) -> tuple[list[Vector], dict[str, Any]]:
     """Each takes exactly `steps` steps. Returns the merged model, and facts about the rounds."""
-    members = [Member(name, each, STEP_S) for name, each in zip(LEARNERS, trainers, strict=True)]
+    members = [
+        Member(name, each, STEP_S, uplink_mbit_s=uplink_mbit_s)
+        for name, each in zip(LEARNERS, trainers, strict=True)
+    ]
 
     async def scenario() -> tuple[list[Vector], dict[str, Any]]:
         swarm.start(*members)

@@ -46,12 +46,14 @@ SETTLE_S = 8.0
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """`tamper` is given the node's shell before it runs."""
+    """`tamper` is given the node's shell before it runs. The node plans with `uplink_mbit_s` as if
+    it had measured that; the network does not enforce it."""
 
     name: str
     trainer: Trainer
     step_s: float = 1.0
     tamper: Callable[[NodeShell], None] = lambda shell: None
+    uplink_mbit_s: float = 0.0
 
 
 class VirtualSwarm:
@@ -156,6 +158,7 @@ class VirtualSwarm:
         no_first_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
         node = restore_node(storage, self._signed, identity, no_first_peer, now, self.order_log())
         node.state.rng.seed(identity.peer_id)
+        node.state.uplink_mb_s = member.uplink_mbit_s / 8
         exchange = MemoryExchange(identity.peer_id, self.network)
         shell = NodeShell(node, storage, exchange, tasks, partial(handlers_of, self.spec))
         member.tamper(shell)
