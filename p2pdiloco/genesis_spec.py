@@ -62,6 +62,8 @@ class Manifest(Section):
     hub: HubSource | None = None
     versions: dict[str, str]
     """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
+    end_tokens: tuple[int, ...] | None = added(None)
+    """The tokens that end an answer in an rl run. None in other runs, and before protocol 5."""
 
 
 class GenesisSpec(Section):

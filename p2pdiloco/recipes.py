@@ -7,7 +7,16 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pdiloco.inner_defaults import pretraining
-from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, OuterSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import (
+    AdapterSpec,
+    DataSpec,
+    InnerSpec,
+    ModelSpec,
+    OuterSpec,
+    RlSpec,
+    RunSpec,
+    SyncSpec,
+)
 
 ADAPTIVE: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Mapping[str, Any] = {"wire": "sparse", "merge": "senders"}
@@ -30,6 +39,10 @@ FULL_LEARNING_RATE = 1e-4
 LORA_SYNC = SyncSpec(inner_steps=12, overlap_steps=6, merge="mean", **ADAPTIVE)
 """The mean averages out the noise of small batches, where RDA would restore its length."""
 FULL_SYNC = SyncSpec(**ADAPTIVE)
+
+RL_LORA_LEARNING_RATE, RL_FULL_LEARNING_RATE = 5e-4, 1e-5
+RL_SYNC = SyncSpec(num_fragments=1, inner_steps=2, overlap_steps=1, merge="mean")
+RL_KEYS: Mapping[str, Any] = {"num_groups": 12, "group_size": 8, "answer_tokens_max": 256}
 
 SEQUENCE_LENGTH = 1024
 """Most chats fit, and even GPT-2 knows that many positions."""
@@ -136,6 +149,16 @@ def for_images(draft: RunSpec) -> RunSpec:
     data = draft.data.model_copy(update={"sequence_length": DataSpec().sequence_length})
     inner = draft.inner.model_copy(update={"batch_size": FINE_TUNING_IMAGES})
     return draft.model_copy(update={"task": "vision", "data": data, "inner": inner})
+
+
+def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
+    """Turns a draft of `fine_tuning` into one that learns from rewards."""
+    rate = RL_LORA_LEARNING_RATE if draft.adapter else RL_FULL_LEARNING_RATE
+    inner = draft.inner.model_copy(update={"learning_rate": rate, "warmup_steps": 2})
+    rl = RlSpec(**{**RL_KEYS, **rl_keys})
+    return RunSpec(
+        **{**draft.model_dump(exclude_unset=True), "inner": inner, "sync": RL_SYNC, "rl": rl}
+    )
 
 
 def learning_rate_warning(spec: RunSpec) -> str | None:

@@ -18,7 +18,8 @@ from p2pdiloco.genesis_spec import HubSource as HubSource
 from p2pdiloco.genesis_spec import Manifest as Manifest
 from p2pdiloco.genesis_spec import RunFile as RunFile
 from p2pdiloco.genesis_spec import TensorLayout as TensorLayout
-from p2pdiloco.protocol.wire import FRAGMENTS_MAX, HELD_MAX, PROTOCOL_VERSION
+from p2pdiloco.protocol.wire import FRAGMENTS_MAX, PROTOCOL_VERSION
+from p2pdiloco.rl_spec import RlSpec as RlSpec
 from p2pdiloco.spec_section import ModelConfig, Section, added
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
@@ -32,6 +33,9 @@ ADAPTIVE_PROTOCOL_VERSION = 3
 
 ORDERS_PROTOCOL_VERSION = 4
 """The same for a run with admission, robust merges or an end. Only it takes the owner's orders."""
+
+POLICY_PROTOCOL_VERSION = 5
+"""The same for an rl run that knows end tokens, or has an adapter or a task of its own."""
 
 CLASSES_MAX = 10_000
 """Every node downloads at least one held-out image of each class before its first step."""
@@ -51,11 +55,6 @@ Share = Annotated[float, Field(ge=0, lt=1)]
 Preset = Literal["tiny", "small", "tiny-moe", "tiny-vit", "tiny-resnet"]
 VISION_PRESETS: tuple[Preset, ...] = ("tiny-vit", "tiny-resnet")
 Augmentation = Literal["none", "shift", "shift-and-flip"]
-
-
-def _known_environment(text: str) -> str:
-    registry.environment_key(text)
-    return text
 
 
 _ClassName = Annotated[
@@ -324,51 +323,6 @@ class SyncSpec(Section):
         return self
 
 
-class RlSpec(Section):
-    """Reinforcement learning in place of text: the rollouts and the loss.
-
-    The swarm rolls out step s with version s of the model and divides the episodes into shares.
-    Each learner takes inner_steps steps on its share, and their merge is version s + 1.
-    """
-
-    environment: Annotated[str, AfterValidator(_known_environment)] = "guess"
-    """`guess`: find a number below ten from hints; `sums`: add two numbers below a hundred;
-    `calculator`: add two below ten thousand with a tool; `sums:9`, `calculator:99`: the same with
-    that largest number; `reasoning-gym:NAME`: questions from that generator of the package."""
-    num_groups: int = Field(default=8, ge=1, le=HELD_MAX)
-    """Prompts per step."""
-    group_size: int = Field(default=16, ge=2, le=HELD_MAX)
-    """Trajectories per prompt, whose rewards are compared with each other."""
-    turns_max: int = Field(default=4, ge=1, le=1024)
-    """Answers that a trajectory may have."""
-    answer_tokens_max: int = Field(default=1, ge=1, le=1 << 16)
-    """Tokens per answer, unless a line break ends it sooner. A digit is one byte token."""
-    temperature: float = Field(default=1.0, ge=0.001, le=2)
-    """The sampling temperature. Far below the minimum, the scaled logits overflow float32."""
-    variant: Literal["dapo", "grpo", "dr_grpo"] = "dapo"
-    """How the loss is averaged, how far up it is clipped (0.28 in dapo, else 0.2), and whether
-    advantages are divided by their deviation (not in dr_grpo)."""
-    kl_weight: float = Field(default=0.0, ge=0, le=10)
-    """The weight of the KL penalty against a reference policy: 0.04 in GRPO's paper, 0 in those of
-    dapo and dr_grpo. It costs a forward pass and a copy of the model."""
-    reference_steps: int = Field(default=16, ge=1)
-    """Merges after which the current policy becomes the reference."""
-    lag_max: int = Field(default=1, ge=0, le=64)
-    """Merges by which the model that learns may be ahead of the one that was rolled out. What is
-    older is dropped; the importance ratio corrects the rest."""
-    replayed_share: float = Field(default=0.05, ge=0, le=1)
-    """The fraction of peers' episodes whose tokens are recomputed. Every transcript is checked."""
-
-    @model_validator(mode="after")
-    def _step_is_bounded(self) -> Self:
-        if self.num_groups * self.group_size > HELD_MAX:
-            raise ValueError(
-                f"a step has at most {HELD_MAX} trajectories, got num_groups {self.num_groups} * "
-                f"group_size {self.group_size}"
-            )
-        return self
-
-
 class LimitsSpec(Section):
     """Bounds that all nodes of a run must share."""
 
@@ -457,8 +411,8 @@ class RunSpec(Section):
     def _rl_fits(self) -> Self:
         if self.rl is None:
             return self
-        if self.task or self.adapter or self.data.source == "own":
-            raise ValueError('rl cannot be combined with task, adapter or data.source = "own"')
+        if self.task or self.data.source == "own":
+            raise ValueError('rl cannot be combined with task or data.source = "own"')
         if self.sync.strategy != "quorum":
             raise ValueError(f"rl needs sync.strategy quorum, got {self.sync.strategy}")
         if self.sync.num_fragments != 1:
@@ -530,7 +484,10 @@ class RunSpec(Section):
     def needs_manifest(self) -> bool:
         """Whether the draft asks for more than what every node of protocol 1 has by itself."""
         built_in = DataSpec(sequence_length=self.data.sequence_length)
-        return bool(self.task or self.model.checkpoint) or dict(self.data) != dict(built_in)
+        has_format = bool(self.rl and self.rl.format)
+        return bool(self.task or self.model.checkpoint or has_format) or dict(self.data) != dict(
+            built_in
+        )
 
     @property
     def task_name(self) -> registry.TaskName:
@@ -584,4 +541,6 @@ class RunSpec(Section):
             version = ADAPTIVE_PROTOCOL_VERSION
         if self.takes_orders:
             version = ORDERS_PROTOCOL_VERSION
+        if genesis.manifest and genesis.manifest.end_tokens is not None:
+            version = POLICY_PROTOCOL_VERSION
         return RunSpec(**{**dict(self), "genesis": genesis, "protocol_version": version})

@@ -27,7 +27,7 @@ _STEM = "7305918264"
 """Markers are digits, which neither escaping nor a change of case alters."""
 _MARKER = re.compile(rf"{_STEM}\d{{12}}{_STEM}")
 _CLOSING_TAG = re.compile(r"</\w+>\Z")
-_RENDER_ERRORS = (
+RENDER_ERRORS = (
     TemplateError,
     TypeError,
     ValueError,
@@ -173,7 +173,7 @@ class ChatTemplate:
                 f"the chat template is not valid Jinja in line {error.lineno} ({error.message}); "
                 "name a correct one in data.chat_template"
             ) from error
-        except _RENDER_ERRORS as error:
+        except RENDER_ERRORS as error:
             cause = " ".join(str(error).split())[:200]
             raise UnusableChatError(f"the chat template refuses it ({cause})") from error
         return str(text)

@@ -28,6 +28,9 @@ USABLE_SHARE = 0.85
 CPU_MICRO_BATCH_TOKENS = 512
 """A CPU thread gains no speed from more tokens at once."""
 
+RL_UNCHECKPOINTED_TOKENS_MAX = 2048
+"""Longer trajectories keep only the inputs of their layers, which costs a second forward pass."""
+
 CPU_MICRO_BATCH_BYTES = 256_000_000
 """The same for images, by their activations: two images of ViT-Base, or a small model's batch."""
 
@@ -74,6 +77,7 @@ class Device:
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
     """The fastest way that fits, else the smallest; one size smaller for each time that memory has
     run out nevertheless. Only the machine's owner chooses 4 bits."""
+    wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
     for _ in range(num_failures):
         fit = fit.smaller() or replace(fit, precision=smallest_fit(spec, wanted).precision)
@@ -96,6 +100,7 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
 
 def smallest_fit(spec: RunSpec, wanted: Preferences) -> Fit:
     """The way that takes least memory among those that the owner allows."""
+    wanted = _for_rl(spec, wanted)
     precision = wanted.precision or ("bf16" if spec.adapter else "float32")
     return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
 
@@ -108,6 +113,17 @@ def learner_bytes(spec: RunSpec, fit: Fit) -> int:
     if (footprint := spec.footprint) is None:
         return trained
     return trained + _frozen_bytes(footprint, fit.precision) + _activation_bytes(footprint, fit)
+
+
+def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
+    """The learner computes in float32, as the rollouts did."""
+    if spec.rl is None:
+        return wanted
+    is_long = spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX
+    checkpointing = True if is_long else wanted.gradient_checkpointing
+    return wanted.model_copy(
+        update={"precision": "float32", "gradient_checkpointing": checkpointing}
+    )
 
 
 def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:

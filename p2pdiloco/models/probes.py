@@ -91,12 +91,15 @@ def is_untrained_token(model: PreTrainedModel, token: int) -> bool:
     return int((distances <= 0.01 * distances.median()).sum()) > 1
 
 
-def measure_footprint(model: PreTrainedModel, example_tokens_max: int) -> Footprint:
+def measure_footprint(
+    model: PreTrainedModel, example_tokens_max: int, *, keeps_logits: bool = True
+) -> Footprint:
     """Counts what autograd keeps for the backward pass. Attention that is not fused needs more
     than this for long sequences."""
     with _counting_activations(model) as kept:
         logits = model(input_ids=_probe(model), use_cache=False).logits
-    layers, head = sum(kept.values()) // PROBE_TOKENS, _LOGIT_COPIES * logits.shape[-1]
+    layers = sum(kept.values()) // PROBE_TOKENS
+    head = _LOGIT_COPIES * logits.shape[-1] if keeps_logits else 0
     depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
     checkpointed = layers
     if model.supports_gradient_checkpointing:

@@ -348,6 +348,7 @@ class ShareProcessed:
     reward: float
     drift: float
     loss: float
+    num_failed: int = 0
 
 
 @dataclass(frozen=True, slots=True)

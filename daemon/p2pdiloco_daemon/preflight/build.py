@@ -23,6 +23,7 @@ from p2pdiloco.models.checkpoint import (
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.registry import TASKS, TaskName
+from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.tasks.base import SENTENCEPIECE_FILE
 from p2pdiloco_daemon.preflight.inputs import Inputs
@@ -73,8 +74,11 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
         _warn_of_untrained_ends(inputs, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
-    footprint = probes.measure_footprint(model, example_tokens_max)
+    footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
     manifest = finish_files(inputs, files, task, footprint, is_kept)
+    if draft.rl:
+        end_tokens = end_tokens_of(inputs.tokenizer, model.generation_config)
+        manifest = manifest.model_copy(update={"end_tokens": end_tokens})
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
     return Built(spec, logits, precision, data)
 

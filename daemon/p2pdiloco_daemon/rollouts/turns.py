@@ -14,7 +14,7 @@ import torch
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Progress, QueueFull
-from p2pdiloco.tasks.rl.checks import Refusal, Rulebook, check_transcript, resume
+from p2pdiloco.tasks.rl.checks import Refusal, Rulebook, check_history, check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco.tasks.rl.playing import Player, Turned
@@ -92,8 +92,7 @@ class Turns:
     @torch.inference_mode()
     def _refusal(self, command: Check, episode: Episode) -> Refusal | None:
         rules = self._rulebook(command.step)
-        result = (check_transcript if command.ended else resume)(episode, rules)
-        refusal = result if isinstance(result, Refusal) else None
+        refusal = (check_transcript if command.ended else check_history)(episode, rules)
         if refusal is None and command.replayed:
             models = {self._engine.version: self._engine.model}
             refusal = replay(episode, rules, models, self._engine.referee.margin)

@@ -16,18 +16,27 @@ withheld none (the dispatcher reassigns those, with the same result). They say n
 of unsampled episodes, or of near ties beyond the first few. An honest engine with other logits,
 such as bf16 or a mixture of experts near a router tie, sometimes chooses other tokens and is
 refused. The verifier needs the weights of the version, and trusts its own.
+
+An environment may fail on one machine and not on another, for example by a time limit, and nobody
+is blamed for that. A claimed failure is believed, since it only withholds an episode. Where the
+verifier's own environment fails, the rest of the transcript passes unchecked.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
 from p2pdiloco.learn.text import Tokenizer
-from p2pdiloco.rollout.request import Token
+from p2pdiloco.rollout.request import Request, Token
 from p2pdiloco.tasks.rl.assignment import StepTasks
 from p2pdiloco.tasks.rl.conversation import Conversation, Limits, Policy
-from p2pdiloco.tasks.rl.environments import Task
+from p2pdiloco.tasks.rl.environments import EnvironmentFailed, Task
 from p2pdiloco.tasks.rl.episodes import Episode
+from p2pdiloco.tasks.rl.formats import Format
+
+REWARD_TOLERANCE = 1e-6
+"""Machines may round a reward function's arithmetic differently."""
 
 
 class Reason(Enum):
@@ -68,21 +77,38 @@ class Rulebook:
     limits: Limits
     versions: frozenset[int]
     """The policy versions that may have chosen tokens."""
+    format: Format | None = None
+    """Without one, the tokenizer codes each text alone."""
 
     def conversation(self, trajectory: int) -> Conversation:
         return Conversation(
-            self.tasks, trajectory, self.task, self.tokenizer, self.policy, self.limits
+            self.tasks, trajectory, self.task, self.tokenizer, self.policy, self.limits, self.format
         )
 
 
 def check_transcript(episode: Episode, rules: Rulebook) -> Refusal | None:
     """Checks everything but the policy's choices, and returns None if it is valid."""
-    played = _played(episode, rules)
+    try:
+        played = _played(episode, rules)
+    except EnvironmentFailed:
+        return None
     return played if isinstance(played, Refusal) else _end_refusal(episode, played)
 
 
+def check_history(episode: Episode, rules: Rulebook) -> Refusal | None:
+    """The same for a partial episode."""
+    try:
+        resumed = resume(episode, rules)
+    except EnvironmentFailed:
+        return None
+    return resumed if isinstance(resumed, Refusal) else None
+
+
 def resume(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
-    """Checks a partial episode's transcript, and returns the conversation that continues it."""
+    """Checks a partial episode's transcript, and returns the conversation that continues it.
+
+    Raises `EnvironmentFailed` if this machine cannot tell.
+    """
     played = _played(episode, rules)
     if isinstance(played, Refusal):
         return played
@@ -98,18 +124,12 @@ def resume(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
 
 def _played(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
     """Feeds the answers to a new conversation, checking the transcript up to the last one."""
-    tasks = rules.tasks
-    if episode.step != tasks.step or episode.trajectory >= tasks.num_trajectories:
-        return Refusal(Reason.NOT_ASSIGNED, 0)
-    old = next((p for p, _, version in episode.chosen() if version not in rules.versions), None)
-    if old is not None:
-        return Refusal(Reason.WRONG_VERSION, old)
-    size = rules.tokenizer.vocabulary_size
-    unknown = next((i for i, token in enumerate(episode.tokens) if token >= size), None)
-    if unknown is not None:
-        return Refusal(Reason.UNKNOWN_TOKEN, unknown)
+    if refusal := _foreign(episode, rules):
+        return refusal
     try:
         conversation = rules.conversation(episode.trajectory)
+    except EnvironmentFailed:
+        raise
     except ValueError:  # its prompt leaves no room, and it is given up
         return Refusal(Reason.NOT_ASSIGNED, 0)
     for answer in episode.answers:
@@ -120,19 +140,37 @@ def _played(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
             reason = Reason.WRONG_TRANSCRIPT if conversation.turn else Reason.WRONG_PROMPT
             return Refusal(reason, _first_difference(episode.tokens, written))
         chosen = episode.tokens[answer.start : answer.end]
-        if not _has_valid_end(chosen, rules.policy.stop_token, conversation):
+        if not _has_valid_end(chosen, conversation.request()):
             return Refusal(Reason.WRONG_LENGTH, answer.end - 1)
         tokens = zip(chosen, answer.logprobs, answer.versions, strict=True)
-        conversation.answered([Token(*token) for token in tokens])
+        is_failure = episode.has_failed and answer is episode.answers[-1]
+        take = conversation.failed if is_failure else conversation.answered
+        take([Token(*token) for token in tokens])
+        if conversation.failure and not is_failure:
+            raise EnvironmentFailed(conversation.failure)
     return conversation
 
 
-def _has_valid_end(chosen: Sequence[int], stop_token: int, conversation: Conversation) -> bool:
+def _foreign(episode: Episode, rules: Rulebook) -> Refusal | None:
+    """Refuses an episode of another step, policy or vocabulary."""
+    tasks = rules.tasks
+    if episode.step != tasks.step or episode.trajectory >= tasks.num_trajectories:
+        return Refusal(Reason.NOT_ASSIGNED, 0)
+    old = next((p for p, _, version in episode.chosen() if version not in rules.versions), None)
+    if old is not None:
+        return Refusal(Reason.WRONG_VERSION, old)
+    size = rules.tokenizer.vocabulary_size
+    unknown = next((i for i, token in enumerate(episode.tokens) if token >= size), None)
+    if unknown is not None:
+        return Refusal(Reason.UNKNOWN_TOKEN, unknown)
+    return None
+
+
+def _has_valid_end(chosen: Sequence[int], request: Request) -> bool:
     """An answer must end at its first stop token, or at its length limit."""
-    num_max = conversation.request().num_tokens_max
-    if stop_token in chosen[:-1] or len(chosen) > num_max:
+    if not request.stop_tokens.isdisjoint(chosen[:-1]) or len(chosen) > request.num_tokens_max:
         return False
-    return chosen[-1] == stop_token or len(chosen) == num_max
+    return chosen[-1] in request.stop_tokens or len(chosen) == request.num_tokens_max
 
 
 def _end_refusal(episode: Episode, conversation: Conversation) -> Refusal | None:
@@ -143,7 +181,7 @@ def _end_refusal(episode: Episode, conversation: Conversation) -> Refusal | None
     expected = conversation.episode
     if expected is None or expected.is_cut != episode.is_cut:
         return Refusal(Reason.WRONG_END, end)
-    if expected.reward != episode.reward:
+    if not math.isclose(expected.reward, episode.reward, rel_tol=REWARD_TOLERANCE, abs_tol=1e-12):
         return Refusal(Reason.WRONG_REWARD, end)
     return None
 

@@ -6,19 +6,28 @@ in what it gave, and lets the environment act.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pdiloco.learn.text import Tokenizer
 from p2pdiloco.rollout.request import Request, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.tasks.rl.assignment import StepTasks
-from p2pdiloco.tasks.rl.environments import Ended, Task
+from p2pdiloco.tasks.rl.environments import (
+    Completion,
+    Ended,
+    Failed,
+    Observed,
+    Replied,
+    Task,
+    dialogue_of,
+)
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
+from p2pdiloco.tasks.rl.formats import BareFormat, Format
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """A trajectory that reaches a limit is truncated, and has the reward 0."""
+    """A trajectory that reaches a limit is truncated."""
 
     turns_max: int
     answer_tokens_max: int
@@ -35,6 +44,11 @@ class Policy:
     top_p: float = 1.0
     stop_token: int
     """Ends a turn, and belongs to it."""
+    more_stop_tokens: frozenset[int] = frozenset()
+
+    @property
+    def stop_tokens(self) -> frozenset[int]:
+        return self.more_stop_tokens | {self.stop_token}
 
     def sampling(self, tasks: StepTasks) -> Sampling:
         return Sampling(
@@ -46,7 +60,7 @@ class Policy:
 
 
 class Conversation:
-    """`episode` is None until the end."""
+    """`episode` is None until the end. Raises ValueError if the task has no usable prompt."""
 
     def __init__(
         self,
@@ -56,17 +70,21 @@ class Conversation:
         tokenizer: Tokenizer,
         policy: Policy,
         limits: Limits,
+        text_format: Format | None = None,
     ) -> None:
-        self.tokens: list[int] = []
         self.episode: Episode | None = None
+        self.failure: str | None = None
+        """Why the episode has failed."""
         self._tasks = tasks
         self._trajectory = trajectory
-        self._environment = task.begin(tasks.environment_seed(trajectory))
-        self._tokenizer = tokenizer
+        self._dialogue = dialogue_of(task.begin(tasks.environment_seed(trajectory)))
+        self._format = text_format or BareFormat(tokenizer)
         self._policy = policy
         self._limits = limits
         self._answers: list[Answer] = []
-        self.tokens += self._encoded(self._environment.prompt)
+        self.tokens = self._format.opening(self._dialogue)
+        if not self.tokens:
+            raise ValueError("the prompt is empty")
         if self._num_left < 1:
             raise ValueError(
                 f"a prompt of {len(self.tokens)} tokens leaves no room for an answer within"
@@ -88,33 +106,28 @@ class Conversation:
             prompt=tuple(self.tokens),
             num_tokens_max=min(self._limits.answer_tokens_max, self._num_left),
             sampling=self._policy.sampling(self._tasks),
-            stop_tokens=frozenset({self._policy.stop_token}),
+            stop_tokens=self._policy.stop_tokens,
         )
 
     def answered(self, answer: Sequence[Token]) -> None:
         """Appends a non-empty answer, with its stop token if any, and runs the environment.
 
-        An answer cut by the answer limit reaches the environment as it is; one cut by the
-        trajectory's limit does not. A reply that no answer can follow is not recorded.
+        A reply that no answer can follow is not recorded.
         """
-        chosen = [token.token for token in answer]
-        logprobs = tuple(token.logprob for token in answer)
-        versions = tuple(token.version for token in answer)
-        self._answers.append(Answer(len(self.tokens), logprobs, versions))
-        self.tokens += chosen
-        is_whole = chosen[-1] == self._policy.stop_token
-        if not is_whole and len(chosen) < self._limits.answer_tokens_max:
-            self._end(0.0, is_cut=True)
-            return
-        outcome = self._environment.act(self._tokenizer.decode(chosen))
-        if isinstance(outcome, Ended):
-            self._end(outcome.reward, is_cut=False)
-            return
-        words = self._encoded(outcome.text)
-        if self.turn == self._limits.turns_max or len(words) >= self._num_left:
-            self._end(0.0, is_cut=True)
-            return
-        self.tokens += words
+        chosen = self._append(answer)
+        is_whole = chosen[-1] in self._policy.stop_tokens
+        is_cut = not is_whole and len(chosen) < self._limits.answer_tokens_max
+        completion = Completion(*self._format.completion(self._dialogue, chosen), chosen, is_cut)
+        outcome = self._dialogue.step(completion)
+        if isinstance(outcome, Ended | Failed):
+            self._end(outcome, is_cut=False)
+        else:
+            self._go_on(completion, outcome)
+
+    def failed(self, answer: Sequence[Token]) -> None:
+        """Like `answered`, where the environment is known to fail on this answer."""
+        self._append(answer)
+        self._end(Failed("its worker says so"), is_cut=False)
 
     def so_far(self) -> Episode:
         """Returns the partial episode for `checks.resume`: one or more answers, with replies."""
@@ -125,11 +138,31 @@ class Conversation:
     def _num_left(self) -> int:
         return self._limits.tokens_max - len(self.tokens)
 
-    def _encoded(self, text: str) -> list[int]:
-        return [int(token) for token in self._tokenizer.encode(text.encode())]
+    def _append(self, answer: Sequence[Token]) -> tuple[int, ...]:
+        chosen = tuple(token.token for token in answer)
+        logprobs = tuple(token.logprob for token in answer)
+        versions = tuple(token.version for token in answer)
+        self._answers.append(Answer(len(self.tokens), logprobs, versions))
+        self.tokens += chosen
+        return chosen
 
-    def _end(self, reward: float, *, is_cut: bool) -> None:
-        self.episode = self._episode(reward, is_cut=is_cut)
+    def _go_on(self, completion: Completion, reply: Observed | Replied) -> None:
+        try:
+            words = self._format.reply(self._dialogue, completion, reply)
+        except ValueError as error:
+            self._end(Failed(str(error)), is_cut=False)
+            return
+        if self.turn == self._limits.turns_max or len(words) >= self._num_left:
+            self._end(self._dialogue.truncate(), is_cut=True)
+        else:
+            self.tokens += words
+
+    def _end(self, outcome: Ended | Failed, *, is_cut: bool) -> None:
+        if isinstance(outcome, Ended):
+            self.episode = self._episode(outcome.reward, is_cut=is_cut)
+        else:
+            self.failure = outcome.reason
+            self.episode = replace(self._episode(0.0, is_cut=False), has_failed=True)
 
     def _episode(self, reward: float, *, is_cut: bool) -> Episode:
         return Episode(

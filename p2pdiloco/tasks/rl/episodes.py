@@ -14,6 +14,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import sentence
+from p2pdiloco.spec_section import added
+from p2pdiloco.tasks.rl.environments import REWARD_MAX
 
 EPISODE_TOKENS_MAX = 1 << 17
 """More than any model that volunteers run reads; bounds what a peer can make us allocate."""
@@ -47,7 +49,9 @@ class Episode:
     answers: tuple[Answer, ...]
     reward: float
     is_cut: bool = False
-    """It came to a limit before the environment ended it; then its reward is 0."""
+    """It came to a limit before the environment ended it."""
+    has_failed: bool = False
+    """The environment gave no result. The reward is then 0, and counts nowhere."""
 
     @property
     def num_generated(self) -> int:
@@ -78,8 +82,9 @@ class _Wire(BaseModel):
     ends: list[_Number] = Field(min_length=1, max_length=ANSWERS_MAX)
     logprobs: bytes = Field(max_length=4 * EPISODE_TOKENS_MAX)
     versions: bytes = Field(max_length=4 * EPISODE_TOKENS_MAX)
-    reward: float = Field(ge=0, le=1)
+    reward: float = Field(ge=-REWARD_MAX, le=REWARD_MAX)
     is_cut: bool
+    has_failed: bool = added(False)
 
 
 def pack(episode: Episode) -> bytes:
@@ -94,6 +99,7 @@ def pack(episode: Episode) -> bytes:
         versions=np.array([version for _, _, version in chosen], "<u4").tobytes(),
         reward=episode.reward,
         is_cut=episode.is_cut,
+        has_failed=episode.has_failed,
     )
     return bytes(msgpack.packb(wire.model_dump()))
 
@@ -140,4 +146,5 @@ def _from_wire(wire: _Wire) -> Episode:
         answers=tuple(answers),
         reward=wire.reward,
         is_cut=wire.is_cut,
+        has_failed=wire.has_failed,
     )

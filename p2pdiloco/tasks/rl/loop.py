@@ -11,22 +11,29 @@ from collections.abc import Sequence
 import torch
 
 from p2pdiloco.learn.local_model import LocalModel, StepResult
+from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.logprobs import takes_trees
 from p2pdiloco.tasks.rl.losses import Totals
-from p2pdiloco.tasks.rl.packing import batches, totals_of
+from p2pdiloco.tasks.rl.packing import batches, batches_by_prompt, totals_of
 from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
 from p2pdiloco.tasks.rl.shares import Part, Shares
 from p2pdiloco.tasks.rl.step import Gradient, accumulate
 
 BATCH_TOKENS_MAX = 8192
-"""Tokens per forward pass, which bounds the memory of the logits."""
+"""Tokens per forward pass of a new model, which is small."""
+GROUP_TOKENS_MAX = 2048
+"""The same for a pretrained one, counted before prefixes are merged."""
 
 
 def shares_of(spec: RunSpec) -> Shares:
     """Returns an empty queue of shares."""
     rl = rl_of(spec)
-    return Shares(spec.sync.inner_steps, rl.group_size, rl.lag_max, rl.variant)
+    keeps_groups = spec.model.checkpoint is not None
+    return Shares(
+        spec.sync.inner_steps, rl.group_size, rl.lag_max, rl.variant, keeps_groups=keeps_groups
+    )
 
 
 class RlLoop(LocalModel):
@@ -39,10 +46,14 @@ class RlLoop(LocalModel):
         spec: RunSpec,
         fragments: Sequence[Fragment],
         device: torch.device | str = "cpu",
+        fit: Fit | None = None,
     ) -> None:
         super().__init__(model, spec.inner, fragments, device)
         self.model.eval()
         self.shares = shares
+        self._is_pretrained = spec.model.checkpoint is not None
+        self._shares_prefixes = self._is_pretrained and takes_trees(self.model)
+        self._checkpoints = bool(fit and fit.gradient_checkpointing)
         self._temperature = rl_of(spec).temperature
         self._loss_rules = loss_rules_of(spec)
         self._reference_steps = rl_of(spec).reference_steps
@@ -70,9 +81,19 @@ class RlLoop(LocalModel):
         return StepResult(gradient.loss, num_tokens)
 
     def _accumulate(self, part: Part, totals: Totals) -> Gradient:
-        parts = batches(part.chosen, BATCH_TOKENS_MAX)
+        if self._is_pretrained:
+            parts = batches_by_prompt(part.chosen, GROUP_TOKENS_MAX)
+        else:
+            parts = batches(part.chosen, BATCH_TOKENS_MAX)
         return accumulate(
-            self.model, parts, totals, self._loss_rules, self._temperature, self._reference
+            self.model,
+            parts,
+            totals,
+            self._loss_rules,
+            self._temperature,
+            self._reference,
+            shares_prefixes=self._shares_prefixes,
+            checkpoints=self._checkpoints,
         )
 
     def _update_reference(self) -> None:
@@ -82,4 +103,5 @@ class RlLoop(LocalModel):
         if self._reference_period != version // self._reference_steps:
             self._reference_period = version // self._reference_steps
             self._reference = None  # frees the old copy first
-            self._reference = copy.deepcopy(self.model).requires_grad_(False)
+            frozen = {id(each): each for each in self.model.parameters() if not each.requires_grad}
+            self._reference = copy.deepcopy(self.model, frozen).requires_grad_(False)

@@ -7,6 +7,7 @@ group whose rewards are all alike has no advantage and is left out (DAPO does th
 Shapes: B episodes, T tokens of the longest of them.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -32,7 +33,7 @@ class Selection:
     chosen: list[Weighted] = field(default_factory=list)
     num_too_old: int = 0
     alike: list[Episode] = field(default_factory=list)
-    """Episodes of groups whose rewards are all equal, including groups of one."""
+    """Episodes of groups whose rewards are all equal, including groups of one, and failed ones."""
 
     def totals(self, num_tokens_max: int) -> Totals:
         """`num_tokens_max` are those that one trajectory may generate."""
@@ -60,6 +61,8 @@ def select(
     for group in groups:
         fresh = [episode for episode in group if version - episode.oldest_version <= lag_max]
         selection.num_too_old += len(group) - len(fresh)
+        selection.alike += [episode for episode in fresh if episode.has_failed]
+        fresh = [episode for episode in fresh if not episode.has_failed]
         weights = advantages([e.reward for e in fresh], variant) if fresh else []
         if not any(weights):
             selection.alike += fresh
@@ -72,6 +75,15 @@ def totals_of(chosen: Sequence[Weighted], num_tokens_max: int) -> Totals:
     """`num_tokens_max` are those that one trajectory may generate."""
     num_tokens = sum(weighted.episode.num_generated for weighted in chosen)
     return Totals(len(chosen), num_tokens, num_tokens_max)
+
+
+def batches_by_prompt(chosen: Sequence[Weighted], num_tokens_max: int) -> Iterator[Batch]:
+    """Like `batches`, but each has one prompt, which is then computed once (logprobs.py)."""
+    by_prompt: defaultdict[tuple[int, ...], list[Weighted]] = defaultdict(list)
+    for weighted in chosen:
+        by_prompt[weighted.episode.tokens[: weighted.episode.answers[0].start]].append(weighted)
+    for group in by_prompt.values():
+        yield from batches(group, num_tokens_max)
 
 
 def batches(chosen: Sequence[Weighted], num_tokens_max: int) -> Iterator[Batch]:

@@ -6,12 +6,13 @@ from functools import cache
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.text import Tokenizer, open_tokenizer
 from p2pdiloco.registry import ENVIRONMENTS, environment_key
-from p2pdiloco.spec import RlSpec, RunSpec
+from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
 from p2pdiloco.tasks.rl.checks import Rulebook
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.turns import Step
 from p2pdiloco.tasks.rl.environments import Task
+from p2pdiloco.tasks.rl.formats import BareFormat, Format
 from p2pdiloco.tasks.rl.losses import LossRules
 
 
@@ -39,15 +40,17 @@ def loss_rules_of(spec: RunSpec) -> LossRules:
     return LossRules(variant=rl.variant, kl_weight=rl.kl_weight)
 
 
-def rulebook_of(spec: RunSpec, run_id: str, step: int) -> Rulebook:
-    """Returns the rules of a step, whose tokens are all sampled from model version `step`."""
-    rl = rl_of(spec)
-    tokenizer = _tokenizer(spec.data)
+def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None) -> Rulebook:
+    """Returns the rules of a step, whose tokens are all sampled from model version `step`. Without
+    a `task` it is that of rl.environment."""
+    rl, end_tokens = rl_of(spec), spec.manifest.end_tokens if spec.manifest else None
+    text_format, stops = _format(spec.data, rl, end_tokens)
     return Rulebook(
         tasks=StepTasks(run_id, step, SHARED, rl.num_groups, rl.group_size),
-        task=task_of(spec),
-        tokenizer=tokenizer,
-        policy=Policy(temperature=rl.temperature, stop_token=_line_break(tokenizer)),
+        task=task or task_of(spec),
+        tokenizer=_tokenizer(spec.data),
+        format=text_format,
+        policy=Policy(temperature=rl.temperature, stop_token=min(stops), more_stop_tokens=stops),
         limits=limits_of(spec),
         versions=frozenset({step}),
     )
@@ -79,6 +82,17 @@ def _task(rl: RlSpec) -> Task:
 
 
 _tokenizer = cache(open_tokenizer)
+
+
+def _format(
+    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...] | None
+) -> tuple[Format, frozenset[int]]:
+    """Also returns the tokens that end an answer. Before protocol 5 that is one line break."""
+    if end_tokens is None:
+        return BareFormat(_tokenizer(data)), frozenset({_line_break(_tokenizer(data))})
+    from p2pdiloco.tasks.rl.model_formats import open_format  # imports transformers
+
+    return open_format(data, rl, end_tokens)
 
 
 def _line_break(tokenizer: Tokenizer) -> int:

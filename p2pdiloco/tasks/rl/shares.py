@@ -31,11 +31,13 @@ class ShareResult:
     num_dropped: int
     """Episodes that were too stale to train on."""
     reward: float
-    """The mean over all episodes."""
+    """The mean over the episodes that have one; 0 if all have failed."""
     drift: float
     """The distance between the trained policy and the sampling policy (losses.py)."""
     loss: float
     """The mean over the steps that had a gradient."""
+    num_failed: int = 0
+    """Episodes whose environment gave no result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,21 +70,33 @@ class _Share:
         num_tokens = sum(gradient.num_tokens for gradient in self.gradients)
         drifts = sum(gradient.drift * gradient.num_tokens for gradient in self.gradients)
         losses = [gradient.loss for gradient in self.gradients]
+        rewards = [episode.reward for episode in self.episodes if not episode.has_failed]
         return ShareResult(
             step=self.step,
             num_episodes=len(self.episodes),
             num_learnt_from=self.num_learnt_from,
             num_dropped=len(self.episodes) - self.num_stepped,
-            reward=fmean(episode.reward for episode in self.episodes),
+            reward=fmean(rewards or [0.0]),
             drift=drifts / max(1, num_tokens),
             loss=fmean(losses) if losses else 0.0,
+            num_failed=len(self.episodes) - len(rewards),
         )
 
 
 class Shares:
-    """A first-in, first-out queue. `inner_steps` is H."""
+    """A first-in, first-out queue. `inner_steps` is H. A part has some of every group, or with
+    `keeps_groups` as few groups as possible."""
 
-    def __init__(self, inner_steps: int, group_size: int, lag_max: int, variant: Variant) -> None:
+    def __init__(
+        self,
+        inner_steps: int,
+        group_size: int,
+        lag_max: int,
+        variant: Variant,
+        *,
+        keeps_groups: bool = False,
+    ) -> None:
+        self._keeps_groups = keeps_groups
         self._inner_steps = inner_steps
         self._group_size = group_size
         self._lag_max = lag_max
@@ -159,11 +173,12 @@ class Shares:
         self._seen = {step: seen for step, seen in self._seen.items() if step >= oldest}
 
     def _split(self, share: _Share, version: int) -> Iterator[Part]:
-        """H parts, each with some of every group that has H episodes."""
         selection = select(self._groups(share), version, self._lag_max, self._variant)
         for first in range(self._inner_steps):
             stride = slice(first, None, self._inner_steps)
-            yield Part(selection.chosen[stride], selection.alike[stride])
+            ends = (len(selection.chosen) * n // self._inner_steps for n in (first, first + 1))
+            chosen = selection.chosen[slice(*ends) if self._keeps_groups else stride]
+            yield Part(chosen, selection.alike[stride])
 
     def _groups(self, share: _Share) -> Iterator[list[Episode]]:
         ordered = sorted(share.episodes, key=lambda episode: episode.trajectory)

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 
 import torch
 
-from p2pdiloco.tasks.rl.losses import LossRules, Totals, drift, policy_loss, token_logprobs
+from p2pdiloco.tasks.rl.logprobs import generated_logprobs
+from p2pdiloco.tasks.rl.losses import LossRules, Totals, drift, policy_loss
 from p2pdiloco.tasks.rl.packing import Batch
 
 
@@ -27,6 +28,9 @@ def accumulate(
     rules: LossRules,
     temperature: float,
     reference: torch.nn.Module | None = None,
+    *,
+    shares_prefixes: bool = False,
+    checkpoints: bool = False,
 ) -> Gradient:
     """Adds the gradient of the loss of all parts to the parameters' `grad`. `temperature` is the
     one at which the tokens were drawn; the policy is held to the `reference`, if there is one."""
@@ -36,11 +40,16 @@ def accumulate(
     for part in parts:
         tokens_BT, behaviour_BT = part.tokens_BT.to(device), part.behaviour_BT.to(device)
         mask_BT = part.mask_BT.to(device)
-        logprobs_BT = _logprobs(model, tokens_BT, temperature)
+        arguments = tokens_BT, mask_BT, temperature
+        logprobs_BT = generated_logprobs(
+            model, *arguments, shares_prefixes=shares_prefixes, checkpoints=checkpoints
+        )
         reference_BT = None
         if reference is not None:
             with torch.no_grad():
-                reference_BT = _logprobs(reference, tokens_BT, temperature)
+                reference_BT = generated_logprobs(
+                    reference, *arguments, shares_prefixes=shares_prefixes
+                )
         share = policy_loss(
             logprobs_BT,
             behaviour_BT,
@@ -56,8 +65,3 @@ def accumulate(
         off_policy += drift(logprobs_BT, behaviour_BT, mask_BT) * part_tokens
         num_tokens += part_tokens
     return Gradient(loss, num_tokens, off_policy / max(1, num_tokens))
-
-
-def _logprobs(model: torch.nn.Module, tokens_BT: torch.Tensor, temperature: float) -> torch.Tensor:
-    logits_BTV = model(input_ids=tokens_BT, use_cache=False).logits
-    return token_logprobs(logits_BTV, tokens_BT, temperature)

@@ -12,5 +12,4 @@ class RlTask(Task):
     """Nothing is held out: every step has new tasks, and their reward is the score."""
 
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> RlLoop:
-        """It computes in float32 whatever `fit` says, as the rollouts did."""
-        return RlLoop(model, shares_of(self.spec), self.spec, fragments_of(self.spec), device)
+        return RlLoop(model, shares_of(self.spec), self.spec, fragments_of(self.spec), device, fit)

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
-from p2pdiloco.tasks.rl.checks import Refusal, Rulebook, check_transcript, resume
+from p2pdiloco.tasks.rl.checks import Rulebook, check_history, check_transcript
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.rollouts.interface import (
     RolloutsBusy,
@@ -57,6 +57,6 @@ class Checker:
         return await asyncio.to_thread(self._transcripts, step, episodes, ended)
 
     def _transcripts(self, step: int, episodes: Sequence[bytes], ended: bool) -> list[str | None]:
-        rules, check = self.rulebook_of(step), check_transcript if ended else resume
+        rules, check = self.rulebook_of(step), check_transcript if ended else check_history
         results = (check(unpack(data), rules) for data in episodes)
-        return [str(result) if isinstance(result, Refusal) else None for result in results]
+        return [str(result) if result else None for result in results]

@@ -1,12 +1,22 @@
-"""The interface of an rl environment: text in, text out, and a reward at the end.
+"""The interfaces of an rl environment: words in, words out, and a reward at the end.
+
+An `Environment` exchanges text. A `Dialogue` also has messages and tools, and may fail.
 
 An environment depends only on its seed and the answers, never on a clock or the network. So any
 node can rerun a lost trajectory or recompute a peer's reward. Answers are untrusted text: they are
 parsed, never evaluated.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, runtime_checkable
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.records import Message
+
+REWARD_MAX = 1e9
+"""The largest magnitude of a reward."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,14 +28,46 @@ class Observed:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The trajectory is over. Rewards are between 0 and 1."""
+    """The trajectory is over."""
 
     reward: float
+
+
+@dataclass(frozen=True, slots=True)
+class Replied:
+    """The trajectory goes on with these messages, such as the results of tools."""
+
+    messages: Sequence[Message]
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """The environment gave no result, so the trajectory has no reward and is not learnt from."""
+
+    reason: str
+
+
+class EnvironmentFailed(ValueError):
+    """The environment failed on this machine, where no `Failed` episode can express that."""
+
+
+@dataclass(frozen=True, slots=True)
+class Completion:
+    """One answer of the policy."""
+
+    text: str
+    message: Message
+    """The same as the assistant's message, with the tool calls that were found in it."""
+    tokens: tuple[int, ...]
+    """As generated, so with the end token if there was one."""
+    is_cut: bool = False
+    """The trajectory's token limit has stopped it."""
 
 
 Outcome: TypeAlias = Observed | Ended
 
 
+@runtime_checkable
 class Environment(Protocol):
     """The state of one episode."""
 
@@ -37,11 +79,53 @@ class Environment(Protocol):
         """Processes one turn of the policy. It is not called again after `Ended`."""
 
 
+class Dialogue(Protocol):
+    """The state of one episode. Nothing is called after `Ended` or `Failed`."""
+
+    @property
+    def prompt(self) -> str | Sequence[Message]: ...
+
+    @property
+    def tools(self) -> Sequence[JsonValue]:
+        """The JSON schemas of the functions that the policy may call, as templates take them."""
+
+    def step(self, completion: Completion) -> Outcome | Replied | Failed: ...
+
+    def truncate(self) -> Ended | Failed:
+        """Scores a trajectory that a limit ends, though the last `step` wanted to go on."""
+
+
 class Task(Protocol):
     """A family of environments, one per seed."""
 
-    def begin(self, seed: int) -> Environment:
-        """The environment of this seed."""
+    def begin(self, seed: int) -> Environment | Dialogue:
+        """The environment of this seed; may raise `EnvironmentFailed`."""
+
+
+class TextTask(Task, Protocol):
+    def begin(self, seed: int) -> Environment: ...
+
+
+def dialogue_of(environment: Environment | Dialogue) -> Dialogue:
+    return _TextDialogue(environment) if isinstance(environment, Environment) else environment
+
+
+@dataclass(frozen=True, slots=True)
+class _TextDialogue:
+    """A trajectory that reaches a limit has the reward 0."""
+
+    environment: Environment
+    tools: Sequence[JsonValue] = ()
+
+    @property
+    def prompt(self) -> str:
+        return self.environment.prompt
+
+    def step(self, completion: Completion) -> Outcome:
+        return Observed("") if completion.is_cut else self.environment.act(completion.text)
+
+    def truncate(self) -> Ended:
+        return Ended(0.0)
 
 
 def number_in(answer: str) -> int | None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from p2pdiloco.tasks.rl.environments import Ended, Environment, Observed, Outcome, Task
+from p2pdiloco.tasks.rl.environments import Ended, Environment, Observed, Outcome, TextTask
 
 Tool: TypeAlias = Callable[[str], str]
 """Maps an argument to a result. It never raises: an invalid argument yields an error message."""
@@ -45,7 +45,7 @@ class _WithTools:
 class WithTools:
     """A task whose policy may call tools `calls_max` times; one more call ends it with 0."""
 
-    task: Task
+    task: TextTask
     manual: str
     """Instructions for calling the tools, which precede the prompt."""
     tools: Mapping[str, Tool]

@@ -125,7 +125,7 @@ def test_the_bound_on_bytes_admits_the_longest_episode() -> None:
         {"logprobs": b"\x00\x00\xc0\x7f" * 3},
         {"logprobs": b"\x00\x00\x80\x3f" * 3},
         {"versions": b"\x00" * 8},
-        {"reward": 1.5},
+        {"reward": 1e10},
         {"reward": float("nan")},
         {"step": -1},
         {"step": True},

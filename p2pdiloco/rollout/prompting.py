@@ -1,0 +1,119 @@
+"""Turns text and messages into a model's prompt, and its answer back into text.
+
+What the model has written stays in tokens. Only what comes after it is rendered, so a template that
+rewrites earlier turns cannot change them.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+
+from pydantic import JsonValue
+from transformers import GenerationConfig, PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat import RENDER_ERRORS, end_of_turn_ids
+from p2pdiloco.data.records import Message
+from p2pdiloco.errors import one_line
+
+TEMPLATE_DATE = datetime(2025, 1, 1)
+"""Some templates print the date, and all nodes must render the same prompt."""
+_DATE_CALL = re.compile(r"""strftime_now\(\s*(["'])(.*?)\1\s*\)""")
+
+
+def end_tokens_of(
+    tokenizer: PreTrainedTokenizerBase, generation: GenerationConfig | None
+) -> tuple[int, ...]:
+    """The end tokens of the tokenizer, its chat template and the generation settings."""
+    own = generation.eos_token_id if generation else None
+    tokens = {tokenizer.eos_token_id, *([own] if isinstance(own, int) else own or ())}
+    known = {token for token in tokens if token is not None and 0 <= token < len(tokenizer)}
+    return tuple(sorted(known.union(end_of_turn_ids(tokenizer))))
+
+
+class Prompter:
+    """Methods raise ValueError, with the cause, for messages that the template cannot render."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, end_tokens: Iterable[int]) -> None:
+        self.tokenizer = tokenizer
+        self.end_tokens = frozenset(end_tokens)
+        names = [tokenizer.decode([token]) for token in sorted(self.end_tokens)]
+        self._ends = re.compile("|".join(map(re.escape, filter(str.strip, names))) or "(?!)")
+        self._context = self._encode("\n")
+        first = tokenizer.encode("a")[:1]
+        self._start: list[int] = first if first == [tokenizer.bos_token_id] else []
+
+    def text_prompt(self, text: str) -> list[int]:
+        """Begins with the start token, where the tokenizer uses one."""
+        tokens = self._encode(text)
+        return tokens if tokens[:1] == self._start else self._start + tokens
+
+    def chat_prompt(
+        self, messages: Sequence[Message], tools: Sequence[JsonValue] = ()
+    ) -> list[int]:
+        return self._encode(self._render(messages, tools, opens_turn=True))
+
+    def chat_continuation(
+        self,
+        messages: Sequence[Message],
+        replies: Sequence[Message],
+        tools: Sequence[JsonValue],
+        *,
+        has_end_token: bool,
+    ) -> list[int]:
+        """What follows the answer with which `messages` end, up to the start of the next one."""
+        before = self._render(messages, tools, opens_turn=False)
+        after = self._render([*messages, *replies], tools, opens_turn=True)
+        ends, later_ends = list(self._ends.finditer(before)), list(self._ends.finditer(after))
+        if ends and not before[ends[-1].end() :].strip() and len(later_ends) >= len(ends):
+            end = later_ends[len(ends) - 1]
+            return self.continuation(after[end.end() if has_end_token else end.start() :])
+        if not after.startswith(before):
+            raise ValueError("the chat template does not show where the model's turn ends")
+        rest = after[len(before) :]
+        closing = self._ends.match(rest) if has_end_token else None
+        return self.continuation(rest[closing.end() :] if closing else rest)
+
+    def continuation(self, text: str) -> list[int]:
+        """Encodes text that follows other tokens, so without the space that some put in front."""
+        tokens, num_context = self._encode(f"\n{text}"), len(self._context)
+        return tokens[num_context:] if tokens[:num_context] == self._context else self._encode(text)
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """The text of an answer, with its first space and without its end token."""
+        kept = tokens[:-1] if tokens and tokens[-1] in self.end_tokens else tokens
+        return self._decode([*self._context, *kept]).removeprefix(self._decode(self._context))
+
+    def line_break_tokens(self) -> frozenset[int]:
+        """All tokens whose text contains a line break."""
+        texts = self.tokenizer.batch_decode([[token] for token in range(len(self.tokenizer))])
+        return frozenset(token for token, text in enumerate(texts) if "\n" in text)
+
+    def _encode(self, text: str) -> list[int]:
+        return list(self.tokenizer.encode(text, add_special_tokens=False, verbose=False))
+
+    def _decode(self, tokens: Sequence[int]) -> str:
+        return str(self.tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+
+    def _render(
+        self, messages: Sequence[Message], tools: Sequence[JsonValue], *, opens_turn: bool
+    ) -> str:
+        if not self.tokenizer.chat_template:
+            raise ValueError("the model has no chat template")
+        try:
+            template = self.tokenizer.get_chat_template(tools=list(tools) or None)
+            text = self.tokenizer.apply_chat_template(
+                list(messages),
+                tools=list(tools) or None,
+                add_generation_prompt=opens_turn,
+                tokenize=False,
+                chat_template=_DATE_CALL.sub(_fixed_date, template),
+            )
+        except RENDER_ERRORS as error:
+            raise ValueError(
+                f"the chat template refuses the messages: {one_line(error)}"
+            ) from error
+        return str(text)
+
+
+def _fixed_date(call: re.Match[str]) -> str:
+    return repr(TEMPLATE_DATE.strftime(call[2]))

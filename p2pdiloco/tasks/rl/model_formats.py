@@ -1,0 +1,80 @@
+"""The formats that use a model's special tokens and chat template."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+
+from p2pdiloco.data.records import Message
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.rollout.prompting import Prompter
+from p2pdiloco.spec import DataSpec, RlSpec
+from p2pdiloco.tasks.rl.environments import Completion, Dialogue, Observed, Replied
+from p2pdiloco.tasks.rl.formats import Format, as_message, text_of, words_of
+
+
+@dataclass(frozen=True, slots=True)
+class TextFormat:
+    """One running text, for a model that is not tuned for chats."""
+
+    prompter: Prompter
+
+    def opening(self, dialogue: Dialogue) -> list[int]:
+        return self.prompter.text_prompt(text_of(dialogue.prompt))
+
+    def completion(self, dialogue: Dialogue, tokens: Sequence[int]) -> tuple[str, Message]:
+        return as_message(self.prompter.decode(tokens))
+
+    def reply(
+        self, dialogue: Dialogue, completion: Completion, reply: Observed | Replied
+    ) -> list[int]:
+        return self.prompter.continuation(text_of(words_of(reply)))
+
+
+@dataclass(frozen=True, slots=True)
+class ChatFormat:
+    """The model's chat template. Plain text from the environment is a user's message."""
+
+    prompter: Prompter
+
+    def opening(self, dialogue: Dialogue) -> list[int]:
+        return self.prompter.chat_prompt(_messages_of(dialogue.prompt), dialogue.tools)
+
+    def completion(self, dialogue: Dialogue, tokens: Sequence[int]) -> tuple[str, Message]:
+        return as_message(self.prompter.decode(tokens))
+
+    def reply(
+        self, dialogue: Dialogue, completion: Completion, reply: Observed | Replied
+    ) -> list[int]:
+        """Earlier turns are left out of the rendering, so its cost does not grow with them."""
+        return self.prompter.chat_continuation(
+            [*_messages_of(dialogue.prompt), completion.message],
+            _messages_of(words_of(reply)),
+            dialogue.tools,
+            has_end_token=completion.tokens[-1] in self.prompter.end_tokens,
+        )
+
+
+@cache
+def open_format(
+    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...]
+) -> tuple[Format, frozenset[int]]:
+    """Also returns the tokens that end an answer. UserError if the model cannot have the format."""
+    prompter = Prompter(load_tokenizer(data.tokenizer), end_tokens)
+    name = rl.format or "line"
+    if name == "line":
+        return TextFormat(prompter), prompter.end_tokens | prompter.line_break_tokens()
+    if name == "chat" and not prompter.tokenizer.chat_template:
+        raise UserError(
+            'rl.format "chat" needs a chat template, and the tokenizer has none; use an instruct '
+            'model, name a Jinja file in data.chat_template, or set rl.format = "text"'
+        )
+    if not end_tokens:
+        raise UserError(
+            f'rl.format "{name}" needs an end token, and the model has none; set rl.format = "line"'
+        )
+    return (ChatFormat if name == "chat" else TextFormat)(prompter), prompter.end_tokens
+
+
+def _messages_of(words: str | Sequence[Message]) -> Sequence[Message]:
+    return [{"role": "user", "content": words}] if isinstance(words, str) else words
