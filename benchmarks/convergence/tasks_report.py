@@ -35,7 +35,8 @@ mixture has 4 experts, of which a token uses 2.
 *Mean of the learners* scores the average of their own weights, with their last unmerged steps.
 
 The runs are short and the models small. The defaults of a new run were chosen with seed
-{TUNING_SEED} of these cells. Those of vision were revised once after its other seeds had been seen."""
+{TUNING_SEED} of these cells. Those of vision were revised once after its other seeds had been
+seen."""
 
 
 def report(stored: Mapping[str, Sequence[Run]]) -> str:
