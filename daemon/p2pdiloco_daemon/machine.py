@@ -189,6 +189,7 @@ async def measure_machine(
     traffic: Traffic,
     learner: Saves,
     rollouts: Serves | None = None,
+    token_target_s: float | None = None,
 ) -> None:
     """Posts measurements until cancelled. The mean number of active requests has the unit of
     `ServedLog.busy`, so the two add up."""

@@ -1,5 +1,6 @@
 """The options of a node, and which of them a run allows."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +33,8 @@ class NodeOptions:
     rollouts: bool = False
     """Whether to answer completions, too; in an rl run a node generates in any case."""
     rollout_backend: str = TORCH
+    pacing_target_s: float | None = None
+    """The seconds per token above which a completion is late; None derives it from the answers."""
     supervisor_fd: int | None = None
     """See `stop_signals`."""
     forkserver: Forkserver | None = None
@@ -59,6 +62,8 @@ class NodeOptions:
                 f"--rollouts generates text, which a node cannot do with the model of the run "
                 f"{spec.name}; leave out --rollouts"
             )
+        if self.pacing_target_s is not None:
+            self._require_pacing_target(self.pacing_target_s, spec)
         if self.data and spec.data.source != "own":
             raise UserError(
                 f"the run {spec.name} trains on what its owner chose, so your data would not be "
@@ -69,4 +74,17 @@ class NodeOptions:
             raise UserError(
                 f"{flag} is for the frozen base under an adapter, but the run {spec.name} trains "
                 f"all weights; leave out {flag}"
+            )
+
+    def _require_pacing_target(self, target_s: float, spec: RunSpec) -> None:
+        if not 0 < target_s < math.inf:
+            raise UserError(
+                f"--pacing-target must be a number of seconds above 0, such as 0.1, got {target_s}"
+            )
+        if not self.rollouts:
+            raise UserError("--pacing-target is for the node's own completions; add --rollouts")
+        if spec.sync.pacing != "calibrated":
+            raise UserError(
+                f'--pacing-target is for runs with sync.pacing = "calibrated", but the run '
+                f'{spec.name} has "{spec.sync.pacing}"; leave out --pacing-target'
             )

@@ -34,6 +34,12 @@ class Served:
     load: float
     rate: float
     answers: tuple[LatencySample, ...] = ()
+    per_token: bool = False
+    """Whether these are the node's own completions, whose times are in seconds per token."""
+    active: int = 0
+    """The answers in progress, if that is known."""
+    syncing: bool = False
+    """Whether a sync was in flight in this second."""
 
 
 def policy_called(name: str, rng: random.Random, tokens: int = TOKENS_FULL) -> Policy:

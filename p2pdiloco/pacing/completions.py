@@ -1,0 +1,90 @@
+"""Turns the node's own completions into latencies, a load and a target for the calibration.
+
+Answers differ in length, so their latency is in seconds per token: the time from the request to its
+last token, over the number of tokens. This is the normalized latency of Orca (Yu et al., 2022),
+except that the prompt counts a little, too.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from statistics import median
+
+from p2pdiloco.pacing.calibration import ANSWERS_KEPT, LatencySample
+from p2pdiloco.pacing.pacer import Served
+
+PROMPT_TOKEN_WEIGHT = 1 / 16
+"""A prompt is read in one pass, so its tokens take far less time than generated ones."""
+TARGET_FACTOR = 2.0
+"""By default, an answer is late if it is this much slower than the median undisturbed one."""
+LOAD_OVER_S = 3.0
+IDLE_S = 600.0
+"""After this long without work, the node no longer counts as serving."""
+REQUESTS_MAX = 1024
+"""Far more than a worker holds. Cancelled requests never finish; new ones push them out."""
+
+
+@dataclass(slots=True)
+class _Request:
+    asked_at: float
+    load: float
+    num_tokens: int = 0
+
+
+class CompletionLog:
+    """Follows requests by their numbers until the pacer is told of them."""
+
+    def __init__(self) -> None:
+        self._open: dict[int, _Request] = {}
+        self._arrivals: deque[float] = deque(maxlen=REQUESTS_MAX)
+        self._finished: deque[tuple[_Request, float, float]] = deque(maxlen=REQUESTS_MAX)
+        """(request, when it finished, seconds per token)"""
+        self._undisturbed_s: deque[float] = deque(maxlen=ANSWERS_KEPT)
+        self._num_asked = 0
+        self._worked_at = 0.0
+
+    def asked(self, number: int, now: float) -> None:
+        if len(self._open) == REQUESTS_MAX:
+            del self._open[next(iter(self._open))]
+        self._arrivals.append(now)
+        self._open[number] = _Request(now, self._load(now))
+        self._num_asked += 1
+        self._worked_at = now
+
+    def progressed(self, number: int, num_tokens: int, now: float) -> None:
+        if request := self._open.get(number):
+            request.num_tokens += num_tokens
+            self._worked_at = now
+
+    def finished(self, number: int, prompt_tokens: int, now: float) -> None:
+        if request := self._open.pop(number, None):
+            tokens = max(1, request.num_tokens) + PROMPT_TOKEN_WEIGHT * prompt_tokens
+            self._finished.append((request, now, (now - request.asked_at) / tokens))
+
+    def since_last(
+        self,
+        now: float,
+        spent_s: float,
+        met_sync: Callable[[float, float], bool],
+        target_s: float | None = None,
+    ) -> Served | None:
+        """What was served in the last `spent_s`; None when idle, or before the first undisturbed
+        answer. `met_sync` tells whether a sync overlapped an interval."""
+        answers = tuple(
+            LatencySample(token_s, request.load, met_sync(request.asked_at, at))
+            for request, at, token_s in self._finished
+        )
+        rate, self._num_asked = self._num_asked / spent_s, 0
+        self._finished.clear()
+        self._undisturbed_s.extend(answer.latency_s for answer in answers if not answer.syncing)
+        if not self._undisturbed_s or now > self._worked_at + IDLE_S:
+            return None
+        if target_s is None:
+            target_s = TARGET_FACTOR * median(self._undisturbed_s)
+        return Served(target_s, self._load(now), rate, answers, per_token=True)
+
+    def _load(self, now: float) -> float:
+        """Requests per second, lately."""
+        while self._arrivals and self._arrivals[0] <= now - LOAD_OVER_S:
+            self._arrivals.popleft()
+        return len(self._arrivals) / LOAD_OVER_S
