@@ -10,6 +10,9 @@ from p2pdiloco.spec_section import ModelConfig, Section, added
 
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
+CODE_FILE = "task/code.py"
+"""The name of `rl.code` in a manifest."""
+
 
 class TensorLayout(Section):
     """A trained tensor of the model: with all of them every node can tell the fragments apart."""
@@ -25,7 +28,7 @@ class RunFile(Section):
     """A file that the run carries; any peer that has it serves it."""
 
     name: str = Field(
-        pattern=r"^(base|model|tokenizer|data)(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}){1,2}$"
+        pattern=r"^(base|model|tokenizer|data|task)(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}){1,2}$"
     )
     """Its path in a peer's folder of run files; `p2pdiloco.run_files` has the layout."""
     num_bytes: int = Field(ge=1, le=1 << 40)

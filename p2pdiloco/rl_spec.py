@@ -25,6 +25,16 @@ class RlSpec(Section):
     """`guess`: find a number below ten from hints; `sums`: add two numbers below a hundred;
     `calculator`: add two below ten thousand with a tool; `sums:9`, `calculator:99`: the same with
     that largest number; `reasoning-gym:NAME`: questions from that generator of the package."""
+    code: str | None = added(None, min_length=1)
+    """In place of an environment: a Python file with reward functions, tools or a class with reset
+    and step, relative to this file (docs/rewards.md). Each member must agree to run it."""
+    prompts: str | None = added(None, min_length=1)
+    """The tasks for that code: a file of rows with a `prompt` and any other columns. It is sent to
+    every member."""
+    code_timeout_s: float = added(10.0, ge=0.1, le=60)
+    """The time in which that code must deal with one answer, or else the trajectory is lost."""
+    code_memory_mb: int = added(1024, ge=64, le=1 << 20)
+    """The memory that its process may take."""
     format: Literal["line", "text", "chat"] | None = added(None)
     """`chat`: the model's chat template; `text`: one running text; in both, an end token ends an
     answer. `line`: running text in which a line break does too. Left out, the environments above
@@ -52,6 +62,12 @@ class RlSpec(Section):
     older is dropped; the importance ratio corrects the rest."""
     replayed_share: float = Field(default=0.05, ge=0, le=1)
     """The fraction of peers' episodes whose tokens are recomputed. Every transcript is checked."""
+
+    @model_validator(mode="after")
+    def _prompts_have_code(self) -> Self:
+        if self.prompts and not self.code:
+            raise ValueError("prompts needs code, the Python file that rewards the answers")
+        return self
 
     @model_validator(mode="after")
     def _step_is_bounded(self) -> Self:

@@ -4,6 +4,7 @@
     DIR/run-files/model/       generation settings, and tensors that are neither trained nor base
     DIR/run-files/tokenizer/   the tokenizer with its chat template
     DIR/run-files/data/        the held-out shard and the training shards
+    DIR/run-files/task/        the code and the prompts of an rl run with a task of its own
 
 The manifest lists each with its digest, and a file has its name only once it is whole and checked.
 With `data.source = "own"`, `data/` holds the member's own shards: not listed, and never served.
@@ -13,6 +14,7 @@ from dataclasses import dataclass
 from hashlib import blake2b, file_digest
 from pathlib import Path
 
+from p2pdiloco.genesis_spec import CODE_FILE
 from p2pdiloco.spec import RunFile, RunSpec
 
 SHARDS_AHEAD = 2
@@ -48,6 +50,14 @@ class RunFiles:
     @property
     def data(self) -> Path:
         return self.root / "data"
+
+    @property
+    def task(self) -> Path:
+        return self.root / "task"
+
+    @property
+    def code(self) -> Path:
+        return self.root / CODE_FILE
 
     def localized(self, spec: RunSpec) -> RunSpec:
         """The spec with `data.tokenizer` naming this peer's copy, where the run carries one."""

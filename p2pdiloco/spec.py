@@ -11,6 +11,7 @@ from unicodedata import normalize
 from pydantic import AfterValidator, Field, model_validator
 
 from p2pdiloco import registry
+from p2pdiloco.genesis_spec import CODE_FILE
 from p2pdiloco.genesis_spec import Digest as Digest
 from p2pdiloco.genesis_spec import Footprint as Footprint
 from p2pdiloco.genesis_spec import GenesisSpec as GenesisSpec
@@ -436,6 +437,16 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
+    def _code_is_listed(self) -> Self:
+        if self.genesis and len(self._code_files()) != bool(self.rl and self.rl.code):
+            raise ValueError(f"a manifest lists {CODE_FILE} once with rl.code, and never without")
+        return self
+
+    def _code_files(self) -> list[RunFile]:
+        files = self.manifest.files if self.manifest else ()
+        return [file for file in files if file.name == CODE_FILE]
+
+    @model_validator(mode="after")
     def _vision_fits(self) -> Self:
         preset, is_vision = self.model.preset, self.data_format == "images"
         if preset in VISION_PRESETS and not is_vision:
@@ -477,6 +488,11 @@ class RunSpec(Section):
         return self.genesis.manifest if self.genesis else None
 
     @property
+    def code_digest(self) -> str | None:
+        """The SHA-256 of rl.code, to which members agree. None in a draft, and without code."""
+        return next((file.sha256 for file in self._code_files()), None)
+
+    @property
     def footprint(self) -> Footprint | None:
         return self.manifest.footprint if self.manifest else None
 
@@ -484,10 +500,9 @@ class RunSpec(Section):
     def needs_manifest(self) -> bool:
         """Whether the draft asks for more than what every node of protocol 1 has by itself."""
         built_in = DataSpec(sequence_length=self.data.sequence_length)
-        has_format = bool(self.rl and self.rl.format)
-        return bool(self.task or self.model.checkpoint or has_format) or dict(self.data) != dict(
-            built_in
-        )
+        asks_more = self.task or self.model.checkpoint
+        asks_more_of_rl = self.rl and (self.rl.format or self.rl.code)
+        return bool(asks_more or asks_more_of_rl) or dict(self.data) != dict(built_in)
 
     @property
     def task_name(self) -> registry.TaskName:

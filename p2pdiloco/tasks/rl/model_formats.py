@@ -61,7 +61,8 @@ def open_format(
 ) -> tuple[Format, frozenset[int]]:
     """Also returns the tokens that end an answer. UserError if the model cannot have the format."""
     prompter = Prompter(load_tokenizer(data.tokenizer), end_tokens)
-    name = rl.format or "line"
+    for_code = "chat" if prompter.tokenizer.chat_template else "text"
+    name = rl.format or (for_code if rl.code else "line")
     if name == "line":
         return TextFormat(prompter), prompter.end_tokens | prompter.line_break_tokens()
     if name == "chat" and not prompter.tokenizer.chat_template:
