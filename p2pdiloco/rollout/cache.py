@@ -23,7 +23,7 @@ class Cache:
         self.prefixes = PrefixTree()
         self.num_slots_max = num_bytes // self.rows.slot_bytes
         self._lengths_max: list[int] = []
-        self._reuse = reuse
+        self.reuses = reuse
 
     @property
     def num_slots(self) -> int:
@@ -38,10 +38,11 @@ class Cache:
         """Sequences this long that may run at once."""
         return self.num_slots_max // _rounded(length_max)
 
-    def admit(self, tokens: Sequence[int], length_max: int) -> int | None:
+    def admit(self, tokens: Sequence[int], length_max: int, twin: int | None = None) -> int | None:
         """Allocates a row and returns its number of cached tokens, or None if memory is short.
 
-        The last token is never among them: the model has to see it to give the next one.
+        The last token is never among them: the model has to see it to give the next one. `twin` is
+        a row that holds all the others.
         """
         num_rows = len(self._lengths_max) + 1
         length = _rounded(max([*self._lengths_max, length_max]))
@@ -50,13 +51,16 @@ class Cache:
         blocks = self.prefixes.match(tokens[:-1])
         self._make_room(num_rows, length)
         self._lengths_max.append(length_max)
+        if twin is not None:
+            self.rows.move(twin, num_rows - 1, len(tokens) - 1)
+            return len(tokens) - 1
         if blocks:
             self.rows.load(num_rows - 1, torch.cat(blocks, dim=3))
         return len(blocks) * BLOCK_TOKENS
 
     def keep(self, row: int, tokens: Sequence[int]) -> None:
         """Remembers the prefixes of these tokens, all of which the row holds."""
-        if not self._reuse:
+        if not self.reuses:
             return
         tokens = tokens[: self.num_slots_max - self.rows.num_slots]
         missing = len(tokens) - self.prefixes.num_matched(tokens)

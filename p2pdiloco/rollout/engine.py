@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
 from p2pdiloco.rollout.lean import lean_pass
@@ -35,11 +36,16 @@ DRAFT_TOKENS_MAX = 32
 
 CALIBRATION_TOKENS = 256
 """Context of the steps that are timed, at most. Work at other lengths corrects the table."""
+_CALIBRATION_SLOTS = CALIBRATION_TOKENS + WIDTHS[-1]
 _SMOOTHING = 0.05
 """The weight of a step in the average size of the rows. It is small because prefixes must last
 until their next turn, and a brief lull must not admit a burst."""
 _TRIALS = 3
 """The fastest counts: other programs only ever slow a step down."""
+_TRIALS_S_MAX = 0.04
+"""A step that takes longer is timed once, since all that time delays the worker's start."""
+_ADAPTER_SWAPS_PER_PROBE = 16
+"""Rounding errors come mostly from the base, which stays, and a probe takes a float64 pass."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +108,7 @@ class Engine:
         self._clock = clock
         self._drafter = drafter
         self._cancelled: list[Progress] = []
+        self._num_swaps = 0
         self._row_slots = 0.0
         """The moving average of the cache slots that rows take."""
         self.busy_s = 0.0
@@ -156,7 +163,9 @@ class Engine:
         self.version = version
         self.cache.prefixes.clear()
         self.scheduler.recompute()
-        self.referee.probe()
+        if not has_adapter(self.model) or self._num_swaps % _ADAPTER_SWAPS_PER_PROBE == 0:
+            self.referee.probe()
+        self._num_swaps += 1
 
     def learn(self, tokens: Sequence[int]) -> None:
         if self._drafter is not None:
@@ -230,11 +239,11 @@ class Engine:
         """Times steps of many sizes, so that drafts are tried only where they pay. Until then every
         draft is tried whole. The engine must be idle."""
         assert not self.has_work, "calibrate an idle engine"
-        length = CALIBRATION_TOKENS + WIDTHS[-1]
+        length = _CALIBRATION_SLOTS
         num_rows_max = min(self._limits.num_rows_max, max(1, self.cache.num_slots_max // length))
         batches = [1 << power for power in range(num_rows_max.bit_length())]
         self.cache.prefixes.clear()
-        self.cache.rows.resize(batches[-1], length)
+        self.cache.rows.resize(0, 0)
         self.costs.measure(batches, self._trial_seconds)
         num_prompt_tokens = min(
             self._limits.chunk_tokens, CALIBRATION_TOKENS, num_positions(self.model)
@@ -258,8 +267,10 @@ class Engine:
         start = min(CALIBRATION_TOKENS, positions - width)
         segments = [Segment(row, start, [0] * width) for row in range(batch)]
         samplings, keys = [Sampling()] * (batch * width), [0] * (batch * width)
-        seconds = []
-        for _ in range(_TRIALS):
+        if self.cache.rows.num_rows != batch:
+            self.cache.rows.resize(batch, _CALIBRATION_SLOTS)
+        seconds: list[float] = []
+        while len(seconds) < _TRIALS and sum(seconds) < _TRIALS_S_MAX:
             started = self._clock()
             logits_NV = self._forward(segments, self.cache.rows, range(batch * width))
             decide(logits_NV, samplings, keys, self.referee.margin)

@@ -4,7 +4,7 @@ A small model spends most of a step in the layers' Python, not in arithmetic. Fo
 most used (`model_type` "llama" as presets and most checkpoints have it) this pass calls the same
 kernels without the modules: normalization is one call, and queries, keys and values are one matrix
 product, as are gate and up. Their weights become views of joint tensors, so that what overwrites a
-parameter in place is seen here; nothing is kept twice.
+parameter in place is seen here; nothing is kept twice. LoRA matrices are joined in the same way.
 
 Its logits differ from the modules' in the last bits only, which the referee (verify.py) allows for;
 `lean_pass` gives None for models that it does not know for sure.
@@ -14,13 +14,13 @@ Shapes: T tokens of the pass, N wanted ones, E width, H query heads, K key-value
 
 from collections.abc import Callable, Sequence
 from itertools import accumulate
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear, rms_norm, silu
 from transformers import LlamaForCausalLM, PretrainedConfig, PreTrainedModel
 
-from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.packed import Packed, Segment
 from p2pdiloco.rollout.rows import Rows
 
@@ -32,11 +32,13 @@ Pass = Callable[[Sequence[Segment], Rows, Sequence[int]], Tensor]
 
 
 def lean_pass(model: PreTrainedModel) -> Pass | None:
-    """The pass of this model, if it is a plain Llama; its weights are joined, in place."""
+    """The pass of this model, if it is a Llama, with or without LoRA. Joins weights in place."""
     config = model.config
     plain = (
         type(model) is LlamaForCausalLM
-        and not has_adapter(model)
+        and type(model.lm_head) is nn.Linear
+        and type(model.model.embed_tokens) is nn.Embedding
+        and _has_only_plain_lora(model)
         and config.hidden_act == "silu"
         and not config.attention_bias
         and not config.mlp_bias
@@ -77,16 +79,16 @@ class _Layer:
         self._num_turned: int = config.num_attention_heads + config.num_key_value_heads
         self._before_attention = _Norm(layer.get_submodule("input_layernorm"), config)
         self._before_mlp = _Norm(layer.get_submodule("post_attention_layernorm"), config)
-        self._qkv = _joined(attention, "q_proj", "k_proj", "v_proj")
-        self._output = _weight(attention.get_submodule("o_proj"))
-        self._gate_up = _joined(mlp, "gate_proj", "up_proj")
-        self._down = _weight(mlp.get_submodule("down_proj"))
+        self._qkv = _Projection(attention, "q_proj", "k_proj", "v_proj")
+        self._output = _Projection(attention, "o_proj")
+        self._gate_up = _Projection(mlp, "gate_proj", "up_proj")
+        self._down = _Projection(mlp, "down_proj")
 
     def __call__(
         self, hidden_TE: Tensor, packed: Packed, index: int, turns: tuple[Tensor, Tensor]
     ) -> Tensor:
         num_tokens = len(hidden_TE)
-        joint = linear(self._before_attention(hidden_TE), self._qkv)
+        joint = self._qkv(self._before_attention(hidden_TE))
         joint_THD = joint.view(num_tokens, -1, self._head_size)
         turned_THD = _rotate(joint_THD[:, : self._num_turned], *turns)
         attended_THD = packed.attend(
@@ -96,9 +98,70 @@ class _Layer:
             joint_THD[:, self._num_turned :],
             self._head_size**-0.5,
         )
-        hidden_TE = hidden_TE + linear(attended_THD.reshape(num_tokens, -1), self._output)
-        gate, up = linear(self._before_mlp(hidden_TE), self._gate_up).chunk(2, dim=-1)
-        return hidden_TE + linear(silu(gate) * up, self._down)
+        hidden_TE = hidden_TE + self._output(attended_THD.reshape(num_tokens, -1))
+        gate, up = self._gate_up(self._before_mlp(hidden_TE)).chunk(2, dim=-1)
+        return hidden_TE + self._down(silu(gate) * up)
+
+
+class _Projection:
+    """Linear layers with one input, as one product, plus two for all their LoRA terms."""
+
+    def __init__(self, parent: nn.Module, *names: str) -> None:
+        layers = [parent.get_submodule(name) for name in names]
+        bases = [_weight(getattr(layer, "base_layer", layer)) for layer in layers]
+        self._weight = _joined(bases)
+        starts = accumulate(map(len, bases), initial=0)
+        adapted = [
+            (start, lora)
+            for start, layer in zip(starts, layers, strict=False)
+            if (lora := _lora_of(layer))
+        ]
+        self._low_rank: tuple[Tensor, Tensor, float] | None = None
+        if adapted:
+            a = _joined([lora.a for _start, lora in adapted])
+            b = a.new_zeros(len(a), len(self._weight)).t()
+            column = 0
+            for start, lora in adapted:
+                block = b[start : start + len(lora.b), column : column + len(lora.a)]
+                lora.b.data = block.copy_(lora.b.data)
+                column += len(lora.a)
+            self._low_rank = a, b.t(), adapted[0][1].scale
+
+    def __call__(self, inputs: Tensor) -> Tensor:
+        outputs = linear(inputs, self._weight)
+        if self._low_rank is None:
+            return outputs
+        a, b, scale = self._low_rank
+        return outputs.addmm_(linear(inputs, a), b, alpha=scale)
+
+
+class _Lora(NamedTuple):
+    """The layer adds `scale * b @ a` to its weight."""
+
+    a: nn.Parameter
+    b: nn.Parameter
+    scale: float
+
+
+def _lora_of(layer: nn.Module) -> _Lora | None:
+    scales: dict[str, float] = getattr(layer, "scaling", {})
+    if not (scales and hasattr(layer, "lora_A")):
+        return None
+    [(name, scale)] = scales.items()
+    a, b = (_weight(layer.get_submodule(f"lora_{half}.{name}")) for half in "AB")
+    return _Lora(a, b, scale)
+
+
+def _has_only_plain_lora(model: PreTrainedModel) -> bool:
+    """Whether the adapter, if any, is what `models.adapters` makes, in the base's precision."""
+    configs = list(getattr(model, "peft_config", {}).values())
+    variants = ("use_dora", "lora_bias", "rank_pattern", "alpha_pattern", "modules_to_save")
+    return (
+        len(configs) <= 1
+        and all(config.peft_type == "LORA" for config in configs)
+        and not any(getattr(config, name) for config in configs for name in variants)
+        and len({parameter.dtype for parameter in model.parameters()}) == 1
+    )
 
 
 class _Norm:
@@ -120,9 +183,10 @@ def _weight(module: nn.Module) -> nn.Parameter:
     return module.get_parameter("weight")
 
 
-def _joined(module: nn.Module, *names: str) -> Tensor:
-    """Concatenates the projections' weights, and makes each a view of the result."""
-    weights = [_weight(module.get_submodule(name)) for name in names]
+def _joined(weights: Sequence[nn.Parameter]) -> Tensor:
+    """Concatenates the weights, and makes each a view of the result."""
+    if len(weights) == 1:
+        return weights[0].data
     joint = _column_major(torch.cat([weight.data for weight in weights]))
     ends = list(accumulate(len(weight) for weight in weights))
     for weight, end in zip(weights, ends, strict=True):

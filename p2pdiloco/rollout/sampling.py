@@ -16,7 +16,7 @@ gives the same one. What is uncertain is for the referee (verify.py).
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
 
-Shapes: N decisions, V tokens in the vocabulary.
+Shapes: N decisions, V tokens in the vocabulary, C contenders among them.
 """
 
 import math
@@ -32,6 +32,12 @@ _GOLDEN = -0x61C8864680B583EB
 _MIX_1 = -0x40A7B892E31B1A47
 _MIX_2 = -0x6B2FB644ECCEEE15
 """SplitMix64's multipliers (Steele, Lea, Flood 2014), signed."""
+_NOISE_MIN = -3.61
+"""No noise is lower: u is at least 2^-53."""
+_QUIET_MAX = 5.55
+"""No noise is higher unless the first 8 bits of u are all set."""
+_LOGITS_AT_ONCE = 1 << 17
+"""So many stay in a CPU's cache between operations."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,18 +81,24 @@ def gumbel(keys_N: Tensor, vocabulary: int) -> Tensor:
 
     52 bits make u; it is never 0 or 1, so the noise is finite.
     """
-    counter_V = torch.arange(1, vocabulary + 1, device=keys_N.device) * _GOLDEN
-    bits_NV = keys_N[:, None] + counter_V
-    bits_NV = (bits_NV ^ _shifted(bits_NV, 30)) * _MIX_1
-    bits_NV = (bits_NV ^ _shifted(bits_NV, 27)) * _MIX_2
-    bits_NV ^= _shifted(bits_NV, 31)
-    uniform_NV = (_shifted(bits_NV, 12).double() + 0.5).mul_(2.0**-52)
-    return uniform_NV.log_().neg_().log_().neg_()
+    return _noise(_mixed(keys_N, vocabulary))
+
+
+def _mixed(keys_N: Tensor, vocabulary: int) -> Tensor:
+    """SplitMix64 [N, V] before its last step, which leaves the first 31 bits as they are."""
+    bits_NV = keys_N[:, None] + torch.arange(1, vocabulary + 1, device=keys_N.device).mul_(_GOLDEN)
+    bits_NV.bitwise_xor_(_shifted(bits_NV, 30)).mul_(_MIX_1)
+    return bits_NV.bitwise_xor_(_shifted(bits_NV, 27)).mul_(_MIX_2)
+
+
+def _noise(mixed: Tensor) -> Tensor:
+    uniform = (_shifted(mixed ^ _shifted(mixed, 31), 12).double() + 0.5).mul_(2.0**-52)
+    return uniform.log_().neg_().log_().neg_()
 
 
 def _shifted(bits: Tensor, places: int) -> Tensor:
     """Logical shift to the right of signed 64-bit integers."""
-    return (bits >> places) & ((1 << (64 - places)) - 1)
+    return (bits >> places).bitwise_and_((1 << (64 - places)) - 1)
 
 
 def decide(
@@ -94,17 +106,27 @@ def decide(
 ) -> list[Choice]:
     """The token of each row. `certain` holds if no change of the logits by up to `margin` each can
     change the token; with margin 0 the token is the rule itself, applied to these logits."""
-    if not samplings:
-        return []
-    logits_NV = logits_NV.double()
+    num_rows = max(1, _LOGITS_AT_ONCE // logits_NV.shape[1] if logits_NV.is_cpu else len(keys))
+    spans = (slice(first, first + num_rows) for first in range(0, len(keys), num_rows))
+    return [c for s in spans for c in _decide(logits_NV[s].double(), samplings[s], keys[s], margin)]
+
+
+def _decide(
+    logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int], margin: float
+) -> list[Choice]:
     cut = _Cut.of(samplings, logits_NV)
     keys_N = torch.tensor(keys, dtype=torch.int64, device=logits_NV.device)
-    scores_NV = gumbel(keys_N, logits_NV.shape[1]).mul_(cut.temperature_N[:, None]).add_(logits_NV)
+    mixed_NV = _mixed(keys_N, logits_NV.shape[1])
+    largest_N = logits_NV.amax(dim=1)
+    floor_N = largest_N - cut.temperature_N * (_QUIET_MAX - _NOISE_MIN) - 2 * margin
+    tokens_C = _contenders(logits_NV, mixed_NV, floor_N)
+    logits_NC = logits_NV[:, tokens_C]
+    scores_NC = _noise(mixed_NV[:, tokens_C]).mul_(cut.temperature_N[:, None]).add_(logits_NC)
     if cut.applies:
-        scores_NV.masked_fill_(logits_NV < cut.least_kept(logits_NV, margin)[:, None], -math.inf)
-    best_N2, tokens_N2 = scores_NV.topk(2)
-    chosen_N = logits_NV.gather(1, tokens_N2[:, :1])[:, 0]
-    certain_N = best_N2[:, 0] - best_N2[:, 1] > 2 * margin
+        scores_NC.masked_fill_(logits_NC < cut.least_kept(logits_NV, margin)[:, None], -math.inf)
+    best_N1, winner_N1 = scores_NC.max(dim=1, keepdim=True)
+    chosen_N = logits_NC.gather(1, winner_N1)[:, 0]
+    certain_N = (best_N1 - scores_NC <= 2 * margin).sum(dim=1) == 1
     if cut.applies:
         certain_N &= cut.surely_keeps(chosen_N, logits_NV, margin)
     total_N = (logits_NV / cut.divisor_N[:, None]).logsumexp(dim=1)
@@ -112,9 +134,16 @@ def decide(
     return [
         Choice(token, logprob, certain)
         for token, logprob, certain in zip(
-            tokens_N2[:, 0].tolist(), logprobs_N.tolist(), certain_N.tolist(), strict=True
+            tokens_C[winner_N1[:, 0]].tolist(), logprobs_N.tolist(), certain_N.tolist(), strict=True
         )
     ]
+
+
+def _contenders(logits_NV: Tensor, mixed_NV: Tensor, floor_N: Tensor) -> Tensor:
+    """The tokens that can win or nearly win in some row. One with quiet noise and a logit below
+    the floor loses clearly to the largest logit, whatever the noise of that."""
+    is_out_NV = (logits_NV < floor_N[:, None]).logical_and_((mixed_NV >> 56) != -1)
+    return is_out_NV.all(dim=0).logical_not_().nonzero()[:, 0]
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,18 +27,23 @@ class Scheduler:
         self.waiting.append(Running.of(request))
 
     def admit(self) -> list[Running]:
-        """Admits waiting requests in order while memory lasts, and returns them."""
+        """Admits waiting requests in order while memory lasts, and returns them. One whose prompt
+        is being computed waits for that, and a row is kept free for it."""
         admitted: list[Running] = []
-        while self.waiting and len(self.running) < self._num_rows_max:
+        deferred: list[Running] = []
+        while self.waiting and len(self.running) + len(deferred) < self._num_rows_max:
             candidate = self.waiting[0]
-            if self._prefix_is_coming(candidate):
-                break
-            num_held = self._cache.admit(candidate.tokens, candidate.request.length_max)
+            twin = self._twin(candidate)
+            if self._is_coming(candidate, twin):
+                deferred.append(self.waiting.popleft())
+                continue
+            num_held = self._cache.admit(candidate.tokens, candidate.request.length_max, twin)
             if num_held is None:
                 break
             candidate.num_held = candidate.num_reused = num_held
             self.running.append(self.waiting.popleft())
             admitted.append(candidate)
+        self.waiting.extendleft(reversed(deferred))
         return admitted
 
     def finish(self, request_id: str) -> Running:
@@ -65,11 +70,19 @@ class Scheduler:
         for running in self.running:
             running.num_held = 0
 
-    def _prefix_is_coming(self, candidate: Running) -> bool:
+    def _twin(self, candidate: Running) -> int | None:
+        """The first row whose request has the same prompt."""
+        prompt = candidate.request.prompt
+        rows = (i for i, running in enumerate(self.running) if running.request.prompt == prompt)
+        return next(rows, None) if self._cache.reuses else None
+
+    def _is_coming(self, candidate: Running, twin: int | None) -> bool:
         """A running sequence is about to compute more of this prompt than is stored.
 
         So the first of a group computes the shared prompt and the others copy it.
         """
+        if twin is not None:
+            return self.running[twin].num_held < len(candidate.tokens) - 1
         stored = self._cache.prefixes.num_matched(candidate.tokens[:-1])
         next_block = candidate.tokens[: stored + BLOCK_TOKENS]
         return len(next_block) < len(candidate.tokens) and any(

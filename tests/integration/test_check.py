@@ -21,7 +21,6 @@ from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning
-from p2pdiloco.rollout.lean import lean_pass
 from p2pdiloco.rollout.policy import overwrite
 from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, InnerSpec, ModelSpec, RunSpec
@@ -150,7 +149,6 @@ def test_a_rollout_worker_follows_the_adapter() -> None:
     learner, policy = learner_of(task), task.model().requires_grad_(False)
     trained(learner)
     overwrite(policy, trained_parameters(learner.model))
-    assert lean_pass(policy) is None  # it would compute the base alone
     torch.testing.assert_close(probe_logits(policy), probe_logits(learner.model))
 
 

@@ -186,7 +186,7 @@ def test_the_first_of_a_group_computes_the_prompt_for_all() -> None:
         works = engine.schedule()
         num_prompt_tokens += sum(len(w.segment.tokens) for w in works if w.segment.start < 99)
         engine.postprocess(works, engine.run(works))
-    assert num_prompt_tokens <= 100 + 7 * 4
+    assert num_prompt_tokens == 100
 
 
 def test_cancelled_requests_give_their_memory_back() -> None:

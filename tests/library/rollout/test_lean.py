@@ -1,6 +1,15 @@
+from copy import deepcopy
+
 import pytest
 import torch
-from rollout_builders import small_model
+from rollout_builders import (
+    generate,
+    requests,
+    small_engine,
+    small_model,
+    tokens_by_the_rule,
+    tokens_of,
+)
 from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
@@ -9,11 +18,14 @@ from transformers import (
     Qwen3ForCausalLM,
 )
 
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.rollout import lean
 from p2pdiloco.rollout.lean import lean_pass
 from p2pdiloco.rollout.packed import Segment, forward, in_pass_order, prepare
 from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.verify import plain_logits
+from p2pdiloco.spec import AdapterSpec
 
 SHAPE = {
     "vocab_size": 61,
@@ -59,6 +71,23 @@ def test_weights_that_are_overwritten_in_place_are_seen() -> None:
     rows.resize(1, 64)
     logits_TV = passing([Segment(0, 0, range(9))], rows, range(9))
     torch.testing.assert_close(logits_TV, plain_logits(other, range(9)), atol=2e-5, rtol=0)
+
+
+@pytest.mark.parametrize("targets", [(), ("v_proj", "up_proj"), ("q_proj", "v_proj"), ("lm_head",)])
+def test_an_engine_follows_an_adapter_through_a_swap(targets: tuple[str, ...]) -> None:
+    policy, learnt = small_model(), small_model()
+    for model in (policy, learnt):
+        add_adapter(model, AdapterSpec(rank=4, alpha=12.0, targets=targets), seed=0)
+    weights = trained_parameters(learnt)
+    for index, weight in enumerate(weights.values()):
+        weight.data.normal_(std=0.1, generator=torch.Generator().manual_seed(index))
+    engine = small_engine(policy)
+    assert (lean_pass(deepcopy(policy)) is None) == (targets == ("lm_head",))
+    engine.swap(weights, version=1)
+    wanted = requests(2, num_tokens=8)
+    expected = {r.id: [c.token for c in tokens_by_the_rule(learnt.eval(), r)] for r in wanted}
+    assert tokens_of(generate(engine, wanted)) == expected
+    assert engine.referee.margin < 1e-3
 
 
 def test_other_architectures_have_no_lean_pass() -> None:

@@ -107,6 +107,15 @@ def test_a_certain_choice_survives_any_change_within_the_margin() -> None:
     assert num_certain > 0.7 * 60 * 64
 
 
+@pytest.mark.parametrize("temperature", [0.0, 0.3, 1.0, 4.0])
+def test_choices_are_those_of_noise_on_every_token(temperature: float) -> None:
+    logits_NV = 3 * torch.randn(40, 50_000, generator=torch.Generator().manual_seed(3)).double()
+    best = (logits_NV + temperature * gumbel(torch.tensor(keys(40)), 50_000)).topk(2)
+    choices = decide(logits_NV, [Sampling(temperature=temperature)] * 40, keys(40), 0.2)
+    assert [c.token for c in choices] == best.indices[:, 0].tolist()
+    assert [c.certain for c in choices] == (best.values[:, 0] - best.values[:, 1] > 0.4).tolist()
+
+
 def test_almost_all_choices_are_certain_at_a_small_margin() -> None:
     logits_NV = torch.randn(4000, 50, generator=torch.Generator().manual_seed(2))
     for sampling in (Sampling(), Sampling(top_k=5), Sampling(top_p=0.9), Sampling(temperature=0.0)):
