@@ -7,6 +7,7 @@ rewrites earlier turns cannot change them.
 import re
 from collections.abc import Iterable, Sequence
 from datetime import datetime
+from functools import cached_property
 
 from pydantic import JsonValue
 from transformers import GenerationConfig, PreTrainedTokenizerBase
@@ -14,6 +15,7 @@ from transformers import GenerationConfig, PreTrainedTokenizerBase
 from p2pdiloco.data.chat import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import one_line
+from p2pdiloco.rollout.tool_calls import ToolFormat, involves_tools
 
 TEMPLATE_DATE = datetime(2025, 1, 1)
 """Some templates print the date, and all nodes must render the same prompt."""
@@ -41,6 +43,10 @@ class Prompter:
         self._context = self._encode("\n")
         first = tokenizer.encode("a")[:1]
         self._start: list[int] = first if first == [tokenizer.bos_token_id] else []
+
+    @cached_property
+    def tool_format(self) -> ToolFormat:
+        return ToolFormat(self.tokenizer, self._apply_template, self._ends)
 
     def text_prompt(self, text: str) -> list[int]:
         """Begins with the start token, where the tokenizer uses one."""
@@ -83,6 +89,12 @@ class Prompter:
         kept = tokens[:-1] if tokens and tokens[-1] in self.end_tokens else tokens
         return self._decode([*self._context, *kept]).removeprefix(self._decode(self._context))
 
+    def message(self, answer: str, tools: Sequence[JsonValue] = ()) -> Message:
+        """The assistant's message. Only with `tools` is the answer searched for calls."""
+        if tools:
+            return self.tool_format.message(answer, tools)
+        return {"role": "assistant", "content": answer}
+
     def line_break_tokens(self) -> frozenset[int]:
         """All tokens whose text contains a line break."""
         texts = self.tokenizer.batch_decode([[token] for token in range(len(self.tokenizer))])
@@ -95,6 +107,13 @@ class Prompter:
         return str(self.tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
 
     def _render(
+        self, messages: Sequence[Message], tools: Sequence[JsonValue], *, opens_turn: bool
+    ) -> str:
+        if tools or involves_tools(messages):
+            return self.tool_format.render(messages, tools, opens_turn=opens_turn)
+        return self._apply_template(messages, tools, opens_turn=opens_turn)
+
+    def _apply_template(
         self, messages: Sequence[Message], tools: Sequence[JsonValue], *, opens_turn: bool
     ) -> str:
         if not self.tokenizer.chat_template:

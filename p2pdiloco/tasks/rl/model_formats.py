@@ -41,7 +41,8 @@ class ChatFormat:
         return self.prompter.chat_prompt(_messages_of(dialogue.prompt), dialogue.tools)
 
     def completion(self, dialogue: Dialogue, tokens: Sequence[int]) -> tuple[str, Message]:
-        return as_message(self.prompter.decode(tokens))
+        text = self.prompter.decode(tokens)
+        return text, self.prompter.message(text, dialogue.tools)
 
     def reply(
         self, dialogue: Dialogue, completion: Completion, reply: Observed | Replied

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import pytest
+from pydantic import JsonValue
 from rl_builders import TASKS
 from tiny_checkpoint import END_OF_TURN, TEMPLATE, write_checkpoint
 from transformers import GenerationConfig, LlamaTokenizer, PreTrainedTokenizerBase
@@ -28,7 +29,8 @@ class Scripted:
 
     results: Sequence[Result]
     prompt: str = "Hi"
-    tools: tuple[()] = ()
+    tools: Sequence[JsonValue] = ()
+    calls: list[JsonValue] = field(default_factory=list)
     heard: list[str] = field(default_factory=list)
 
     def begin(self, seed: int) -> "Scripted":
@@ -37,6 +39,7 @@ class Scripted:
 
     def step(self, completion: Completion) -> Result:
         self.heard.append(completion.text)
+        self.calls += [call["function"] for call in completion.message.get("tool_calls", [])]
         return self.results[len(self.heard) - 1]
 
     def truncate(self) -> Ended:
@@ -133,3 +136,15 @@ def test_text_is_coded_as_it_is_in_context(spacing: PreTrainedTokenizerBase) -> 
     assert prompter.continuation("a b") == [5, 8]
     assert prompter.decode([8, 7, 2]) == " b a"
     assert prompter.line_break_tokens() == {3}
+
+
+def test_a_dialogue_with_tools_gets_calls_and_answers_them(folder: str) -> None:
+    task = Scripted([Replied([{"role": "tool", "content": "42"}])], tools=[{"name": "f"}])
+    rules = rules_of(folder, task)
+    rules = replace(rules, limits=Limits(turns_max=2, answer_tokens_max=99, tokens_max=999))
+    call = '<tool_call>{"name":"f","arguments":{"x":1}}</tool_call>'
+    text = rules.tokenizer.decode(played(rules, f"{call}<end>").tokens)
+    assert task.calls == [{"name": "f", "arguments": {"x": 1}}]
+    assert text.endswith(
+        f"{call}<end>\n<turn>user\n<tool_response>\n42\n</tool_response><end>\n<turn>assistant\n"
+    )

@@ -1,0 +1,237 @@
+"""How a model writes tool calls, learnt from the text that its template makes of probe calls.
+
+    before  BODY  between  BODY  after
+
+A body is a JSON object with name and arguments (Hermes, Qwen, Llama 3), a name followed by JSON
+(Mistral), or a name followed by delimited keys and values (Qwen3-Coder, GLM). White space in the
+delimiters is free. What is read is untrusted: it is bounded and never evaluated.
+"""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Protocol
+
+from pydantic import JsonValue
+
+CALLS_MAX = 64
+"""Calls in one answer, and tries to read one. Each try may pass over the whole text."""
+DEPTH_MAX = 32
+"""Far below Python's recursion limit, so all nodes agree on which arguments are too deep."""
+
+NAME, KEY, VALUE, OTHER_KEY, OTHER_VALUE = "fn73059", "ka73059", "va73059", "kb73059", "vb73059"
+"""The probe call is NAME(KEY=VALUE, OTHER_KEY=OTHER_VALUE)."""
+
+_PIECE = re.compile(r"<[^<>\s]+>|\[[A-Z_/]+\]|\w+|\S")
+_WORD = r"([\w.\-]{1,128})"
+_BARE_START = re.compile(r"\A\s*(?:<\|\w+\|>)?")
+"""Llama 3 may put a special token before a call that has no other mark."""
+_SPACE = re.compile(r"\s*")
+_PYTHON_CONSTANTS: dict[str, JsonValue] = {"True": True, "False": False, "None": None}
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    name: str
+    arguments: dict[str, JsonValue]
+
+    @classmethod
+    def checked(cls, name: object, arguments: object) -> "Call":
+        """ValueError unless they are a name, and an object that JSON in UTF-8 can carry."""
+        if not (isinstance(name, str) and re.fullmatch(_WORD, name)):
+            raise ValueError("a call needs the name of a function")
+        if not isinstance(arguments, dict) or _is_too_deep(arguments):
+            raise ValueError(f"arguments must be an object of at most {DEPTH_MAX} levels")
+        json.dumps(arguments, allow_nan=False, ensure_ascii=False).encode()
+        return cls(name, arguments)
+
+
+class _Body(Protocol):
+    def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
+        """The call at `start` and where it ends, or ValueError."""
+
+
+class CallSyntax:
+    """`one` and `two` are turns with so many probe calls, without the header and the end token.
+    `two` is None where a turn has one call at most. ValueError if the syntax is of no known kind.
+    """
+
+    def __init__(self, one: str, two: str | None) -> None:
+        self._body, start = _body_of(one)
+        end = self._body.read(one, start, ())[1]
+        self.mark = "".join(_PIECE.findall(one[:start])[:1])
+        """Calls begin with this text. If it is empty, only a whole answer can be a call."""
+        self._before = _pattern(one[:start]) if self.mark else _BARE_START
+        self._after = _pattern(one[end:])
+        self._between = None
+        if two is not None and two.count(NAME) == 2:
+            end = self._body.read(two, _body_of(two)[1], ())[1]
+            self._between = _pattern(two[end : end + _body_of(two[end:])[1]])
+
+    def read(self, text: str, tools: Sequence[JsonValue]) -> tuple[str, list[Call]]:
+        """The text around the calls, and the calls. A malformed one stays in the text."""
+        calls: list[Call] = []
+        around, kept, position = "", 0, 0
+        for _ in range(CALLS_MAX):
+            opening = self._before.search(text, position)
+            if opening is None or len(calls) == (CALLS_MAX if self._between else 1):
+                break
+            found, end = self._block(text, opening.end(), tools, CALLS_MAX - len(calls))
+            if found:
+                calls += found
+                around += text[kept : opening.start()]
+                kept = end
+            position = max(end, opening.start() + 1)
+        return around + text[kept:], calls
+
+    def _block(
+        self, text: str, start: int, tools: Sequence[JsonValue], num_max: int
+    ) -> tuple[list[Call], int]:
+        """The calls from `start` up to the last one that is properly closed, and its end."""
+        calls: list[Call] = []
+        num_closed, closed_at = 0, start
+        with suppress(ValueError, RecursionError):
+            while len(calls) < num_max:
+                call, end = self._body.read(text, _skip_space(text, start), tools)
+                calls.append(call)
+                if closing := _follows(self._after, text, end):
+                    num_closed, closed_at = len(calls), closing.end()
+                if not (self._between and (gap := _follows(self._between, text, end))):
+                    break
+                start = gap.end()
+        return calls[:num_closed], closed_at
+
+
+def without_shared_start(text: str, other: str) -> str:
+    """`text` from its first tag, word or sign that `other` does not have in the same place."""
+    pairs = zip(_PIECE.finditer(text), _PIECE.findall(other), strict=False)
+    shared = [piece for piece, _ in takewhile(lambda pair: pair[0][0] == pair[1], pairs)]
+    return text[shared[-1].end() :] if shared else text
+
+
+@dataclass(frozen=True, slots=True)
+class _JsonObject:
+    name_key: str
+    arguments_key: str
+
+    def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
+        call, end = _json_object(text, start)
+        return Call.checked(call.get(self.name_key), call.get(self.arguments_key)), end
+
+
+@dataclass(frozen=True, slots=True)
+class _NameAndJson:
+    name: re.Pattern[str]
+
+    def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
+        name = _required(self.name.match(text, start))
+        arguments, end = _json_object(text, _skip_space(text, name.end()))
+        return Call.checked(name[1], arguments), end
+
+
+class _NameAndPairs:
+    """Values are bare text, so the tool's schema tells which of them are JSON."""
+
+    def __init__(self, probe: str) -> None:
+        parts = re.split(f"{NAME}|{KEY}|{VALUE}|{OTHER_KEY}|{OTHER_VALUE}", probe)
+        if len(parts) < 6:
+            raise ValueError("it leaves out the arguments")
+        after_name, after_key, after_value, _, after_last = parts[1:6]
+        before_key = without_shared_start(after_value, after_last)
+        value_end = after_value.removesuffix(before_key)
+        if not value_end.strip() or not before_key.strip():
+            raise ValueError("it has no tags around an argument")
+        self._name = re.compile(_WORD + _spaced(after_name.rpartition(before_key.strip())[0]))
+        self._key = re.compile(rf"{_spaced(before_key)}\s*{_WORD}{_spaced(after_key)}")
+        self._value_end = _pattern(value_end)
+        self._padding = after_key[len(after_key.rstrip()) :], value_end[: _skip_space(value_end, 0)]
+
+    def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
+        name = _required(self._name.match(text, start))
+        schemas, end = _parameters_of(name[1], tools), name.end()
+        arguments: dict[str, JsonValue] = {}
+        while key := self._key.match(text, end):
+            closing = _required(self._value_end.search(text, key.end()))
+            value = text[key.end() : closing.start()]
+            value = value.removeprefix(self._padding[0]).removesuffix(self._padding[1])
+            arguments[key[1]], end = _typed(value, schemas.get(key[1])), closing.end()
+        return Call.checked(name[1], arguments), end
+
+
+def _body_of(probe: str) -> tuple[_Body, int]:
+    """The kind of the first body in a text with probe calls, and where it starts."""
+    name_at, arguments = probe.index(NAME), {KEY: VALUE, OTHER_KEY: OTHER_VALUE}
+    for brace in re.finditer(r"\{", probe):
+        with suppress(ValueError):
+            found = _json_object(probe, brace.start())[0]
+            if found == arguments and brace.start() > name_at:
+                gap = probe[name_at + len(NAME) : brace.start()]
+                return _NameAndJson(re.compile(_WORD + _spaced(gap))), name_at
+            keys, values = list(found), list(found.values())
+            body = _JsonObject(keys[values.index(NAME)], keys[values.index(arguments)])
+            return body, brace.start()
+    return _NameAndPairs(probe), name_at
+
+
+def _json_object(text: str, start: int) -> tuple[dict[str, JsonValue], int]:
+    if not text.startswith("{", start):
+        raise ValueError("expected a JSON object")
+    return json.JSONDecoder(strict=False).raw_decode(text, start)
+
+
+def _parameters_of(name: str, tools: Sequence[JsonValue]) -> Mapping[str, JsonValue]:
+    for tool in tools:
+        match tool.get("function", tool) if isinstance(tool, dict) else None:
+            case {"name": found, "parameters": {"properties": dict(schemas)}} if found == name:
+                return schemas
+    return {}
+
+
+def _typed(value: str, schema: JsonValue) -> JsonValue:
+    """The value as JSON, unless it is none or the schema allows a string."""
+    match schema:
+        case {"type": "string"}:
+            return value
+        case {"type": list(kinds)} if "string" in kinds:
+            return value
+        case {"anyOf": list(options)} if any(_typed("0", each) == "0" for each in options):
+            return value
+    try:
+        parsed: JsonValue = json.loads(value)
+    except ValueError:
+        return _PYTHON_CONSTANTS.get(value.strip(), value)
+    return parsed
+
+
+def _is_too_deep(value: JsonValue) -> bool:
+    level = [value]
+    for _ in range(DEPTH_MAX):
+        lists = [list(each.values()) if isinstance(each, dict) else each for each in level]
+        level = [item for each in lists if isinstance(each, list) for item in each]
+    return bool(level)
+
+
+def _spaced(delimiter: str) -> str:
+    return "".join(rf"\s*{re.escape(piece)}" for piece in _PIECE.findall(delimiter))
+
+
+def _pattern(delimiter: str) -> re.Pattern[str]:
+    """Begins with a literal, which keeps a search through white space linear."""
+    return re.compile(_spaced(delimiter).removeprefix(r"\s*"))
+
+
+def _follows(pattern: re.Pattern[str], text: str, position: int) -> re.Match[str] | None:
+    return pattern.match(text, _skip_space(text, position))
+
+
+def _skip_space(text: str, position: int) -> int:
+    return _required(_SPACE.match(text, position)).end()
+
+
+def _required(match: re.Match[str] | None) -> re.Match[str]:
+    if match is None:
+        raise ValueError("a delimiter is missing")
+    return match
