@@ -89,13 +89,20 @@ class Died:
     restart_in_s: float
 
 
+@dataclass(frozen=True, slots=True)
+class Asked:
+    """A completion was sent to the process."""
+
+    id: int
+
+
 Question = Submit
 """A completion request; `Rollouts.answering` assigns its id."""
 AnswerEvent = Progressed | Finished | Refused | Died
 Answer = asyncio.Queue[AnswerEvent]
 """Any event but `Progressed` is the last, so the requested tokens bound the queue."""
 
-RolloutEvent = Message | Died
+RolloutEvent = Message | Died | Asked
 OnEvent = Callable[[RolloutEvent], None]
 
 
@@ -160,6 +167,7 @@ class Rollouts(ChildKeeper[Command, Message], LocalWorker):
         number = next(self._ids)
         self._answers[number] = answer = Answer()
         child.send(replace(question, id=number))
+        self._on_event(Asked(number))
         try:
             yield answer
         finally:
