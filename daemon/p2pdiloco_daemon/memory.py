@@ -34,6 +34,7 @@ from p2pdiloco.strategies.gossip.settings import (
     mixing_bytes_per_parameter,
 )
 from p2pdiloco_daemon.children.bound import bound_command
+from p2pdiloco_daemon.rollouts.backends import trajectory_cache_bytes
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
 from p2pdiloco_daemon.storage.files import disk_access
@@ -111,6 +112,7 @@ def daemon_bytes(spec: RunSpec) -> int:
         + PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
         + num_held * _payload_bytes(spec, sum(sizes))
         + sum(sizes) * _strategy_bytes_per_parameter(spec)
+        + trajectory_cache_bytes(spec)
     )
 
 

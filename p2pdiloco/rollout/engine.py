@@ -10,7 +10,6 @@ else the engine does, it may not and does not change them.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import count
 
 import torch
@@ -20,16 +19,15 @@ from transformers import PreTrainedModel
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
-from p2pdiloco.rollout.lean import lean_pass
 from p2pdiloco.rollout.pace import Pace
-from p2pdiloco.rollout.packed import Segment, forward, in_pass_order, num_positions, prepare
+from p2pdiloco.rollout.packed import Segment, in_pass_order, num_positions
 from p2pdiloco.rollout.policy import overwrite, require_answerable
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
-from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import Scheduler
 from p2pdiloco.rollout.suffix import Draft, Drafter
-from p2pdiloco.rollout.verify import Position, Referee, settle
+from p2pdiloco.rollout.takeover import take_over
+from p2pdiloco.rollout.verify import Position, settle
 
 DRAFT_TOKENS_MAX = 32
 """Longer drafts hardly ever hold to the end, and drafting takes time too."""
@@ -52,8 +50,8 @@ _ADAPTER_SWAPS_PER_PROBE = 16
 class Limits:
     """The engine's resource limits."""
 
-    cache_bytes: int = 1 << 28
-    """The size of the KV cache."""
+    cache_bytes: int = 1 << 29
+    """The size of the KV cache: 11,600 tokens of SmolLM2-135M."""
     num_rows_max: int = 64
     """Sequences that run at once."""
     num_waiting_max: int = 256
@@ -90,15 +88,14 @@ class Engine:
         """`clock` gives seconds; what a step takes decides how much is drafted, nothing else.
 
         Without a drafter nothing is drafted, without `reuse` each prompt is computed whole.
+        UserError if the engine cannot compute this model.
         """
-        prepare(model)
-        self._forward = lean_pass(model) or partial(forward, model)
+        self._forward, self.referee = take_over(model)
         self.model = model
         self.costs = CostTable()
         self.pace = Pace(self.costs)
         self.reliability = Reliability()
         self._searching = Searching()
-        self.referee = Referee(model, self._logits_alone)
         self.cache = Cache(model, limits.cache_bytes, reuse=reuse)
         self.scheduler = Scheduler(
             self.cache, num_rows_max=limits.num_rows_max, num_waiting_max=limits.num_waiting_max
@@ -281,11 +278,6 @@ class Engine:
         started = self._clock()
         self._forward([Segment(0, 0, [0] * num_tokens)], self.cache.rows, [num_tokens - 1])
         return self._clock() - started
-
-    def _logits_alone(self, tokens: Sequence[int]) -> Tensor:
-        rows = Rows(self.model)
-        rows.resize(1, len(tokens))
-        return self._forward([Segment(0, 0, tokens)], rows, range(len(tokens)))
 
     def _decoding(self, decoding: Sequence[tuple[int, Running]]) -> list[_Work]:
         """Newest token and paying draft of each of these (row, sequence)."""

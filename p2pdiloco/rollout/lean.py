@@ -24,7 +24,7 @@ from transformers import LlamaForCausalLM, PretrainedConfig, PreTrainedModel
 from p2pdiloco.rollout.packed import Packed, Segment
 from p2pdiloco.rollout.rows import Rows
 
-LARGE = 1 << 20
+LARGE = 1 << 18
 """A weight with this many elements does not stay in the CPU cache between steps."""
 
 Pass = Callable[[Sequence[Segment], Rows, Sequence[int]], Tensor]
@@ -185,8 +185,6 @@ def _weight(module: nn.Module) -> nn.Parameter:
 
 def _joined(weights: Sequence[nn.Parameter]) -> Tensor:
     """Concatenates the weights, and makes each a view of the result."""
-    if len(weights) == 1:
-        return weights[0].data
     joint = _column_major(torch.cat([weight.data for weight in weights]))
     ends = list(accumulate(len(weight) for weight in weights))
     for weight, end in zip(weights, ends, strict=True):
@@ -195,9 +193,8 @@ def _joined(weights: Sequence[nn.Parameter]) -> Tensor:
 
 
 def _column_major(weight_NK: Tensor) -> Tensor:
-    """Stores a large, wide matrix column-major, which doubles the speed of products with few rows
-    (measured with MKL, 3072 by 576 and 49152 by 576)."""
-    num_outputs, num_inputs = weight_NK.shape
-    if num_outputs < 2 * num_inputs or weight_NK.numel() < LARGE:
+    """Stores a large matrix column-major, which makes products with 4 to 48 rows up to twice as
+    fast (measured with MKL, on the shapes of SmolLM2-135M)."""
+    if weight_NK.numel() < LARGE:
         return weight_NK
     return weight_NK.t().contiguous().t()

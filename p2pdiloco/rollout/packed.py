@@ -4,8 +4,8 @@ A transformers model runs on one row of T tokens, those of all sequences one aft
 explicit positions, so its matrix products see no padding. Only attention knows sequences: our
 attention function (`ATTENTION`, chosen by `prepare`) writes the new keys and values into the
 working cache and attends group by group. A group is a span of cache rows whose queries are padded
-to one width. Any architecture of transformers works whose layers call the attention interface with
-full causal attention: Llama, Qwen2 and 3, Mistral without a window, and their kind.
+to one width. An architecture works if its tokens meet only in the attention interface, causally,
+with or without a sliding window; takeover.py refuses the others.
 
 Called without a `packed` argument the same model is a plain causal model on one or more sequences.
 
@@ -15,13 +15,13 @@ K key-value heads, D head size, V vocabulary.
 
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import scaled_dot_product_attention
-from transformers import AttentionInterface, PreTrainedModel
+from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
 
+from p2pdiloco.rollout.attention import Window, attend, attend_whole, causal_mask, first_seen
 from p2pdiloco.rollout.rows import Rows
 
 ATTENTION = "p2pdiloco_packed"
@@ -60,8 +60,20 @@ class _Group:
     tokens come in the order of the rows."""
     place_T: Tensor
     """Flat padded place of each token of the group, in the order of the pass."""
-    mask_R1WL: Tensor | None
-    """0 where a query sees a slot, -inf elsewhere. Padding sees slot 0. None if all is seen."""
+    positions: list[list[int]]
+    """Of each padded place. Padding has the lowest position of the group."""
+    _views: dict[Window | None, tuple[slice, Tensor | None]] = field(default_factory=dict)
+
+    def view(self, window: Window | None, like: Tensor) -> tuple[slice, Tensor | None]:
+        """The slots that some query sees, and their mask; None if all queries see all of them."""
+        if window not in self._views:
+            lowest = min(map(min, self.positions))
+            first, mask = first_seen(lowest, window), None
+            if lowest < self.length - 1:
+                position_RW = torch.tensor(self.positions, device=like.device)
+                mask = causal_mask(position_RW, first, self.length, window, like.dtype)
+            self._views[window] = slice(first, self.length), mask
+        return self._views[window]
 
 
 class Packed:
@@ -78,13 +90,23 @@ class Packed:
         self._groups = self._grouped(segments)
 
     def attend(
-        self, layer: int, query_THD: Tensor, key_TKD: Tensor, value_TKD: Tensor, scaling: float
+        self,
+        layer: int,
+        query_THD: Tensor,
+        key_TKD: Tensor,
+        value_TKD: Tensor,
+        scaling: float | None,
+        window: Window | None = None,
+        softcap: float | None = None,
     ) -> Tensor:
         """Stores the new keys and values of the layer; the attention output [T, H, D]."""
         keys, values = self._rows.layers[layer]
         keys[self._rows_T, :, self.positions_T] = key_TKD
         values[self._rows_T, :, self.positions_T] = value_TKD
-        outputs = [_attend_group(group, query_THD, keys, values, scaling) for group in self._groups]
+        outputs = [
+            _attend_group(group, query_THD, keys, values, scaling, window, softcap)
+            for group in self._groups
+        ]
         return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
 
     def _grouped(self, segments: Sequence[Segment]) -> list[_Group]:
@@ -105,7 +127,8 @@ class Packed:
         num_rows = max(s.row for s in segments) + 1 - first
         width = max(len(s.tokens) for s in segments)
         source = [[0] * width for _ in range(num_rows)]
-        position = [[0] * width for _ in range(num_rows)]
+        lowest = min(s.start for s in segments)
+        position = [[lowest] * width for _ in range(num_rows)]
         place: list[int] = []
         start = offset
         for segment in segments:
@@ -122,17 +145,8 @@ class Packed:
             max(s.end for s in segments),
             None if is_whole else torch.tensor(source, device=device),
             torch.tensor(place, device=device),
-            self._mask(position, max(s.end for s in segments)),
+            position,
         )
-
-    def _mask(self, position: Sequence[Sequence[int]], length: int) -> Tensor | None:
-        if all(place == length - 1 for row in position for place in row):
-            return None
-        position_RW = torch.tensor(position, device=self._rows.device)
-        slot_L = torch.arange(length, device=self._rows.device)
-        shape = (len(position), 1, len(position[0]), length)
-        mask_R1WL = torch.zeros(shape, dtype=self._rows.dtype, device=self._rows.device)
-        return mask_R1WL.masked_fill_(slot_L > position_RW[:, None, :, None], float("-inf"))
 
 
 def in_pass_order(segments: Sequence[Segment]) -> list[Segment]:
@@ -143,13 +157,19 @@ def in_pass_order(segments: Sequence[Segment]) -> list[Segment]:
 def prepare(model: PreTrainedModel) -> None:
     """Puts the model into evaluation mode without gradients, and installs our attention."""
     AttentionInterface.register(ATTENTION, _attention)
+    AttentionMaskInterface.register(ATTENTION, _window)
     model.set_attn_implementation(ATTENTION)
     model.eval().requires_grad_(False)
 
 
 def num_positions(model: PreTrainedModel) -> int:
-    """Returns the model's longest sequence; learned position embeddings end there."""
-    known: int | None = getattr(model.config, "max_position_embeddings", None)
+    """Returns the model's longest sequence. Learned position embeddings end there, and LongRoPE
+    would change the embedding of all tokens of a pass."""
+    config = model.config.get_text_config()
+    rope = getattr(config, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "longrope":
+        return int(rope["original_max_position_embeddings"])
+    known: int | None = getattr(config, "max_position_embeddings", None)
     return known or sys.maxsize
 
 
@@ -168,50 +188,50 @@ def forward(
     return logits[0]
 
 
+def _window(local_size: int | None = None, **_options: object) -> Window | None:
+    """transformers' mask interface. Only the mask tells reliably which layers have a window."""
+    return None if local_size is None else Window(local_size)
+
+
 def _attention(
     module: nn.Module,
     query: Tensor,
     key: Tensor,
     value: Tensor,
-    attention_mask: Tensor | None,
-    scaling: float,
+    attention_mask: Window | Tensor | None,
+    scaling: float | None = None,
     packed: Packed | None = None,
-    sliding_window: int | None = None,
     softcap: float | None = None,
     **_options: object,
 ) -> tuple[Tensor, None]:
     """transformers' attention interface: query [B, H, T, D] to output [B, T, H, D]."""
-    if sliding_window is not None or softcap is not None or attention_mask is not None:
-        raise ValueError(
-            "the rollout engine computes full causal attention; this model's layers ask for a"
-            " sliding window, soft-capped logits or a mask. Generate with another architecture"
-        )
-    if packed is not None:
-        layer: int = module.layer_idx  # type: ignore[assignment]
-        query_THD, key_TKD, value_TKD = (each[0].transpose(0, 1) for each in (query, key, value))
-        return packed.attend(layer, query_THD, key_TKD, value_TKD, scaling)[None], None
-    output = scaled_dot_product_attention(
-        query, key, value, is_causal=True, scale=scaling, enable_gqa=query.shape[1] != key.shape[1]
-    )
-    return output.transpose(1, 2), None
+    if isinstance(attention_mask, Tensor):
+        raise ValueError("its layers attend with a mask of their own")
+    options = scaling, attention_mask, softcap
+    if packed is None:
+        return attend_whole(query, key, value, *options).transpose(1, 2).contiguous(), None
+    layer: int = module.layer_idx  # type: ignore[assignment]
+    query_THD, key_TKD, value_TKD = (each[0].transpose(0, 1) for each in (query, key, value))
+    return packed.attend(layer, query_THD, key_TKD, value_TKD, *options).contiguous()[None], None
 
 
 def _attend_group(
-    group: _Group, query_THD: Tensor, keys: Tensor, values: Tensor, scaling: float
+    group: _Group,
+    query_THD: Tensor,
+    keys: Tensor,
+    values: Tensor,
+    scaling: float | None,
+    window: Window | None,
+    softcap: float | None,
 ) -> Tensor:
     """Output [tokens of the group, H, D]."""
-    rows, length = slice(group.first, group.first + group.num_rows), group.length
+    rows = slice(group.first, group.first + group.num_rows)
+    slots, mask = group.view(window, keys)
     if group.source_RW is None:
         query_RWHD = query_THD[group.tokens].reshape(group.num_rows, -1, *query_THD.shape[1:])
     else:
         query_RWHD = query_THD[group.source_RW]
-    output_RHWD = scaled_dot_product_attention(
-        query_RWHD.transpose(1, 2),
-        keys[rows, :, :length],
-        values[rows, :, :length],
-        attn_mask=group.mask_R1WL,
-        scale=scaling,
-        enable_gqa=query_THD.shape[1] != keys.shape[1],
-    )
+    seen = keys[rows, :, slots], values[rows, :, slots]
+    output_RHWD = attend(query_RWHD.transpose(1, 2), *seen, mask, scaling, softcap)
     output_PHD = output_RHWD.transpose(1, 2).flatten(0, 1)
     return output_PHD if group.source_RW is None else output_PHD[group.place_T]

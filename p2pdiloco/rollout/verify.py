@@ -13,20 +13,23 @@ Where this ends. The margin is measured, not proven: `SAFETY` times the largest 
 verdict of the referee measures it again (`num_exceeded` counts errors beyond the margin then in
 use: should one occur, an earlier token may have been decided wrongly). Two machines agree on z up
 to about 1e-6, because transformers normalizes in float32, so at that rate per token their verdicts
-may differ. In a mixture of experts a router near a tie moves logits by more than any margin.
+may differ. In a mixture of experts a router near a tie moves logits by more than any margin
+(routing.py), so from there on tokens may depend on the batch. Such errors do not widen the margin.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 
 import torch
-from torch import Tensor
-from torch.func import functional_call
+from torch import Tensor, nn
 from transformers import PreTrainedModel
+from transformers.modeling_layers import GradientCheckpointingLayer
 
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.request import Running
+from p2pdiloco.rollout.routing import RouterTies, has_experts
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide, noise_key
 
 SAFETY = 8.0
@@ -66,6 +69,7 @@ class Referee:
         """
         self._model = model
         self._rounded_logits = rounded_logits or partial(plain_logits, model)
+        self._has_experts = has_experts(model)
         self.margin = 0.0
         """The assumed bound on the error of a float32 logit."""
         self.num_verdicts = 0
@@ -74,12 +78,14 @@ class Referee:
 
     def probe(self) -> None:
         """Widens the margin to what the present weights need. Call it when weights have changed."""
-        vocabulary: int = self._model.config.vocab_size
+        vocabulary: int = self._model.config.get_text_config().vocab_size
         num_tokens = min(_PROBE_TOKENS, num_positions(self._model) - 1)
         tokens = [i * 7919 % vocabulary for i in range(num_tokens)]
         rounded_NV = self._rounded_logits(tokens)
-        exact_NV = canonical_logits(self._model, tokens, num_last=len(rounded_NV))
-        self._learn((exact_NV - rounded_NV).abs().max().item())
+        with RouterTies(num_tokens) as ties:
+            exact_NV = canonical_logits(self._model, tokens, num_last=len(rounded_NV))
+        num_untied = max(1, len(rounded_NV) - num_tokens + ties.first)
+        self._learn((exact_NV - rounded_NV)[:num_untied].abs().max().item())
 
     def verdict(self, position: Position, rounded_V: Tensor) -> Choice:
         """The choice of the canonical logits. `rounded_V` are those that left it open."""
@@ -87,7 +93,8 @@ class Referee:
         error = (exact_V - rounded_V).abs().max().item()
         self.num_verdicts += 1
         self.num_exceeded += error > self.margin
-        self._learn(error)
+        if error <= self.margin or not self._has_experts:
+            self._learn(error)
         return decide(exact_V[None], [position.sampling], [position.key], margin=0.0)[0]
 
     def _learn(self, error: float) -> None:
@@ -115,18 +122,69 @@ def settle(
 def canonical_logits(model: PreTrainedModel, tokens: Sequence[int], num_last: int = 0) -> Tensor:
     """Float64 logits of a pass over these tokens alone, [T, V], or those of the last tokens.
 
-    The float64 weights live for the call only.
+    Only one layer at a time has float64 weights.
     """
-    weights = {name: p.double() for name, p in model.named_parameters()}
-    inputs = {**_inputs(model, tokens), "logits_to_keep": num_last}
-    logits: Tensor = functional_call(model, weights, (), inputs).logits[0]
-    return logits
+    with _in_float64(model):
+        logits: Tensor = model(**_inputs(model, tokens), logits_to_keep=num_last).logits[0]
+    return logits[-num_last:]
+
+
+def canonical_logits_at(
+    model: PreTrainedModel, tokens: Sequence[int], places: Sequence[int]
+) -> Tensor:
+    """Float64 logits [N, V] after the tokens at these places, from one pass."""
+    with _in_float64(model):
+        return next(logits_in_chunks(model, tokens, places, len(places)))
+
+
+def logits_in_chunks(
+    model: PreTrainedModel, tokens: Sequence[int], places: Sequence[int], chunk_size: int
+) -> Iterator[Tensor]:
+    """The plain logits after the tokens at these places, [chunk_size, V] at a time.
+
+    A hook swaps the head's input, which keeps what the model does to its logits afterwards. For
+    each chunk after the first, a pass over one token stands in for the real one.
+    """
+    chunks: list[Tensor] = []
+
+    def next_chunk(_head: nn.Module, given: tuple[Tensor, ...]) -> Tensor:
+        if not chunks:
+            chunks.extend(given[0][:, list(places)].split(chunk_size, dim=1))
+        return chunks.pop(0)
+
+    for first in range(0, len(places), chunk_size):
+        with model.get_output_embeddings().register_forward_pre_hook(next_chunk):
+            logits_NV = plain_logits(model, tokens[:1] if first else tokens)
+        yield logits_NV
 
 
 def plain_logits(model: PreTrainedModel, tokens: Sequence[int]) -> Tensor:
     """Logits [T, V] of a pass over these tokens alone, in the precision of the weights."""
     logits: Tensor = model(**_inputs(model, tokens)).logits[0]
     return logits
+
+
+@contextmanager
+def _in_float64(model: PreTrainedModel) -> Iterator[None]:
+    """Gives each layer float64 weights while it runs, and the rest of the model throughout."""
+    layers = [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
+    in_layers = {parameter for layer in layers for parameter in layer.parameters()}
+    with ExitStack() as undo, ExitStack() as undo_layer, torch.no_grad():
+        if has_experts(model):  # the grouped product takes no float64
+            undo.callback(model.set_experts_implementation, model.config._experts_implementation)
+            model.set_experts_implementation("eager")
+        _widen([p for p in model.parameters() if p not in in_layers], undo)
+        for layer in layers:
+            widen = partial(_widen, list(layer.parameters()), undo_layer)
+            undo.enter_context(layer.register_forward_pre_hook(widen))
+            undo.enter_context(layer.register_forward_hook(lambda *_: undo_layer.close()))
+        yield
+
+
+def _widen(parameters: Sequence[nn.Parameter], undo: ExitStack, *_hook_arguments: object) -> None:
+    for parameter in parameters:
+        undo.callback(setattr, parameter, "data", parameter.data)
+        parameter.data = parameter.data.double()
 
 
 def _inputs(model: PreTrainedModel, tokens: Sequence[int]) -> dict[str, object]:

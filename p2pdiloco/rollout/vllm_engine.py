@@ -60,6 +60,9 @@ except ImportError as error:
         " pip install 'vllm>=0.32,<0.34', or choose the backend torch"
     ) from error
 
+_FREE_SHARE_MIN = 0.01
+"""vLLM refuses to start unless this share of the GPU is free, although the size of its cache is
+given. Its default of 0.9 leaves no room for the learner."""
 ERROR_MAX = 0.25
 """A greater difference in logits means a different computation, not rounding."""
 _PROBED = 16
@@ -380,6 +383,7 @@ def _started(model: PreTrainedModel, limits: Limits, length_max: int, choose: Ch
                 max_num_seqs=limits.num_rows_max,
                 max_num_batched_tokens=max(length_max, limits.chunk_tokens, limits.num_rows_max),
                 kv_cache_memory_bytes=limits.cache_bytes,
+                gpu_memory_utilization=_FREE_SHARE_MIN,
                 enable_chunked_prefill=False,
                 enable_prefix_caching=True,
                 async_scheduling=False,

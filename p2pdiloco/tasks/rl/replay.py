@@ -4,17 +4,22 @@ Each token and log-probability must match the policy of its version under the as
 is a pure function (rollout/sampling.py), so almost every position has one valid token. A near tie
 in float32 is decided in float64, as in the engine (verify.py); a near tie there passes. `checks.py`
 states what both checks prove together.
+
+In a mixture of experts, honest machines may choose other experts near a tie (rollout/routing.py).
+A token at such a place passes, and those after it are checked with a wide margin.
 """
 
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.rollout.sampling import decide, noise_key
-from p2pdiloco.rollout.verify import canonical_logits, plain_logits
+from p2pdiloco.rollout.routing import RouterTies
+from p2pdiloco.rollout.sampling import Sampling, decide, noise_key
+from p2pdiloco.rollout.verify import canonical_logits_at, logits_in_chunks
 from p2pdiloco.tasks.rl.checks import Reason, Refusal, Rulebook
 from p2pdiloco.tasks.rl.episodes import Episode
 
@@ -25,7 +30,9 @@ AGREEMENT = 1e-5
 PLACES_AT_ONCE = 256
 """Positions checked together; each takes several vocabulary-sized rows."""
 VERDICTS_MAX = 8
-"""The limit on float64 passes per episode and policy, which bounds the cost of a check."""
+"""The near ties per episode and policy that are decided, all by one float64 pass."""
+REROUTED_MARGIN = 0.1
+"""The assumed bound on how far other experts at an earlier token move a logit."""
 
 
 def replay(
@@ -57,30 +64,49 @@ def _replay(
     chosen: Sequence[tuple[int, float]],
     margin: float,
 ) -> Refusal | None:
-    logits_TV = plain_logits(model, episode.tokens[: chosen[-1][0]])
     sampling = rules.policy.sampling(rules.tasks)
     name = rules.tasks.noise_name(episode.trajectory)
+    tokens = episode.tokens[: chosen[-1][0]]
+    chunks = logits_in_chunks(model, tokens, [p - 1 for p, _logprob in chosen], PLACES_AT_ONCE)
+    with RouterTies(len(tokens)) as ties:
+        first_chunk = next(chunks)
     wrong: list[Refusal] = []
-    open_places: list[tuple[int, int]] = []
-    for first in range(0, len(chosen), PLACES_AT_ONCE):
-        places = chosen[first : first + PLACES_AT_ONCE]
-        positions = [position for position, _logprob in places]
-        logits_NV = logits_TV[[p - 1 for p in positions]]
-        keys = [noise_key(sampling.seed, name, position) for position in positions]
-        choices = decide(logits_NV, [sampling] * len(keys), keys, margin)
-        for position, key, choice in zip(positions, keys, choices, strict=True):
-            if not choice.certain:
-                open_places.append((position, key))
-            elif choice.token != episode.tokens[position]:
-                wrong.append(Refusal(Reason.WRONG_TOKEN, position))
-        divisor = sampling.temperature or 1.0
-        wrong += _wrong_logprobs(episode, places, logits_NV, divisor, margin)
-    for position, key in open_places[:VERDICTS_MAX]:
-        exact_1V = canonical_logits(model, episode.tokens[:position], num_last=1)
-        [verdict] = decide(exact_1V, [sampling], [key], AGREEMENT)
+    open_keys: dict[int, int] = {}
+    for index, logits_NV in enumerate(chain([first_chunk], chunks)):
+        places = chosen[index * PLACES_AT_ONCE :][:PLACES_AT_ONCE]
+        num_untied = sum(position <= ties.first for position, _logprob in places)
+        for span, allowed in (
+            (slice(num_untied), margin),
+            (slice(num_untied, None), max(margin, REROUTED_MARGIN)),
+        ):
+            keys = {p: noise_key(sampling.seed, name, p) for p, _logprob in places[span]}
+            choices = decide(logits_NV[span], [sampling] * len(keys), list(keys.values()), allowed)
+            for (position, key), choice in zip(keys.items(), choices, strict=True):
+                if not choice.certain:
+                    open_keys[position] = key
+                elif choice.token != episode.tokens[position]:
+                    wrong.append(Refusal(Reason.WRONG_TOKEN, position))
+            divisor = sampling.temperature or 1.0
+            wrong += _wrong_logprobs(episode, places[span], logits_NV[span], divisor, allowed)
+    decidable = [(p, key) for p, key in open_keys.items() if p <= ties.first][:VERDICTS_MAX]
+    wrong += _wrong_near_ties(episode, model, sampling, decidable)
+    refusals = (refusal for refusal in wrong if refusal.position - 1 not in ties.places)
+    return min(refusals, key=lambda refusal: refusal.position, default=None)
+
+
+def _wrong_near_ties(
+    episode: Episode, model: PreTrainedModel, sampling: Sampling, keyed: Sequence[tuple[int, int]]
+) -> Iterator[Refusal]:
+    """`keyed` are ascending positions with their noise keys."""
+    if not keyed:
+        return
+    positions, keys = zip(*keyed, strict=True)
+    tokens = episode.tokens[: positions[-1]]
+    exact_NV = canonical_logits_at(model, tokens, [position - 1 for position in positions])
+    verdicts = decide(exact_NV, [sampling] * len(keys), keys, AGREEMENT)
+    for position, verdict in zip(positions, verdicts, strict=True):
         if verdict.certain and verdict.token != episode.tokens[position]:
-            wrong.append(Refusal(Reason.WRONG_TOKEN, position))
-    return min(wrong, key=lambda refusal: refusal.position, default=None)
+            yield Refusal(Reason.WRONG_TOKEN, position)
 
 
 def _wrong_logprobs(
@@ -91,7 +117,7 @@ def _wrong_logprobs(
     margin: float,
 ) -> Iterator[Refusal]:
     tokens = [episode.tokens[position] for position, _claimed in chosen]
-    tokens_N1 = torch.tensor(tokens, device=logits_NV.device)[:, None]
+    tokens_N1 = torch.tensor(tokens, dtype=torch.int64, device=logits_NV.device)[:, None]
     logprobs_N = (logits_NV.double() / divisor).log_softmax(dim=1).gather(1, tokens_N1)[:, 0]
     tolerance = LOGPROB_TOLERANCE + 2 * margin / divisor
     for (position, claimed), logprob in zip(chosen, logprobs_N.tolist(), strict=True):

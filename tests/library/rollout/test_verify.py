@@ -1,12 +1,20 @@
 import pytest
 import torch
 from rollout_builders import small_model
-from transformers import LlamaConfig, LlamaForCausalLM, MistralConfig, MistralForCausalLM
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from p2pdiloco.rollout.packed import Segment, forward, in_pass_order, prepare
 from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.sampling import Choice, Sampling
-from p2pdiloco.rollout.verify import Position, Referee, canonical_logits, plain_logits, settle
+from p2pdiloco.rollout.verify import (
+    Position,
+    Referee,
+    canonical_logits,
+    canonical_logits_at,
+    logits_in_chunks,
+    plain_logits,
+    settle,
+)
 
 
 def sure(token: int) -> Choice:
@@ -98,17 +106,12 @@ def test_an_error_beyond_the_margin_is_counted_and_widens_it() -> None:
     assert referee.margin == pytest.approx(4.0)
 
 
-def test_a_model_with_a_sliding_window_is_refused() -> None:
-    config = MistralConfig(
-        vocab_size=31,
-        hidden_size=16,
-        intermediate_size=32,
-        num_hidden_layers=1,
-        num_attention_heads=2,
-        num_key_value_heads=1,
-        sliding_window=8,
-    )
-    model = MistralForCausalLM(config).eval()
+def test_logits_in_chunks_are_those_of_one_pass() -> None:
+    model, tokens, places = small_model(), [i % 61 for i in range(300)], [0, 3, 4, 260, 299]
+    expected_NV = plain_logits(model, tokens)[places]
     prepare(model)
-    with pytest.raises(ValueError, match="full causal attention"):
-        plain_logits(model, [1, 2])
+    chunks = list(logits_in_chunks(model, tokens, places, 2))
+    assert [len(chunk) for chunk in chunks] == [2, 2, 1]
+    torch.testing.assert_close(torch.cat(chunks), expected_NV, atol=1e-4, rtol=0)
+    exact_NV = canonical_logits_at(model, tokens, places)
+    torch.testing.assert_close(exact_NV, canonical_logits(model, tokens)[places])

@@ -1,0 +1,18 @@
+"""Tries whether the nodes of an rl run could generate with its model."""
+
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.rollout.packed import num_positions
+from p2pdiloco.rollout.takeover import take_over
+from p2pdiloco.spec import RunSpec
+
+
+def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
+    """UserError if a rollout worker would refuse the model, which cannot be trained afterwards."""
+    take_over(model)
+    if spec.data.sequence_length > num_positions(model):
+        raise UserError(
+            f"data.sequence_length is {spec.data.sequence_length}, but the rollout engine can give "
+            f"this model only {num_positions(model)} positions; lower it"
+        )

@@ -1,0 +1,51 @@
+"""Finds the tokens at which a mixture of experts nearly chose other experts.
+
+There, rounding decides which experts run. That moves the token's logits by more than any margin,
+and those of later tokens a little, so two honest float32 passes may disagree.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+TIE = 1e-5
+"""Scores this close, relative to a token's largest, may swap: about 100 float32 roundings."""
+
+
+def has_experts(model: nn.Module) -> bool:
+    return any(name.endswith(".experts") for name, _module in model.named_modules())
+
+
+class RouterTies(TorchFunctionMode):
+    """Watches the top-k selections of one pass over one sequence of `num_tokens`."""
+
+    def __init__(self, num_tokens: int) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._num_tokens = num_tokens
+        self.places: set[int] = set()
+
+    @property
+    def first(self) -> int:
+        """The number of leading tokens that no near tie affects."""
+        return min(self.places, default=self._num_tokens)
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func in (torch.topk, Tensor.topk) and args[0].shape[:-1] == (self._num_tokens,):
+            self._note(args[0], result[0].shape[1])
+        return result
+
+    def _note(self, scores_TE: Tensor, num_chosen: int) -> None:
+        if num_chosen < scores_TE.shape[1]:
+            best_TK = scores_TE.topk(num_chosen + 1).values
+            is_tied_T = best_TK[:, -2] - best_TK[:, -1] <= TIE * best_TK.abs().amax(dim=1)
+            self.places.update(is_tied_T.nonzero()[:, 0].tolist())
