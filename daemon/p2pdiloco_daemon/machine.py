@@ -2,14 +2,13 @@
 
 It covers other programs' CPU use, the uplink, queued disk writes, and served requests. A local
 server may report its latencies (`POST /api/served`), from which the node learns the cost of a sync.
-The rollout worker counts only by its active requests: its latencies depend on the tokens asked for,
-and have no target.
+While none does, the node learns from the completions of its own rollout worker.
 """
 
 import asyncio
 import logging
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, NamedTuple, Protocol
 
 import psutil
@@ -17,6 +16,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.pacing.calibration import LatencySample
+from p2pdiloco.pacing.completions import CompletionLog
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.protocol import events
@@ -130,8 +130,11 @@ class SyncSpans:
         """`moved` bytes of bodies and `computed` jobs of the worker, in all so far."""
         seen = moved, computed
         if computing or (self._before is not None and seen != self._before):
-            self._spans.append((self._looked_at, now))
+            self.add(self._looked_at, now)
         self._before, self._looked_at = seen, now
+
+    def add(self, start: float, end: float) -> None:
+        self._spans.append((start, end))
 
     def overlap(self, start: float, end: float) -> bool:
         return any(began < end and start < ended for began, ended in self._spans)
@@ -176,10 +179,12 @@ class Saves(Protocol):
 
 
 class Serves(Protocol):
-    """Tells how many requests the rollout worker has in progress."""
+    """Tells what the rollout worker has in progress, and what it has done."""
 
     running: int
     waiting: int
+    completions: CompletionLog
+    installs: deque[tuple[float, float]]
 
 
 async def measure_machine(
@@ -204,7 +209,9 @@ async def measure_machine(
             moved = _bodies(traffic)
             spans.look(loop.time(), moved, storage.num_computed, computing=storage.is_computing)
         now = loop.time()
-        answers = served.since_last(now, now - told_at, spans)
+        own = _own_answers(rollouts, spans, told_at, now, token_target_s) if rollouts else None
+        if answers := served.since_last(now, now - told_at, spans) or own:
+            answers = replace(answers, syncing=spans.overlap(told_at, now))
         owner = await asyncio.to_thread(processors.share_of_others)  # it looks at all processes
         pressure = Pressure(
             link=_link(traffic, now),
@@ -214,6 +221,16 @@ async def measure_machine(
         )
         shell.post(events.MachineMeasured(pressure, answers))
         told_at = now
+
+
+def _own_answers(
+    rollouts: Serves, spans: SyncSpans, told_at: float, now: float, target_s: float | None
+) -> Served | None:
+    """The worker stalls while it installs merged weights, so that counts as part of a sync."""
+    while rollouts.installs:
+        spans.add(*rollouts.installs.popleft())
+    own = rollouts.completions.since_last(now, now - told_at, spans.overlap, target_s)
+    return own and replace(own, active=rollouts.running + rollouts.waiting)
 
 
 def _bodies(traffic: Traffic) -> int:

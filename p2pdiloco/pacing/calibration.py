@@ -180,16 +180,22 @@ class LatencyModel:
         )
 
     def extra_late(self, load: float, target_s: float) -> float:
-        """Returns the share of answers that a sync makes late at this load. Samples are few, so
-        each level's estimate is shrunk towards the overall one, and that towards the prior."""
+        """Returns the share of answers that a sync makes late at this load."""
+        return self.extra_late_by_level(target_s)[level_of(load)]
+
+    def extra_late_by_level(self, target_s: float) -> list[float]:
+        """Samples are few, so each level's estimate is shrunk towards the overall one, and that
+        towards the prior."""
         nums, extras = [], []
         for level in range(LEVELS):
             quiet, syncing = self._cells[level, False], self._cells[level, True]
             nums.append(len(syncing) if len(quiet) else 0)
             extras.append(syncing.late(target_s) - quiet.late(target_s) if nums[-1] else 0.0)
         overall = _drawn(fsum(map(mul, nums, extras)), sum(nums), EXTRA_GUESSED)
-        level = level_of(load)
-        return max(EXTRA_MIN, _drawn(nums[level] * extras[level], nums[level], overall))
+        return [
+            max(EXTRA_MIN, _drawn(num * extra, num, overall))
+            for num, extra in zip(nums, extras, strict=True)
+        ]
 
     def _near(self, load: float, syncing: bool) -> list[float]:
         """Returns the sorted latencies at this load, with the nearest levels' if too few."""

@@ -7,10 +7,12 @@ that decides to wait asks the others for time; `schedule.is_put_off` says whethe
 import random
 from dataclasses import dataclass
 
-from p2pdiloco.pacing.calibration import Forecast, LatencyModel, LatencySample
+from p2pdiloco.pacing.calibration import Forecast, LatencyModel, LatencySample, level_of
+from p2pdiloco.pacing.outlook import Outlook
 from p2pdiloco.pacing.policies import (
     TOKENS_FULL,
     Calibrated,
+    CostHistory,
     Decision,
     Fixed,
     Load,
@@ -66,6 +68,9 @@ class Pacer:
     def __init__(self, policy: Policy) -> None:
         self.policy = policy
         self.model = LatencyModel()
+        self._per_token = False
+        self._other_model = LatencyModel()
+        """Seconds per token and seconds per answer do not mix, so each has a model."""
         self.pressure = Pressure()
         self.served: Served | None = None
         self.decisions: dict[int, Decision] = {}
@@ -80,11 +85,25 @@ class Pacer:
 
     def measured(self, pressure: Pressure, served: Served | None) -> None:
         self.pressure, self.served = pressure, served
-        for answer in served.answers if served else ():
+        if served is None:
+            return
+        if served.per_token != self._per_token:
+            self._change_source()
+        for answer in served.answers:
             self.model.add(answer)
         if isinstance(self.policy, Calibrated) and (forecast := self.forecast):
             self.policy.history.add(forecast.cost)
+            outlook = self.policy.outlook
+            outlook.add(level_of(served.load), served.rate, served.active, served.syncing)
+            if outlook.needs_fit:
+                outlook.fit(self.model.extra_late_by_level(served.target_s))
 
     def decide(self, moment: Moment) -> Decision:
         decision = self.decisions[moment.fragment] = decide(self.policy, moment)
         return decision
+
+    def _change_source(self) -> None:
+        self._per_token = not self._per_token
+        self.model, self._other_model = self._other_model, self.model
+        if isinstance(self.policy, Calibrated):
+            self.policy.history, self.policy.outlook = CostHistory(), Outlook()

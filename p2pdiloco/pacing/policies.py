@@ -17,6 +17,7 @@ from statistics import fmean
 from typing import NamedTuple, Protocol
 
 from p2pdiloco.pacing.calibration import Forecast
+from p2pdiloco.pacing.outlook import Outlook
 
 LOSS_FALL_FULL = 0.05
 """Nats by which the loss fell since the last sync, at which progress counts in full."""
@@ -24,6 +25,8 @@ TOKENS_FULL = 1_000_000
 STALENESS_FULL_S = 1800.0
 COSTS_KEPT = 600
 """Ten minutes at one per second: some cycles of whatever the machine is used for."""
+GAIN_MIN = 0.01
+"""Waiting must promise to save this many late answers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,13 +230,14 @@ class Calibrated:
     """Syncs when the answers that share the machine are safe, else at the least bad moment.
 
     Safe: the calibrated bound of an answer's latency during a sync lies within the target. If it
-    does not, a sync comes when its cost now (late answers per second that a sync would add) is no
-    more than what may be expected of waiting on (`CostHistory.expected`). `history` is fed by the
-    caller, once a second. While nothing is measured, the pressure gate decides.
+    does not, a sync comes when it would make no more answers late now than after waiting. The
+    `outlook` predicts both; until it can, the cruder `history` does. The caller feeds them once a
+    second. While nothing is measured, the pressure gate decides.
     """
 
     history: CostHistory = field(default_factory=CostHistory)
     gate: PressureGate = PressureGate()
+    outlook: Outlook = field(default_factory=Outlook)
 
     def judge(self, moment: Moment) -> tuple[bool, str]:
         forecast = moment.forecast
@@ -244,6 +248,11 @@ class Calibrated:
             return True, (
                 f"answers should stay below {1e3 * forecast.bound_s:.0f} ms during a sync, "
                 f"{1e3 * forecast.target_s:.0f} are allowed"
+            )
+        if prospect := self.outlook.prospect(moment.left_s):
+            return prospect.now <= prospect.later + GAIN_MIN, (
+                f"a sync now should make {prospect.now:.2f} answers late, "
+                f"a later one {prospect.later:.2f}"
             )
         waiting = self.history.expected(moment.left_s)
         cost = f"a sync now would make {forecast.cost:.2f} answers late per second"

@@ -229,3 +229,36 @@ def test_a_short_answer_of_the_worker_adds_to_what_others_serve(tmp_path: Path) 
             telling.cancel()
 
     run_virtual(scenario())
+
+
+def complete(rollouts: RolloutReport, start: float, end: float) -> None:
+    """Four tokens for a prompt of 16, which count as five."""
+    rollouts.take(worker.Asked(1), start)
+    rollouts.take(messages.Progressed(1, "text", bytes(16), bytes(16), bytes(32)), end)
+    rollouts.take(messages.Finished(1, "length", prompt_tokens=16), end)
+
+
+@pytest.mark.parametrize(("chosen_s", "target_s"), [(None, 0.04), (0.5, 0.5)])
+def test_the_node_learns_from_its_own_completions_unless_a_server_reports(
+    tmp_path: Path, chosen_s: float | None, target_s: float
+) -> None:
+    async def scenario() -> None:
+        log, rollouts, now = ServedLog(), RolloutReport(), asyncio.get_running_loop().time
+        async with open_node(Network(), tmp_path) as living:
+            parts = living.storage, living.shell, Traffic(), LearnerReport()
+            telling = living.tasks.create_task(measure_machine(log, *parts, rollouts, chosen_s))
+            pacer = living.node.state.pacer
+            await asyncio.sleep(0.9)
+            complete(rollouts, now() - 0.8, now() - 0.7)
+            rollouts.take(messages.Installed(2, seconds=0.3), now() - 0.1)
+            complete(rollouts, now() - 0.5, now())
+            await asyncio.sleep(0.6)
+            assert pacer.served and pacer.served.target_s == pytest.approx(target_s)
+            assert [a.latency_s for a in pacer.served.answers] == pytest.approx([0.02, 0.1])
+            assert [a.syncing for a in pacer.served.answers] == [False, True]
+            log.take(report((0.0, 0.4, 3)))
+            await asyncio.sleep(1.0)
+            assert pacer.served.target_s == 0.2 and not pacer.served.per_token
+            telling.cancel()
+
+    run_virtual(scenario())

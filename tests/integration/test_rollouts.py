@@ -97,6 +97,15 @@ def test_what_a_node_answers_presses_on_its_pacing(node: NodeProcess) -> None:
     wait_until("answers to count as serving", presses)
 
 
+def test_pacing_learns_from_what_a_node_answers(node: NodeProcess) -> None:
+    def has_learnt() -> bool:
+        choice_of(node)
+        pacing = node.get()["pacing"]
+        return bool(pacing["answers_total"] and pacing["target_s"])
+
+    wait_until("answers to be learnt from", has_learnt)
+
+
 def test_another_peer_is_answered_over_the_network(
     boot: BootstrapProcess, node: NodeProcess
 ) -> None:

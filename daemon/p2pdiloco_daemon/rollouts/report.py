@@ -1,17 +1,33 @@
-"""Accumulates the rollout worker's events for the status, across its restarts."""
+"""Accumulates the rollout worker's events for the status and for pacing, across its restarts."""
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
-from p2pdiloco_daemon.rollouts.messages import Finished, Installed, Load, Played, Ready, Refused
-from p2pdiloco_daemon.rollouts.worker import Died, RolloutEvent
+from p2pdiloco.pacing.completions import CompletionLog
+from p2pdiloco_daemon.rollouts.messages import (
+    Finished,
+    Installed,
+    Load,
+    Played,
+    Progressed,
+    Ready,
+    Refused,
+)
+from p2pdiloco_daemon.rollouts.worker import Asked, Died, RolloutEvent
 from p2pdiloco_daemon.status import view
 
 RATE_OVER_S = 10.0
+INSTALLS_KEPT = 4
+TOKEN_BYTES = 4
 
 
 @dataclass
 class RolloutReport(view.Rollouts):
+    completions: CompletionLog = field(default_factory=CompletionLog)
+    installs: deque[tuple[float, float]] = field(
+        default_factory=lambda: deque(maxlen=INSTALLS_KEPT)
+    )
+    """From when to when new weights were installed, until pacing takes note."""
     _totals: Counter[str] = field(default_factory=Counter)
     _before_restart: Counter[str] = field(default_factory=Counter)
     """The totals when the worker last died; its own counts start from zero again."""
@@ -25,7 +41,15 @@ class RolloutReport(view.Rollouts):
             case Installed():
                 self.state = view.RolloutState.SERVING
                 self.policy_version = event.version
-            case Finished() | Played():
+                self.installs.append((now - event.seconds, now))
+            case Asked():
+                self.completions.asked(event.id, now)
+            case Progressed():
+                self.completions.progressed(event.id, len(event.tokens) // TOKEN_BYTES, now)
+            case Finished():
+                self.completions.finished(event.id, event.prompt_tokens, now)
+                self.served += 1
+            case Played():
                 self.served += 1
             case Refused():
                 self.refused += 1
