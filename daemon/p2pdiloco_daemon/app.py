@@ -56,6 +56,7 @@ from p2pdiloco_daemon.memory import require_room
 from p2pdiloco_daemon.network import Network, running_network
 from p2pdiloco_daemon.node import NodeShell
 from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.own_task.task import open_rl_task
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
 from p2pdiloco_daemon.provision.provisioner import Provisioner
@@ -295,7 +296,10 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
         if context.gate:
             context.gate.on_orders = shell.take_orders
         files = RunFiles.in_directory(context.node_dir.directory)
-        rl = RlService(signed, shell, context.traffic, files) if signed.spec.rl else None
+        rl = None
+        if signed.spec.rl:
+            task = stack.enter_context(open_rl_task(signed.spec, files))
+            rl = RlService(signed, shell, context.traffic, files, task)
         run = RunContext(signed, storage, shell, LearnerReport(), asyncio.Event(), rl, provisioner)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
@@ -453,6 +457,7 @@ def _background_tasks(
             context.traffic,
             run.report,
             context.board.reporter.rollouts,
+            context.options.pacing_target_s,
         )
     return background
 

@@ -44,6 +44,8 @@ class NodeOptions:
     """The member's own data, as absolute paths or patterns."""
     base: Path | None = None
     """A folder with the checkpoint that the run adapts."""
+    allowed_code: str | None = None
+    """The digest of the run's code, or its beginning, to which the person agrees."""
     stays: bool = False
     """Whether to go on serving once the run is finished."""
     say: Callable[[str], None] = lambda _lines: None

@@ -6,7 +6,7 @@ from datetime import date, time
 from decimal import Decimal
 from typing import IO, Any
 
-from p2pdiloco.data.cells import Row, column_name
+from p2pdiloco.data.cells import Row
 from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, TOO_LARGE, RowError
 from p2pdiloco.data.rows import Shapes
 from p2pdiloco.data.unpacking import UnpackedSize, damaged, seekable
@@ -44,7 +44,7 @@ def _batches(
     from pyarrow import ipc, parquet
 
     def wanted(names: list[str]) -> list[str]:
-        return [name for name in names if column_name(name) in shapes.columns]
+        return list(filter(shapes.reads, names))
 
     magic = file.read(4)
     file.seek(0)

@@ -2,13 +2,15 @@
 
 import io
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path, PurePath
-from typing import IO
+from typing import IO, Generic, TypeVar
 
 from p2pdiloco.data import exclusions, unpacking
 from p2pdiloco.data.arrow_rows import arrow_rows
+from p2pdiloco.data.cells import Row
 from p2pdiloco.data.csv_rows import csv_layout, csv_rows, looks_like_table
 from p2pdiloco.data.decoding import TextDecoder, check_encoding
 from p2pdiloco.data.hub import dataset_files, is_selection, open_remote, selected_rows
@@ -31,6 +33,8 @@ _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S
 
 _EVALUATION = re.compile(r"(?<![a-z])(test|validation|valid|val|dev|eval)(?![a-z])")
 _MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
+
+R = TypeVar("R")
 
 
 def read_records(
@@ -70,16 +74,18 @@ def document_pieces(chunks: Iterable[str], origin: str) -> Iterator[Document]:
     yield Document(text[start:], origin, is_first)
 
 
-class _Reader:
+class FileReader(ABC, Generic[R]):
     """Takes each file through unpacking, decoding and parsing, and counts the bytes read."""
 
-    def __init__(self, data: DataSpec, report: DataReport, progress: Progress | None) -> None:
+    def __init__(
+        self, data: DataSpec, shapes: Shapes, report: DataReport, progress: Progress | None
+    ) -> None:
         self._data, self._report, self._progress = data, report, progress
-        self._shapes = Shapes(data)
+        self._shapes = shapes
         self._bytes_done = 0
         self._bytes_total: int | None = None
 
-    def files(self, patterns: Sequence[str], base: Path) -> Iterator[Record]:
+    def files(self, patterns: Sequence[str], base: Path) -> Iterator[R]:
         named = {locate(pattern, base) for pattern in patterns}
         try:
             paths = find_files(patterns, base, self._report, self._data.split)
@@ -92,25 +98,13 @@ class _Reader:
             place = shown(error.filename or ", ".join(patterns))
             raise UserError(f"{place}: cannot be read: {error.strerror}") from error
 
-    def dataset(self, name: str, base: Path) -> Iterator[Record]:
-        path = locate(name, base)
-        if is_selection(self._data.split):
-            converter = RowConverter(self._shapes, self._report, name, "parsed by `datasets`")
-            yield from _bounded(converter.records(selected_rows(str(path or name), self._data)))
-            return
-        if path:
-            is_saved = any((path / file).exists() for file in ("state.json", "dataset_dict.json"))
-            is_plain = is_saved or not path.is_dir()
-            names = [name] if is_plain else dataset_files(str(path.absolute()), self._data)
-            yield from self.files(names, base)
-            return
-        if name.startswith(("/", ".", "~")):
-            raise UserError(f"data.dataset: {shown(name)}: no such folder; correct the path")
-        for url in dataset_files(name, self._data):
-            with open_remote(url) as (file, size):
-                yield from self._file(file, url, size, is_named=True)
+    @abstractmethod
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[R]: ...
 
-    def _file(self, file: IO[bytes], place: str, size: int, is_named: bool) -> Iterator[Record]:
+    @abstractmethod
+    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[R]: ...
+
+    def _file(self, file: IO[bytes], place: str, size: int, is_named: bool) -> Iterator[R]:
         end = self._bytes_done + size
 
         def advance(num_bytes: int) -> None:
@@ -123,7 +117,7 @@ class _Reader:
         yield from records if is_named else self._found(records, place)
         advance(size)
 
-    def _found(self, records: Iterator[Record], place: str) -> Iterator[Record]:
+    def _found(self, records: Iterator[R], place: str) -> Iterator[R]:
         """Reads a file that was found in a folder or archive, and skips it if it is not data."""
         try:
             yield from records
@@ -135,7 +129,7 @@ class _Reader:
 
     def _content(
         self, stream: io.BufferedReader, place: str, size: UnpackedSize, layers: tuple[str, ...]
-    ) -> Iterator[Record]:
+    ) -> Iterator[R]:
         if len(layers) > unpacking.LAYERS_MAX:
             raise UserError(f"{place}: packed more than {unpacking.LAYERS_MAX} times; unpack it")
         kind = unpacking.binary_format(stream.peek()[:512], place)
@@ -157,10 +151,10 @@ class _Reader:
                     records = self._content(unpacked, member, size, (*layers, kind))
                     yield from self._found(records, member)
         else:
-            converter = RowConverter(self._shapes, self._report, place, kind + packing)
-            yield from _bounded(converter.records(arrow_rows(stream, self._shapes, place, size)))
+            rows = arrow_rows(stream, self._shapes, place, size)
+            yield from self._from_rows(rows, place, kind + packing)
 
-    def _text(self, stream: IO[bytes], place: str, packing: str) -> Iterator[Record]:
+    def _text(self, stream: IO[bytes], place: str, packing: str) -> Iterator[R]:
         report, shapes, ending = self._report, self._shapes, _ending(place)
         decoder = TextDecoder(place, self._data.encoding, report)
         rest = decoder.chunks(stream)
@@ -177,9 +171,8 @@ class _Reader:
             rows = parser.from_values(chunks) if kind == "JSON" else parser.from_lines(chunks)
         else:
             self._check_plain_text(head, place)
-            report.note_read(f"text {how}", place)
-            return document_pieces(chunks, place)
-        return _bounded(RowConverter(shapes, report, place, f"{kind} {how}").records(rows))
+            return self._from_text(chunks, place, how)
+        return self._from_rows(rows, place, f"{kind} {how}")
 
     def _check_plain_text(self, head: str, place: str) -> None:
         if cause := exclusions.private_text(head):
@@ -190,6 +183,36 @@ class _Reader:
             self._report.warn("HTML or XML is trained on with its tags", place)
         elif looks_like_table(head):
             self._report.warn("a table without known columns is trained on as plain text", place)
+
+
+class _Reader(FileReader[Record]):
+    def __init__(self, data: DataSpec, report: DataReport, progress: Progress | None) -> None:
+        super().__init__(data, Shapes(data), report, progress)
+
+    def dataset(self, name: str, base: Path) -> Iterator[Record]:
+        path = locate(name, base)
+        if is_selection(self._data.split):
+            converter = RowConverter(self._shapes, self._report, name, "parsed by `datasets`")
+            yield from _bounded(converter.records(selected_rows(str(path or name), self._data)))
+            return
+        if path:
+            is_saved = any((path / file).exists() for file in ("state.json", "dataset_dict.json"))
+            is_plain = is_saved or not path.is_dir()
+            names = [name] if is_plain else dataset_files(str(path.absolute()), self._data)
+            yield from self.files(names, base)
+            return
+        if name.startswith(("/", ".", "~")):
+            raise UserError(f"data.dataset: {shown(name)}: no such folder; correct the path")
+        for url in dataset_files(name, self._data):
+            with open_remote(url) as (file, size):
+                yield from self._file(file, url, size, is_named=True)
+
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
+        return _bounded(RowConverter(self._shapes, self._report, place, how).records(rows))
+
+    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[Record]:
+        self._report.note_read(f"text {how}", place)
+        return document_pieces(chunks, place)
 
 
 def _bounded(records: Iterable[Record]) -> Iterator[Record]:

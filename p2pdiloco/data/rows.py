@@ -51,6 +51,9 @@ class Shapes:
         self.columns = _CONTENT.union(*self._shapes, _SYSTEMS, _TOOLS, ["history", "label"])
         """All columns that are looked at."""
 
+    def reads(self, name: str) -> bool:
+        return column_name(name) in self.columns
+
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         return list(filter(set(map(column_name, names)).issuperset, self._shapes))
 
@@ -114,7 +117,7 @@ class RowConverter:
         # A gap in a conversation must not turn its row into a document.
         filled = (s for s in shapes if s != ("text",) and not any(is_blank(cells[n]) for n in s))
         shape = next(filled, shapes[0])
-        is_text = shape == (self._shapes.text,) and not _holds_messages(cells[shape[0]])
+        is_text = shape == (self._shapes.text,) and not holds_messages(cells[shape[0]])
         used = shape if is_text else (*shape, *self._extras(cells, shape))
         self._describe(cells, used)
         if is_text:
@@ -133,7 +136,7 @@ class RowConverter:
         check_value(row)
         if isinstance(row, str) and row.startswith('{"'):
             row = structured(row, "the object inside a string")
-        if _holds_messages(row) and not isinstance(row, dict):
+        if holds_messages(row) and not isinstance(row, dict):
             return {self._shapes.messages: row}
         if isinstance(row, str):
             return {self._shapes.text: row}
@@ -147,7 +150,7 @@ class RowConverter:
     def _extras(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
         names = [*_SYSTEMS, *_TOOLS]
         if len(shape) == 2:
-            is_plain = not (self._shapes.named or _holds_messages(cells[shape[0]]))
+            is_plain = not (self._shapes.named or holds_messages(cells[shape[0]]))
             names += ["history", *(_CONTEXTS if is_plain else ())]
         return [name for name in names if name in cells and name not in shape]
 
@@ -190,14 +193,14 @@ def _conversation(cells: Cells, shape: tuple[str, ...], origin: str) -> Conversa
 
 
 def _side(value: JsonValue, column: str, role: str) -> list[Turn]:
-    if _holds_messages(value):
+    if holds_messages(value):
         return read_turns([value] if isinstance(value, dict) else value, column)
     return [turn(role, as_text(value, f"column {column}"))]
 
 
 def _history(value: JsonValue) -> list[Turn]:
     pairs = structured(value, "column history") or []
-    if _holds_messages(pairs):
+    if holds_messages(pairs):
         return read_turns(pairs, "history")
     turns = []
     for pair in pairs if isinstance(pairs, list) else [pairs]:
@@ -219,7 +222,7 @@ def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
     return turns
 
 
-def _holds_messages(value: JsonValue) -> bool:
+def holds_messages(value: JsonValue) -> bool:
     if isinstance(value, str):
         return bool(_MESSAGES_AS_TEXT.match(value) and _ROLE_KEY.search(value))
     return any(map(is_message, value if isinstance(value, list) else [value]))

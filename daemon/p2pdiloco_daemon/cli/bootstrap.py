@@ -6,12 +6,16 @@ import ipaddress
 import logging
 import re
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
+from p2pdiloco.run_files import sha256_of
 from p2pdiloco.signed_spec import SignedSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import read_spec_file
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
@@ -128,6 +132,7 @@ def run(arguments: argparse.Namespace) -> int:
             doing = "checking the run and making its first weights ..."
         print(doing, file=sys.stderr, flush=True)
         signed = prepare_run(draft, owner, directory, arguments.file.absolute().parent, _show)
+        _show_code(signed.spec, arguments.file.absolute().parent)
         with logging_store_errors():
             OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
         _serve(arguments, owner, signed, directory)
@@ -136,6 +141,16 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _show(report: AnyReport) -> None:
     print(*report.lines(), "", sep="\n", file=sys.stderr, flush=True)
+
+
+def _show_code(spec: RunSpec, base: Path) -> None:
+    if not (spec.rl and spec.rl.code):
+        return
+    lines = [f"members agree to the run's code with: join --allow-code {spec.code_digest}"]
+    with suppress(OSError):
+        if (path := locate(spec.rl.code, base)) and sha256_of(path) != spec.code_digest:
+            lines.append(f"warning: {path} has changed, but the run keeps the code that it signed")
+    print(*lines, sep="\n", file=sys.stderr, flush=True)
 
 
 def _serve(

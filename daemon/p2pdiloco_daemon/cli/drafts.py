@@ -14,7 +14,7 @@ from pathlib import Path
 
 from p2pdiloco.data.image_folders import LAYOUT, look_like_images
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import SEQUENCE_LENGTH, fine_tuning, for_images
+from p2pdiloco.recipes import RL_KEYS, SEQUENCE_LENGTH, fine_tuning, for_images, for_rl
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, ModelSpec, Preset, RunSpec
 
 _HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
@@ -57,6 +57,17 @@ def vision_draft(
         )
     new = ModelSpec(preset=preset or VISION_PRESETS[0])
     return RunSpec(name=name, task="vision", model=new, data=data)
+
+
+def rl_draft(pretrained: RunSpec, code: str, prompts: str | None, base: Path | None) -> RunSpec:
+    """Turns a draft of `pretrained_draft` into one that learns from the rewards in `code`."""
+    files = {"code": code} | ({"prompts": prompts} if prompts is not None else {})
+    for key, name in files.items():
+        if not os.path.exists(os.path.expanduser(name)):
+            raise UserError(f"--{key} {name}: no such file")
+    keys = {key: _seen_from(base, name) for key, name in files.items()}
+    answer_tokens = min(RL_KEYS["answer_tokens_max"], pretrained.data.sequence_length // 2)
+    return for_rl(pretrained, **keys, answer_tokens_max=answer_tokens)
 
 
 def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | None) -> bool:

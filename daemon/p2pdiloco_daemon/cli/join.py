@@ -16,6 +16,7 @@ from p2pdiloco_bootstrap.invite import read_invite
 from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
 from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number, require_free
+from p2pdiloco_daemon.own_task.consent import digest_prefix
 from p2pdiloco_daemon.rollouts.backends import BACKENDS, TORCH, require_backend
 from p2pdiloco_daemon.signals import add_supervisor_option
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
@@ -63,6 +64,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "'vllm>=0.32,<0.34'`; the tokens are the same (default: %(default)s)",
     )
     parser.add_argument(
+        "--pacing-target",
+        type=float,
+        metavar="SECONDS",
+        help="with --rollouts, in a run with calibrated pacing: the time per token above which a "
+        "completion is late (default: twice the median of those that met no merge)",
+    )
+    parser.add_argument(
         "--listen",
         type=host_and_port,
         default=("0.0.0.0", 0),
@@ -88,6 +96,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         action="store_true",
         help="start no learner, and wait for a script that calls p2pdiloco.attach; such a script "
         "starts a node by itself, but this one outlives it",
+    )
+    # This abbreviated --attach before there was --allow-code.
+    parser.add_argument("--a", dest="attach", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--allow-code",
+        type=digest_prefix,
+        metavar="DIGEST",
+        help="in a run whose rewards are its owner's Python code: agree to run the file with this "
+        "SHA-256, of which the first 12 digits suffice; is remembered (default: ask on a terminal)",
     )
     _add_device_options(parser)
     _add_file_options(parser)
@@ -212,6 +229,8 @@ def run(arguments: argparse.Namespace) -> int:
             preferences=preferences,
             data=data,
             base=base,
+            allowed_code=arguments.allow_code,
+            pacing_target_s=arguments.pacing_target,
             stays=arguments.stay,
             say=partial(print, flush=True),
         )

@@ -18,6 +18,7 @@ from p2pdiloco.spec import (
     TEXT_KEYS,
     VISION_PRESETS,
     AdapterSpec,
+    DataSpec,
     EndSpec,
     ModelSpec,
     Preset,
@@ -25,7 +26,13 @@ from p2pdiloco.spec import (
     RunSpec,
 )
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft, suggests_vision, vision_draft
+from p2pdiloco_daemon.cli.drafts import (
+    data_of,
+    pretrained_draft,
+    rl_draft,
+    suggests_vision,
+    vision_draft,
+)
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
 
 _GENERATED_KEYS = ("genesis", "protocol_version")
@@ -74,6 +81,10 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         choices=get_args(Preset),
         help="which new model to train (default: tiny, or for images tiny-vit)",
     )
+    # These abbreviated --preset before there was --prompts.
+    model.add_argument(
+        "--p", "--pr", dest="preset", choices=get_args(Preset), help=argparse.SUPPRESS
+    )
     parser.add_argument(
         "--data",
         nargs="+",
@@ -96,7 +107,20 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="lora: train and send only a small adapter (default: the whole model)",
     )
     parser.add_argument(
-        "--task", choices=DATA_TASKS, help="what to learn (default: as the data suggests)"
+        "--task",
+        choices=(*DATA_TASKS, "rl"),
+        help="what to learn; rl learns from the rewards in --code (default: as the data suggests)",
+    )
+    parser.add_argument(
+        "--code",
+        metavar="FILE",
+        help="for rl: a Python file with reward functions as TRL takes them, tools, or a class "
+        "with reset and step; members are asked to run it",
+    )
+    parser.add_argument(
+        "--prompts",
+        metavar="FILE",
+        help="for rl: rows with a prompt and any other columns; it is sent to the members",
     )
     end = parser.add_mutually_exclusive_group()
     end.add_argument(
@@ -122,12 +146,13 @@ def run(arguments: argparse.Namespace) -> int:
             "--epochs cannot be counted with --own-data, because the size of the members' data is "
             "unknown; use --end-tokens"
         )
-    draft = _draft(arguments)
+    is_rl = arguments.task == "rl" or arguments.code or arguments.prompts
+    draft = _rl_draft(arguments) if is_rl else _draft(arguments)
     end = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs)
     write_draft(path, draft.model_copy(update={"end": end}))
     if draft.data.dataset:
         print(f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub")
-    if draft.task != arguments.task:
+    if draft.task and not arguments.task:
         print("the task is taken to be vision, which classifies images; --task chooses another")
     print(f"{path}: the run's description; read and edit it")
     print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
@@ -155,6 +180,24 @@ def _draft(arguments: argparse.Namespace) -> RunSpec:
     else:
         draft = RunSpec(name=name, data=data, model=ModelSpec(preset=preset or "tiny"))
     return draft.model_copy(update={"task": task})
+
+
+def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
+    if arguments.task not in (None, "rl"):
+        raise UserError(f"--code and --prompts are for --task rl, not for {arguments.task}")
+    if not (arguments.model and arguments.code):
+        raise UserError(
+            "--task rl needs --model, a pretrained model, and --code, a Python file with the "
+            "rewards; for a built-in environment, leave out --task and uncomment [rl] in the spec"
+        )
+    if arguments.data or arguments.own_data:
+        raise UserError("an rl run learns from its own rollouts; name its tasks with --prompts")
+    if arguments.epochs:
+        raise UserError("--epochs cannot be counted in an rl run; use --end-tokens")
+    name, base = _name_from(arguments.file), arguments.file.parent
+    adapter = AdapterSpec() if arguments.adapter == "lora" else None
+    pretrained = pretrained_draft(name, arguments.model, DataSpec(), adapter, base)
+    return rl_draft(pretrained, arguments.code, arguments.prompts, base)
 
 
 def owner_key_path(spec_path: Path) -> Path:
@@ -195,6 +238,7 @@ def draft_text(draft: RunSpec) -> str:
     ]
     unused: tuple[str, ...] = TEXT_KEYS if draft.data_format == "images" else IMAGE_KEYS
     unused += () if draft.model.module else _SCRIPT_KEYS
+    unused += ("environment",) if draft.rl and draft.rl.code else ()
     for name, comment in _SECTION_COMMENTS.items():
         section = getattr(draft, name)
         text = f"[{name}]\n# {comment}\n{_table_text(section or _OPTIONAL_TABLES[name], unused)}"

@@ -27,6 +27,7 @@ from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.tasks.base import SENTENCEPIECE_FILE
 from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.own_task import write_task
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.preflight.run_writing import (
     Built,
@@ -59,6 +60,8 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
 
 def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     draft, files = inputs.draft, RunFiles.in_directory(directory)
+    if draft.rl and draft.rl.code:
+        write_task(inputs, files)
     precision = precision_that_fits(_num_parameters(inputs), draft)
     model = _original(inputs, precision)
     logits = probes.probe_logits(model)

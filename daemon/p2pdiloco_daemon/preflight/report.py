@@ -8,6 +8,7 @@ from rich.filesize import decimal
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.spec import GenesisSpec, RunSpec
+from p2pdiloco_daemon.own_task.contents import Contents
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
 
 CLASSES_SHOWN = 12
@@ -47,6 +48,18 @@ class ImageFacts(BaseModel):
     augment: str
     keeps_head: bool
     """Whether a checkpoint has these classes already."""
+
+
+class CodeFacts(BaseModel):
+    """The code and prompts of an rl run, and the rewards that made-up answers got."""
+
+    name: str
+    digest: str
+    contents: Contents
+    files: DataReport
+    num_answers: int
+    reward_min: float
+    reward_max: float
 
 
 class StepFacts(BaseModel):
@@ -94,6 +107,7 @@ class Report(BaseModel):
     model: ModelFacts
     data: DataFacts | None
     images: ImageFacts | None = None
+    code: CodeFacts | None = None
     step: StepFacts
     node: NodeNeeds
     inner_steps: int
@@ -109,6 +123,7 @@ class Report(BaseModel):
             "run": [f"{self.name}, task {self.task}"],
             "model": _model_lines(self.model, self.images),
             "data": [self.sharing, *self._data_lines()],
+            "code": _code_lines(self.code) if self.code else [],
             "method": _method_lines(self.method),
             "step": [f"loss {step.loss:.3f}; about {step.step_s:.2g} s on one CPU thread here"],
             "a node": _node_lines(self.node),
@@ -124,7 +139,7 @@ class Report(BaseModel):
 
     def _data_lines(self) -> list[str]:
         if self.data is None:
-            return []
+            return _prompt_lines(self.code) if self.code else []
         return _image_lines(self.data, self.images) if self.images else _text_lines(self.data)
 
     def _merge_lines(self) -> list[str]:
@@ -174,11 +189,11 @@ def sharing_of(spec: RunSpec) -> str:
     """Who gets to see the data, in a sentence."""
     if spec.model.module:
         return "each member's script reads its own; none is sent"
-    if spec.rl:
+    if spec.rl and not spec.rl.prompts:
         return "there is none to share: the run learns from its own rollouts"
     if spec.data.source == "own":
         return "each member brings its own (join --data FOLDER), which never leaves its machine"
-    if spec.data.source == "kjv":
+    if spec.data.source == "kjv" and not spec.rl:
         return "the King James Bible, which is public"
     if spec.manifest is None:
         return "not sent: each member must have it where the spec says"
@@ -260,6 +275,29 @@ def _text_lines(data: DataFacts) -> list[str]:
     if data.sample_targets != data.sample:
         lines.append(f"loss on: {_quoted(data.sample_targets)}")
     return lines
+
+
+def _prompt_lines(code: CodeFacts) -> list[str]:
+    num_training, num_held_out = code.contents.num_training_rows, code.contents.num_held_out_rows
+    if not num_training:
+        return []
+    return [
+        *code.files.lines(),
+        f"{num_training:,} prompts to train on, {num_held_out:,} held out",
+        f"columns: {shown(', '.join(code.contents.columns)[:400])}",
+    ]
+
+
+def _code_lines(code: CodeFacts) -> list[str]:
+    tools = f"; {count} tool{'s' * (count > 1)}" if (count := len(code.contents.tools)) else ""
+    return [
+        f"{shown(code.name)}: rewards from {shown(', '.join(code.contents.rewards))}{tools}",
+        (
+            f"{code.num_answers} made-up answers got rewards from {code.reward_min:.3g} to "
+            f"{code.reward_max:.3g}, the same in a second process"
+        ),
+        f"SHA-256 {code.digest}",
+    ]
 
 
 def _node_lines(node: NodeNeeds) -> list[str]:

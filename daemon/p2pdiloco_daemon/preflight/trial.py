@@ -31,9 +31,11 @@ from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes
 from p2pdiloco_daemon.preflight import report
 from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.decoding import require_decodable
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, REFUSED, TrialRequest
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.preflight.own_task import try_task
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import packed_state_bytes
@@ -50,13 +52,16 @@ def try_draft(request: TrialRequest) -> report.Checked:
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
         gc.collect()  # frees the original model before the copy is built
         spec = spec_from_bytes(canonical_bytes(built.spec))
+        code = try_task(files.localized(spec), files, inputs) if spec.code_digest else None
         task = open_task(spec, files)
         model = task.model(built.precision)
         set_weights(model, spec, genesis_anchors(request.directory, spec))
         difference = require_same_logits(model, task.probe(model), built.logits)
-        if spec.rl:
+        if spec.rl and not code:
             _require_room_for_answers(files.localized(spec))
         step = _take_step(built, files, model)
+        if spec.rl:
+            require_decodable(model, spec)
     if spec.data.source == "own":
         shutil.rmtree(files.data, ignore_errors=True)
     found = report.Report(
@@ -66,6 +71,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         model=_model_facts(inputs, model, difference),
         data=built.data,
         images=built.images,
+        code=code,
         step=step,
         node=_needs(spec),
         inner_steps=spec.sync.inner_steps,

@@ -5,10 +5,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.genesis_spec import CODE_FILE
 from p2pdiloco.run_files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.exchange import Exchange
 from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.own_task.consent import require_consent
+from p2pdiloco_daemon.own_task.task import code_of
 from p2pdiloco_daemon.provision.base_model import BaseFetcher
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.own_data import own_paths, tokenize
@@ -16,6 +19,7 @@ from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.shards import ShardKeeper
 from p2pdiloco_daemon.provision.store import FileStore
+from p2pdiloco_daemon.provision.task_code import require_loadable
 
 RETRY_S = (2.0, 30.0)
 """The first and the longest pause after a failure; it doubles."""
@@ -52,6 +56,8 @@ class Provisioner:
         self._require_tokenizer()
         paths = await self._choose_data()
         await self.store.scan(f for f in listed(spec) if not (paths and f.name.startswith("data/")))
+        if spec.code_digest:
+            await self._prepare_code(spec.code_digest)
         base = BaseFetcher(spec, self.store, self._peers, self._report)
         if options.base:
             await self._retry(partial(base.take_from, options.base))
@@ -63,6 +69,13 @@ class Provisioner:
         if self.shards:
             await self._fetch(f"data/{HELD_OUT_SHARD}")
             await self._retry(self.shards.fetch_first)
+
+    async def _prepare_code(self, digest: str) -> None:
+        await self._fetch(CODE_FILE)
+        options = self._options
+        await require_consent(options.directory, self._files.code, digest, options.allowed_code)
+        await asyncio.to_thread(require_loadable, code_of(self._spec, self._files))
+        await self._fetch("task/")
 
     def _require_tokenizer(self) -> None:
         """A path in the spec is the owner's, and must not be opened on this machine."""

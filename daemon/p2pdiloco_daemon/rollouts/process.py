@@ -37,6 +37,7 @@ from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
+from p2pdiloco_daemon.own_task.task import OwnTask, code_of
 from p2pdiloco_daemon.rollouts.backends import TORCH
 from p2pdiloco_daemon.rollouts.messages import (
     Cancel,
@@ -418,7 +419,8 @@ def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
     turns = None
     if spec.rl is not None:
-        turns = Turns(engine, partial(rulebook_of, spec, start.run_id), control.post)
+        own = OwnTask(spec.rl, code_of(spec, files)) if spec.code_digest else None
+        turns = Turns(engine, partial(rulebook_of, spec, start.run_id, task=own), control.post)
     tokenizer, length_max = open_tokenizer(spec.data), spec.data.sequence_length
     start_tokens: tuple[int, ...] = ()
     if spec.manifest and not spec.rl and isinstance(tokenizer, HubTokenizer):

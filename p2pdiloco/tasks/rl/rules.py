@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import cache
+from typing import Protocol, runtime_checkable
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.text import Tokenizer, open_tokenizer
@@ -16,6 +17,13 @@ from p2pdiloco.tasks.rl.formats import BareFormat, Format
 from p2pdiloco.tasks.rl.losses import LossRules
 
 
+@runtime_checkable
+class StepAware(Protocol):
+    """A task whose rewards may depend on how far the run has come."""
+
+    def at_step(self, step: int) -> Task: ...
+
+
 def rl_of(spec: RunSpec) -> RlSpec:
     assert spec.rl is not None, "the run learns from text"
     return spec.rl
@@ -23,6 +31,7 @@ def rl_of(spec: RunSpec) -> RlSpec:
 
 def task_of(spec: RunSpec) -> Task:
     """Returns the run's environments; UserError if the package or generator is unavailable."""
+    assert not rl_of(spec).code, "only the daemon's `open_rl_task` runs code"
     return _task(rl_of(spec))
 
 
@@ -47,7 +56,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     text_format, stops = _format(spec.data, rl, end_tokens)
     return Rulebook(
         tasks=StepTasks(run_id, step, SHARED, rl.num_groups, rl.group_size),
-        task=task or task_of(spec),
+        task=task.at_step(step) if isinstance(task, StepAware) else task or task_of(spec),
         tokenizer=_tokenizer(spec.data),
         format=text_format,
         policy=Policy(temperature=rl.temperature, stop_token=min(stops), more_stop_tokens=stops),

@@ -10,7 +10,8 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
-from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, task_of
+from p2pdiloco.tasks.rl.environments import Task
+from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of
 from p2pdiloco_bootstrap.serving import Traffic, sender
 from p2pdiloco_daemon.exchange import Exchange
 from p2pdiloco_daemon.learner import learner as learners
@@ -33,10 +34,9 @@ class RlService:
     """`app` sets `learner` and `rollouts` once they are started."""
 
     def __init__(
-        self, signed: SignedSpec, shell: NodeShell, traffic: Traffic, files: RunFiles
+        self, signed: SignedSpec, shell: NodeShell, traffic: Traffic, files: RunFiles, task: Task
     ) -> None:
-        """Raises UserError if a dependency of the run's environment is missing."""
-        task_of(signed.spec)
+        """`task` may block, and is only used in threads."""
         self.learner: learners.Learner | None = None
         self.rollouts: Rollouts | None = None
         self._spec = files.localized(signed.spec)
@@ -45,7 +45,7 @@ class RlService:
         rl = rl_of(signed.spec)
         self._checker = Checker(
             own=lambda: self.rollouts,
-            rulebook_of=partial(rulebook_of, self._spec, signed.run_id),
+            rulebook_of=partial(rulebook_of, self._spec, signed.run_id, task=task),
             replayed_share=rl.replayed_share,
             rng=random.SystemRandom(),
         )

@@ -1,0 +1,83 @@
+"""A member's agreement to run a task's code, which holds for one digest in one node directory."""
+
+import argparse
+import asyncio
+import os
+import re
+import sys
+import termios
+from contextlib import suppress
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+
+AGREED_FILE = "allowed-code"
+PREFIX_DIGITS_MIN = 12
+"""As in the short ids of git and Docker."""
+_ANSWER_BYTES = 1024
+
+
+def digest_prefix(text: str) -> str:
+    """argparse type of `--allow-code`."""
+    digits = text.strip().lower().removeprefix("sha256:")
+    if not re.fullmatch(rf"[0-9a-f]{{{PREFIX_DIGITS_MIN},64}}", digits):
+        raise argparse.ArgumentTypeError(
+            f"expected the SHA-256 of the run's code, or at least its first {PREFIX_DIGITS_MIN} "
+            f"hex digits, got {text!r:.80}"
+        )
+    return digits
+
+
+async def require_consent(directory: Path, code: Path, digest: str, allowed: str | None) -> None:
+    """Returns once the member has agreed: before, by the prefix `allowed`, or on the terminal."""
+    notice = (
+        "this run rewards answers with Python code from its owner, which can do whatever you can "
+        f"on this machine. It has not been started.\n  read it: {code}\n  SHA-256: {digest}"
+    )
+    if allowed and not digest.startswith(allowed):
+        raise UserError(f"--allow-code {allowed} is not the digest of the code; {notice}")
+    record = directory / AGREED_FILE
+    if await asyncio.to_thread(_read, record) == digest:
+        return
+    how = f"to agree, join again with --allow-code {digest}"
+    if not allowed and not _has_terminal():
+        raise UserError(f"{notice}\n{how}")
+    if not allowed and not await _says_yes(f"\n{notice.replace('this', 'This', 1)}\nRun it?"):
+        raise UserError(f"the code was not run, and a node cannot take part without it; {how}")
+    await asyncio.to_thread(_write, record, digest)
+
+
+def _read(record: Path) -> str | None:
+    with suppress(OSError, ValueError):
+        return record.read_text("ascii").strip()
+    return None
+
+
+def _write(record: Path, digest: str) -> None:
+    try:
+        record.write_text(f"{digest}\n", "ascii")
+    except OSError as error:
+        raise UserError(f"{record} cannot be written: {error.strerror}; make room") from error
+
+
+def _has_terminal() -> bool:
+    """A job in the background would be stopped if it read."""
+    with suppress(OSError):
+        return os.isatty(2) and os.tcgetpgrp(0) == os.getpgrp()
+    return False
+
+
+async def _says_yes(question: str) -> bool:
+    """Waits without a thread, so that Ctrl-C ends it. What was typed before does not count."""
+    termios.tcflush(0, termios.TCIFLUSH)
+    sys.stderr.write(f"{question} [y/N] ")
+    sys.stderr.flush()
+    loop, has_line = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(0, has_line.set)
+    try:
+        await has_line.wait()
+    finally:
+        loop.remove_reader(0)
+    with suppress(OSError):
+        return os.read(0, _ANSWER_BYTES).strip().lower() in (b"y", b"yes")
+    return False

@@ -1,0 +1,212 @@
+"""Packs an rl task of the owner's own, and tries its code on made-up answers."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from itertools import product
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.paths import locate, shown
+from p2pdiloco.data.prompts import read_prompts
+from p2pdiloco.data.records import Message
+from p2pdiloco.errors import UserError
+from p2pdiloco.run_files import RunFiles, sha256_of
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
+from p2pdiloco_daemon.own_task.code_process import LOAD_S, Code, CodeProcess
+from p2pdiloco_daemon.own_task.contents import CONTENTS_FILE, Contents, write_rows
+from p2pdiloco_daemon.own_task.task import NO_REWARD, OwnTask, code_of, limited, scratch_of
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.report import CodeFacts
+
+CODE_BYTES_MAX = 1 << 20
+"""Every member is asked to read it."""
+SCHEMA_MEMORY_MB = 2048
+"""Making the schemas of tools imports transformers, which a member's process never does."""
+TRIAL_ROWS, TRIAL_TURNS, TRIAL_COLUMNS = 4, 3, 3
+"""Few, since the code may take seconds for each answer."""
+TRIAL_ANSWERS = ("", "42", "I am not sure.\nPerhaps it is 7, or “none”?")
+"""An untrained policy writes such things. The row's own values are tried too."""
+PROMPTS_MEASURED = 64
+
+_ARGUMENTS: dict[str, JsonValue] = {"integer": 1, "number": 1.5, "boolean": True, "array": []}
+
+_Case = tuple[int, Completion]
+"""A seed, and the answer that is given in every turn."""
+
+
+def write_task(inputs: Inputs, files: RunFiles) -> None:
+    """Copies the code to the run's files, and adds what it offers and the prompts."""
+    rl = rl_of(inputs.draft)
+    files.task.mkdir(parents=True, exist_ok=True)
+    files.code.write_bytes(_source(str(rl.code), inputs))
+    contents = _describe(limited(rl, files, sha256_of(files.code)))
+    if rl.prompts:
+        if locate(rl.prompts, inputs.base) is None:
+            raise UserError(f"rl.prompts: {rl.prompts!r:.100} is no file in {inputs.base}")
+        data, needs_prompt = inputs.draft.data, not contents.has_environment
+        rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, needs_prompt=needs_prompt)
+        contents = write_rows(rows, files.task, contents)
+    elif not contents.has_environment:
+        raise UserError(
+            "rl.code has no class whose `reset` makes up prompts; name a file of them in rl.prompts"
+        )
+    (files.task / CONTENTS_FILE).write_text(contents.model_dump_json(), "utf-8")
+
+
+def try_task(spec: RunSpec, files: RunFiles, inputs: Inputs) -> CodeFacts:
+    """UserError if the code fails, or if a second process disagrees in the opposite order."""
+    rl, code = rl_of(spec), code_of(spec, files)
+    try:
+        with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_unheard)) as task:
+            _measure_prompts(spec, task, inputs)
+            cases = list(_cases(task, inputs))
+            first = [_play(task, case) for case in cases]
+        with closing(OwnTask(rl, code, tell=_unheard)) as again:
+            second = [_play(again, case) for case in reversed(cases)][::-1]
+    except EnvironmentFailed as error:
+        raise UserError(f"rl.code fails in a trial: {error}") from error
+    with suppress(OSError):
+        scratch_of(files).rmdir()
+    for case, one, other in zip(cases, first, second, strict=True):
+        _require_same(case, one, other)
+    rewards = [played[-1].reward for played in first if isinstance(played[-1], Ended)]
+    if not rewards:
+        raise UserError(f"rl.code fails in a trial: for each of {len(cases)} answers {NO_REWARD}")
+    return CodeFacts(
+        name=code.name,
+        digest=code.digest,
+        contents=task.contents,
+        files=inputs.report,
+        num_answers=len(cases),
+        reward_min=min(rewards),
+        reward_max=max(rewards),
+    )
+
+
+def _source(name: str, inputs: Inputs) -> bytes:
+    path = locate(name, inputs.base)
+    if path is None or not path.is_file():
+        raise UserError(f"rl.code: {name!r:.100} is no file in {inputs.base}")
+    try:
+        with path.open("rb") as file:
+            source = file.read(CODE_BYTES_MAX + 1)
+    except OSError as error:
+        raise UserError(f"rl.code: {shown(path)} cannot be read: {error.strerror}") from error
+    if not 0 < len(source) <= CODE_BYTES_MAX:
+        raise UserError(
+            f"rl.code: {shown(path)} must have between 1 and {CODE_BYTES_MAX:,} bytes; data "
+            "belongs into rl.prompts"
+        )
+    return source
+
+
+def _describe(code: Code) -> Contents:
+    roomy = replace(code, memory_mb=code.memory_mb + SCHEMA_MEMORY_MB)
+    try:
+        with closing(CodeProcess(roomy)) as process:
+            process.start()
+            reply = process.ask({"do": "describe"}, LOAD_S)
+    except EnvironmentFailed as error:
+        raise UserError(f"rl.code cannot be used: {error}") from error
+    return Contents(rewards=reply.rewards, has_environment=reply.has_environment, tools=reply.tools)
+
+
+def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: Inputs) -> None:
+    """Refuses prompts that the format cannot express, and warns of those that are too long."""
+    text_format = rulebook_of(spec, "genesis", 0, task).format
+    assert text_format
+    num_rows = task.contents.num_training_rows
+    count = TRIAL_ROWS if task.contents.has_environment else PROMPTS_MEASURED
+    lengths = []
+    for seed in _spread(num_rows, count):
+        dialogue = task.begin(seed)
+        try:
+            lengths.append(len(text_format.opening(dialogue)))
+        except ValueError as error:
+            raise UserError(
+                f"the prompt {dialogue.prompt!r:.200} cannot be used: {error}"
+            ) from error
+    if min(lengths) >= spec.data.sequence_length:
+        raise UserError(
+            f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "
+            f"room for an answer after a prompt of {min(lengths)} tokens or more; give it more"
+        )
+    if num_long := sum(length >= spec.data.sequence_length for length in lengths):
+        inputs.warnings.append(
+            f"{num_long} of {len(lengths)} sampled prompts leave no room for an answer within "
+            f"data.sequence_length {spec.data.sequence_length}, and are not trained on"
+        )
+
+
+def _spread(num_rows: int, count: int) -> Sequence[int]:
+    """Seeds from all over the rows."""
+    return range(0, num_rows, -(-num_rows // count)) if num_rows else range(count)
+
+
+def _cases(task: OwnTask, inputs: Inputs) -> Iterator[_Case]:
+    seeds = _spread(task.contents.num_training_rows, TRIAL_ROWS)
+    for seed in seeds:
+        row = task.row_of(seed)
+        values = [str(value)[:200] for name, value in row.items() if name != "prompt"]
+        for text in dict.fromkeys([*TRIAL_ANSWERS, *values[:TRIAL_COLUMNS]]):
+            yield seed, _completion(inputs, {"role": "assistant", "content": text})
+    for seed, tool in product(seeds[:2], task.contents.tools):
+        message: Message = {"role": "assistant", "content": "", "tool_calls": [_call_of(tool)]}
+        yield seed, _completion(inputs, message)
+
+
+def _completion(inputs: Inputs, message: Message) -> Completion:
+    text, end = str(message["content"]), inputs.tokenizer.eos_token_id
+    tokens = inputs.tokenizer.encode(text, add_special_tokens=False)
+    return Completion(text, message, (*tokens, end or 0))
+
+
+def _call_of(tool: JsonValue) -> JsonValue:
+    match tool:
+        case {"function": {"name": name, "parameters": {"properties": dict(properties)}}}:
+            arguments = {key: _argument(schema) for key, schema in properties.items()}
+            return {"type": "function", "function": {"name": name, "arguments": arguments}}
+    raise UserError(f"rl.code has a tool without a schema: {tool!r:.200}")
+
+
+def _argument(schema: JsonValue) -> JsonValue:
+    return _ARGUMENTS.get(str(schema.get("type")), "1") if isinstance(schema, dict) else "1"
+
+
+def _play(task: OwnTask, case: _Case) -> list[object]:
+    """The prompt and every outcome."""
+    seed, completion = case
+    dialogue = task.begin(seed)
+    played: list[object] = [dialogue.prompt]
+    while not isinstance(last := played[-1], Ended | Failed):
+        played.append(
+            dialogue.truncate() if len(played) > TRIAL_TURNS else dialogue.step(completion)
+        )
+    if isinstance(last, Failed) and last.reason != NO_REWARD:
+        raise UserError(
+            f"rl.code fails on the answer {_shown(completion)} to the prompt "
+            f"{dialogue.prompt!r:.200}:\n  {last.reason}\nit must cope with any answer"
+        )
+    return played
+
+
+def _require_same(case: _Case, one: list[object], other: list[object]) -> None:
+    for first, second in zip(one, other, strict=False):
+        if first != second:
+            raise UserError(
+                f"rl.code is not deterministic: with the answer {_shown(case[1])} it gave "
+                f"{first!r:.200} and then {second!r:.200}. Nodes verify each other by running it "
+                "again, so it may depend only on the row, the answers and the module `random`, "
+                "and not on a clock, the network or earlier calls"
+            )
+
+
+def _shown(completion: Completion) -> str:
+    return f"{completion.message.get('tool_calls') or completion.text!r:.200}"
+
+
+def _unheard(_cause: str) -> None:
+    """The first failure ends the trial, with its cause."""

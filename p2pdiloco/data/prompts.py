@@ -1,0 +1,103 @@
+"""Reads the rows of an rl task: a `prompt`, which is text or messages, and any other columns."""
+
+import json
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blank
+from p2pdiloco.data.decoding import check_encoding, split_lines
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.paths import shown, skipped_lines
+from p2pdiloco.data.reader import FileReader
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes, holds_messages
+from p2pdiloco.data.turns import read_turns
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+PromptRow = dict[str, JsonValue]
+
+ROW_BYTES_MAX = 1 << 19
+"""A row is read and sent to the task's code for each trajectory."""
+COLUMNS_MAX = 256
+"""Each row gets all columns of the file, and each is a keyword of the reward functions."""
+
+
+def read_prompts(
+    name: str, data: DataSpec, base: Path, report: DataReport, *, needs_prompt: bool = True
+) -> Iterator[PromptRow]:
+    """Yields the rows lazily. Bad ones are noted in `report`; UserError if most or all are."""
+    if data.encoding is not None:
+        check_encoding(data.encoding)
+    rows = _PromptReader(data, report, needs_prompt).files([name], base)
+    if (first := next(rows, None)) is None:
+        raise UserError(f"{shown(name)}: there are no prompts{skipped_lines(report)}")
+    yield first
+    yield from rows
+
+
+class _PromptShapes(Shapes):
+    def __init__(self) -> None:
+        super().__init__(DataSpec(text_column="prompt"))
+
+    def reads(self, name: str) -> bool:
+        return True
+
+    def mismatch(self, names: Collection[str]) -> str:
+        return f"there is no column prompt, only: {shown(', '.join(names)[:200])}; rename one"
+
+
+class _PromptReader(FileReader[PromptRow]):
+    def __init__(self, data: DataSpec, report: DataReport, needs_prompt: bool) -> None:
+        super().__init__(data, _PromptShapes(), report, None)
+        self._needs_prompt = needs_prompt
+        self._columns: set[str] = set()
+
+    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[PromptRow]:
+        lines = enumerate(split_lines(chunks, place), 1)
+        rows = ((f"{place}, line {n}", line.strip()) for n, line in lines if line.strip())
+        return self._from_rows(rows, place, f"text {how}, one prompt per line")
+
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[PromptRow]:
+        num_good, num_bad, first = 0, 0, ""
+        for origin, row in rows:
+            try:
+                yield self._row(row)
+                num_good += 1
+            except RowError as error:
+                self._report.skip(str(error), origin)
+                num_bad, first = num_bad + 1, first or f"{origin}: {error}"
+                if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
+                    break
+        if num_bad > num_good:
+            raise UserError(
+                f"{num_bad:,} of the {num_bad + num_good:,} rows read cannot be used; correct or "
+                f"remove them. The first is {first}"
+            )
+        self._report.note_read(how, place)
+
+    def _row(self, value: JsonValue | RowError) -> PromptRow:
+        if isinstance(value, RowError):
+            raise value
+        check_value(value)
+        cells = value if isinstance(value, dict) else {"prompt": value}
+        row = {"prompt" if column_name(n) == "prompt" else n: cell for n, cell in cells.items()}
+        if not is_blank(prompt := row.get("prompt")):
+            row["prompt"] = _prompt(prompt)
+        elif self._needs_prompt:
+            raise RowError("its prompt is empty" if "prompt" in row else self._shapes.mismatch(row))
+        if len(json.dumps(row, ensure_ascii=False).encode()) > ROW_BYTES_MAX:
+            raise RowError(f"it has more than {ROW_BYTES_MAX:,} bytes")
+        if len(self._columns.union(row)) > COLUMNS_MAX:
+            raise RowError(f"with it there would be more than {COLUMNS_MAX} columns")
+        self._columns.update(row)
+        return row
+
+
+def _prompt(value: JsonValue) -> JsonValue:
+    if not isinstance(value, list) and not holds_messages(value):
+        return as_text(value, "column prompt")
+    turns = read_turns([value] if isinstance(value, dict) else value, "prompt")
+    return [message for message, _is_learnt in turns]

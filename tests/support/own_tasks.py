@@ -1,0 +1,37 @@
+"""Packs a task as the owner's machine does, without a model."""
+
+import json
+import textwrap
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2pdiloco.run_files import RunFiles, sha256_of
+from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
+from p2pdiloco.tasks.rl.environments import Completion
+from p2pdiloco_daemon.own_task.code_process import Code
+from p2pdiloco_daemon.own_task.task import limited
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.own_task import write_task
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+ROWS = ({"prompt": "1+1=", "answer": "2"},)
+
+
+def write_sources(folder: Path, source: str, rows: Sequence[object] = ROWS) -> None:
+    (folder / "rewards.py").write_text(textwrap.dedent(source).lstrip())
+    (folder / "prompts.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+
+
+def pack_task(
+    folder: Path, source: str, rows: Sequence[object] = ROWS, **keys: float
+) -> tuple[RlSpec, Code]:
+    write_sources(folder, source, rows)
+    rl = RlSpec(code="rewards.py", prompts="prompts.jsonl" if rows else None, **keys)
+    draft = RunSpec(name="own", sync=SyncSpec(num_fragments=1), rl=rl)
+    files = RunFiles.in_directory(folder / "node")
+    write_task(Inputs(draft, folder), files)
+    return rl, limited(rl, files, sha256_of(files.code))
+
+
+def says(text: str) -> Completion:
+    return Completion(text, {"role": "assistant", "content": text}, (*text.encode(), 0))
