@@ -9,7 +9,7 @@ else the engine does, it may not and does not change them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 
 import torch
@@ -160,9 +160,9 @@ class Engine:
         self.version = version
         self.cache.prefixes.clear()
         self.scheduler.recompute()
+        self._num_swaps += 1
         if not has_adapter(self.model) or self._num_swaps % _ADAPTER_SWAPS_PER_PROBE == 0:
             self.referee.probe()
-        self._num_swaps += 1
 
     def learn(self, tokens: Sequence[int]) -> None:
         if self._drafter is not None:
@@ -333,6 +333,8 @@ class Engine:
         choices: Sequence[Choice],
         logits_NV: Tensor,
     ) -> list[Choice]:
+        if len(work.running.tokens) == 1:  # beyond the margin (verify.py)
+            choices = [replace(choices[0], certain=False), *choices[1:]]
         settled = settle(
             work.draft, choices, lambda i: self.referee.verdict(positions[i], logits_NV[i])
         )

@@ -9,6 +9,10 @@ drafts, chunks, reused prefixes, on any machine.
 A draft token is kept if it is the token that the rule gives at its place; the first that is not is
 replaced by the one that the rule gives. Speculation cannot change a token, only save passes.
 
+An error that all logits share changes nothing, so it is not counted. The logits after a sequence's
+first token are left to the referee: trained models have huge activations there, and errors several
+times as large as anywhere else.
+
 Where this ends. The margin is measured, not proven: `SAFETY` times the largest error seen, and each
 verdict of the referee measures it again (`num_exceeded` counts errors beyond the margin then in
 use: should one occur, an earlier token may have been decided wrongly). Two machines agree on z up
@@ -85,12 +89,14 @@ class Referee:
         with RouterTies(num_tokens) as ties:
             exact_NV = canonical_logits(self._model, tokens, num_last=len(rounded_NV))
         num_untied = max(1, len(rounded_NV) - num_tokens + ties.first)
-        self._learn((exact_NV - rounded_NV)[:num_untied].abs().max().item())
+        first = int(len(rounded_NV) == num_tokens and num_untied > 1)
+        self._learn(_error(exact_NV[first:num_untied], rounded_NV[first:num_untied]))
 
     def verdict(self, position: Position, rounded_V: Tensor) -> Choice:
         """The choice of the canonical logits. `rounded_V` are those that left it open."""
-        exact_V = canonical_logits(self._model, position.prefix(), num_last=1)[0]
-        error = (exact_V - rounded_V).abs().max().item()
+        prefix = position.prefix()
+        exact_V = canonical_logits(self._model, prefix, num_last=1)[0]
+        error = _error(exact_V, rounded_V) if len(prefix) > 1 else 0.0
         self.num_verdicts += 1
         self.num_exceeded += error > self.margin
         if error <= self.margin or not self._has_experts:
@@ -162,6 +168,12 @@ def plain_logits(model: PreTrainedModel, tokens: Sequence[int]) -> Tensor:
     """Logits [T, V] of a pass over these tokens alone, in the precision of the weights."""
     logits: Tensor = model(**_inputs(model, tokens)).logits[0]
     return logits
+
+
+def _error(exact: Tensor, rounded: Tensor) -> float:
+    """The largest error of a logit, after the best shift of each row."""
+    lowest, highest = (exact - rounded).aminmax(dim=-1)
+    return (highest - lowest).max().item() / 2
 
 
 @contextmanager

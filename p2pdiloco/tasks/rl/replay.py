@@ -82,7 +82,7 @@ def _replay(
             keys = {p: noise_key(sampling.seed, name, p) for p, _logprob in places[span]}
             choices = decide(logits_NV[span], [sampling] * len(keys), list(keys.values()), allowed)
             for (position, key), choice in zip(keys.items(), choices, strict=True):
-                if not choice.certain:
+                if not choice.certain or position == 1:  # beyond the margin (verify.py)
                     open_keys[position] = key
                 elif choice.token != episode.tokens[position]:
                     wrong.append(Refusal(Reason.WRONG_TOKEN, position))

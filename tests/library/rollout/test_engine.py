@@ -88,6 +88,14 @@ def test_a_wide_margin_sends_choices_to_the_referee_and_changes_nothing(
     assert engine.referee.num_exceeded == 0
 
 
+def test_the_token_after_a_single_one_is_always_the_referee_s() -> None:
+    engine = small_engine()
+    request = replace(requests(1, num_tokens=3)[0], prompt=(5,))
+    expected = [choice.token for choice in tokens_by_the_rule(small_model(), request)]
+    assert tokens_of(generate(engine, [request])) == {request.id: expected}
+    assert engine.referee.num_verdicts == 1
+
+
 def test_weights_in_half_precision_give_the_same_tokens_in_any_batch() -> None:
     answers = []
     for num_rows in (1, 5):

@@ -99,9 +99,9 @@ def test_an_error_beyond_the_margin_is_counted_and_widens_it() -> None:
     assert 0 < referee.margin < 1e-3
     position = Position(Sampling(), 0, lambda: [1, 2, 3])
     exact_V = canonical_logits(model, [1, 2, 3], num_last=1)[0]
-    referee.verdict(position, exact_V)
+    referee.verdict(position, exact_V + 3.0)
     assert (referee.num_verdicts, referee.num_exceeded) == (1, 0)
-    referee.verdict(position, exact_V + 0.5)
+    referee.verdict(position, exact_V + torch.arange(61) % 2)
     assert (referee.num_verdicts, referee.num_exceeded) == (2, 1)
     assert referee.margin == pytest.approx(4.0)
 
