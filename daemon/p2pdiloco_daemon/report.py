@@ -18,6 +18,7 @@ from p2pdiloco_daemon import run_report
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node import NodeShell
+from p2pdiloco_daemon.rollouts.recent_episodes import RecentEpisodes
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.figures import plural
@@ -69,6 +70,7 @@ class Reporter:
     evaluation: Callable[[], whole_run.Evaluation] = whole_run.Evaluation
     accounts: Callable[[], Sequence[whole_run.Account]] = tuple
     """Only the first peer has this and `evaluation`."""
+    episodes: RecentEpisodes = field(default_factory=RecentEpisodes)
     _rate: MergeRate = field(default_factory=MergeRate, init=False)
 
     async def keep_measuring(self) -> None:
@@ -95,6 +97,7 @@ class Reporter:
             held_out_accuracy_curve=learner.accuracies.points(),
             experts=learner.experts,
             reward_curve=learner.shares.rewards.points(),
+            recent_episodes=tuple(self.episodes.newest_first),
             tokens=view.snapshot(view.TokenLedger, state.ledger.totals(), unit=unit),
             learning=learner.shares.status() if self.spec.rl else None,
             plan=view.Plan.of(state.plan, state.step_s) if state.plan else None,
@@ -322,6 +325,7 @@ class Reporter:
             pressure=asdict(pacer.pressure),
             fragments=fragments,
             target_s=served.target_s if served else None,
+            per_token=bool(served and served.per_token),
             quiet=quiet,
             syncing=syncing,
             answers_total=pacer.model.num_answers,

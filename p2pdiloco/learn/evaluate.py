@@ -76,7 +76,8 @@ def sample_text(
             window = torch.tensor([tokens[-sequence_length:]], device=device)
             logits = model(input_ids=window, use_cache=False).logits[0, -1].float().cpu()
             tokens.append(_sample_token(logits, temperature, generator))
-    return tokenizer.decode(tokens[num_prompt:])
+    # Decoded behind the prompt, since some tokenizers drop a leading space.
+    return tokenizer.decode(tokens)[len(tokenizer.decode(tokens[:num_prompt])) :]
 
 
 def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:

@@ -12,12 +12,17 @@ class ShareReport(view.Learning):
     rewards: Curve = field(default_factory=Curve)
 
     def take(self, share: ShareProcessed) -> None:
-        self.step, self.reward = share.step, share.reward
+        self.step = share.step
         self.drift = share.drift if share.num_learnt_from else None
         self.episodes += share.num_episodes
         self.learnt_from += share.num_learnt_from
         self.dropped += share.num_dropped
-        self.rewards.add(share.step, share.reward)
+        self.failed += share.num_failed
+        if share.num_failed < share.num_episodes:
+            self.reward = share.reward
+            self.rewards.add(share.step, share.reward)
+        else:
+            self.reward = None
 
     def status(self) -> view.Learning:
         return view.snapshot(view.Learning, self)

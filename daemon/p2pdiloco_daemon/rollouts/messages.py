@@ -32,7 +32,7 @@ class Submit:
 
     id: int = 0
     prompt: str = ""
-    """Empty if `prompt_tokens` are given."""
+    """Empty if `prompt_tokens` or `chat` are given."""
     prompt_tokens: bytes = b""
     """int32, little-endian."""
     trajectory: str = ""
@@ -44,6 +44,11 @@ class Submit:
     top_p: float = 1.0
     stops: str = "[]"
     """JSON list of texts: the first that the answer contains ends it, and is not part of it."""
+    chat: str = ""
+    """JSON: `messages`, `tools`, and perhaps the function that is `forced`, or "" for any."""
+    fits: bool = False
+    """Whether `num_tokens_max` is lowered to what the context has room for."""
+    spells_tokens: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +107,8 @@ class Ready:
     """A worker is up, with no weights yet."""
 
     device: str
+    chats: bool = False
+    """Whether the model has a chat template."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +123,8 @@ class Progressed:
     """float32, little-endian."""
     versions: bytes
     """The policy version of each token: int64, little-endian."""
+    token_texts: str = "[]"
+    """JSON list, if the request `spells_tokens`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +135,8 @@ class Finished:
     reason: str
     """"stop" or "length"."""
     prompt_tokens: int
+    calls: str = "[]"
+    """JSON list of the functions that it calls, each with `name` and `arguments`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +153,27 @@ class Played:
     """Prompt tokens that came from the cache."""
     episode: bytes
     """The packed episode so far."""
+
+
+@dataclass(frozen=True, slots=True)
+class Transcribed:
+    """An episode that has ended here, shortened for people."""
+
+    step: int
+    trajectory: int
+    reward: float
+    has_failed: bool
+    is_cut: bool
+    num_turns: int
+    texts: str
+    """JSON list: what was read and what was answered, in the first turn and the last ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Noted:
+    """A warning for the node's log. An empty one only shows that the process is not hung."""
+
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,4 +232,16 @@ class Speeds:
     """One value per batch size: float32, little-endian."""
 
 
-Message = Ready | Progressed | Finished | Played | Checked | Refused | Installed | Load | Speeds
+Message = (
+    Ready
+    | Progressed
+    | Finished
+    | Played
+    | Transcribed
+    | Noted
+    | Checked
+    | Refused
+    | Installed
+    | Load
+    | Speeds
+)

@@ -22,7 +22,6 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.learn.text import HubTokenizer, Tokenizer, open_tokenizer
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
@@ -57,7 +56,9 @@ from p2pdiloco_daemon.rollouts.messages import (
     Stop,
     Submit,
 )
+from p2pdiloco_daemon.rollouts.transcripts import Transcriber
 from p2pdiloco_daemon.rollouts.turns import Turns
+from p2pdiloco_daemon.rollouts.wording import OpenCompletion, Wording, wording_of
 
 LOAD_PERIOD_S = 0.2
 SPEEDS_PERIOD_S = 1.0
@@ -96,53 +97,6 @@ class Control:
             raise EOFError from error
 
 
-class OpenCompletion:
-    """Decodes a completion incrementally, and finds its stop strings."""
-
-    def __init__(self, tokenizer: Tokenizer, stops: Sequence[str], prompt_tokens: int) -> None:
-        self.prompt_tokens = prompt_tokens
-        self._tokenizer = tokenizer
-        self._stops = stops
-        self._tokens: list[int] = []
-        self._shown = 0
-        """Characters emitted so far."""
-        self.is_stopped = False
-
-    def extend(self, tokens: Sequence[int], *, is_last: bool) -> tuple[int, str]:
-        """Returns how many of the tokens belong to the completion, and the text to emit."""
-        before = len(self._tokens)
-        self._tokens += tokens
-        text = self._tokenizer.decode(self._tokens) if tokens else ""
-        if any(stop in text for stop in self._stops):
-            return self._stop_in(before)
-        return len(tokens), self._show(text if is_last else text[: self._stable_length(text)])
-
-    def _stop_in(self, before: int) -> tuple[int, str]:
-        """Cuts at the first token after `before` that completes a stop string."""
-        for end in range(before + 1, len(self._tokens) + 1):
-            text = self._tokenizer.decode(self._tokens[:end])
-            ends = [place for stop in self._stops if (place := text.find(stop)) >= 0]
-            if ends:
-                break
-        self.is_stopped = True
-        return end - before, self._show(text[: min(ends)])
-
-    def _show(self, text: str) -> str:
-        new = text[self._shown :]
-        self._shown = max(self._shown, len(text))
-        return new
-
-    def _stable_length(self, text: str) -> int:
-        """Returns the length without a trailing partial character or partial stop string."""
-        end = len(text.rstrip("\N{REPLACEMENT CHARACTER}"))
-        for stop in self._stops:
-            for length in range(min(len(stop) - 1, end), 0, -1):
-                if text.endswith(stop[:length], 0, end):
-                    end -= length
-                    break
-        return end
-
-
 class WallClockRatio:
     """The smoothed ratio of wall time to the engine's clock, which may be CPU time."""
 
@@ -167,21 +121,18 @@ class RolloutProcess:
         memory: SharedTensors,
         fragments: Sequence[Fragment],
         engine: Backend,
-        tokenizer: Tokenizer,
+        wording: Wording,
         length_max: int,
         turns: Turns | None = None,
         clock: Clock = time.perf_counter,
-        start_tokens: tuple[int, ...] = (),
     ) -> None:
-        """`length_max` is the sequence length of training. Only rl runs have `turns`.
-        `start_tokens` are prepended to text prompts."""
+        """`length_max` is the sequence length of training. Only rl runs have `turns`."""
         self._length_max = length_max
         self._control = control
         self._memory = memory
         self._fragments = fragments
         self._engine = engine
-        self._tokenizer = tokenizer
-        self._start_tokens = start_tokens
+        self._wording = wording
         self._turns = turns
         self._clock = clock
         self._answers: dict[str, OpenCompletion] = {}
@@ -241,26 +192,22 @@ class RolloutProcess:
             self._control.post(Refused(command.id, reason, is_busy=True))
             return
         try:
-            request = self._request(command)
-            self._engine.submit(request)
+            prompt = self._wording.prompt(command)
+            self._engine.submit(self._request(command, tuple(prompt.tokens)))
         except (QueueFull, ValueError) as error:
             self._control.post(Refused(command.id, str(error), isinstance(error, QueueFull)))
         else:
-            self._answers[request.id] = OpenCompletion(
-                self._tokenizer, json.loads(command.stops), len(request.prompt)
-            )
+            self._answers[str(command.id)] = OpenCompletion(self._wording, command, prompt)
 
-    def _request(self, command: Submit) -> Request:
-        if command.prompt:
-            prompt = tuple(int(t) for t in self._tokenizer.encode(command.prompt.encode()))
-            if prompt[:1] != self._start_tokens:
-                prompt = self._start_tokens + prompt
-        else:
-            prompt = tuple(_numbers("i", command.prompt_tokens))
-        if len(prompt) + command.num_tokens_max > self._length_max:
+    def _request(self, command: Submit, prompt: tuple[int, ...]) -> Request:
+        num_tokens_max = command.num_tokens_max
+        if command.fits:
+            room = min(self._length_max, self._engine.cache_tokens) - len(prompt)
+            num_tokens_max = max(1, min(num_tokens_max, room))
+        if len(prompt) + num_tokens_max > self._length_max:
             raise ValueError(
                 f"the model is trained on {self._length_max} tokens; the prompt has {len(prompt)}"
-                f" and the answer may get {command.num_tokens_max}: shorten one of them"
+                f" and the answer may get {num_tokens_max}: shorten one of them"
             )
         sampling = Sampling(
             seed=command.seed,
@@ -272,8 +219,9 @@ class RolloutProcess:
             id=str(command.id),
             trajectory=command.trajectory,
             prompt=prompt,
-            num_tokens_max=command.num_tokens_max,
+            num_tokens_max=num_tokens_max,
             sampling=sampling,
+            stop_tokens=self._wording.end_tokens,
         )
 
     def _install(self, command: InstallWeights) -> None:
@@ -313,14 +261,16 @@ class RolloutProcess:
         tokens = [token.token for token in progress.tokens]
         num_tokens, text = answer.extend(tokens, is_last=finish is not None)
         self._num_tokens += num_tokens
-        self._control.post(_progressed(number, text, progress.tokens[:num_tokens]))
+        spelled = answer.token_texts(tokens[:num_tokens])
+        self._control.post(_progressed(number, text, progress.tokens[:num_tokens], spelled))
         if answer.is_stopped and finish is None:
             self._engine.cancel(progress.id)
             finish = Finish.STOP
         if finish is not None:
             del self._answers[progress.id]
             reason = Finish.STOP if answer.is_stopped else finish
-            self._control.post(Finished(number, reason.value, answer.prompt_tokens))
+            calls = json.dumps(answer.calls, ensure_ascii=False)
+            self._control.post(Finished(number, reason.value, answer.prompt_tokens, calls))
 
     def _report_load(self) -> None:
         """Sends a changed load every `LOAD_PERIOD_S`, and before going idle."""
@@ -356,13 +306,14 @@ class RolloutProcess:
         self._speeds_at = self._clock()
 
 
-def _progressed(number: int, text: str, tokens: Sequence[Token]) -> Progressed:
+def _progressed(number: int, text: str, tokens: Sequence[Token], spelled: list[str]) -> Progressed:
     return Progressed(
         number,
         text,
         _bytes("i", [token.token for token in tokens]),
         _bytes("f", [token.logprob for token in tokens]),
         _bytes("q", [token.version for token in tokens]),
+        json.dumps(spelled),
     )
 
 
@@ -371,13 +322,6 @@ def _bytes(kind: str, numbers: Sequence[float]) -> bytes:
     if sys.byteorder == "big":
         column.byteswap()
     return column.tobytes()
-
-
-def _numbers(kind: str, column: bytes) -> list[int]:
-    numbers = array(kind, column)
-    if sys.byteorder == "big":
-        numbers.byteswap()
-    return numbers.tolist()
 
 
 def main(control_fd: int, memory_fd: int) -> None:
@@ -417,18 +361,14 @@ def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
     )
     engine = _backend(start.backend, model, limits, spec.data.sequence_length)
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
-    turns = None
+    wording, turns = wording_of(task, model.generation_config), None
     if spec.rl is not None:
         own = OwnTask(spec.rl, code_of(spec, files)) if spec.code_digest else None
-        turns = Turns(engine, partial(rulebook_of, spec, start.run_id, task=own), control.post)
-    tokenizer, length_max = open_tokenizer(spec.data), spec.data.sequence_length
-    start_tokens: tuple[int, ...] = ()
-    if spec.manifest and not spec.rl and isinstance(tokenizer, HubTokenizer):
-        start_tokens = tokenizer.start_tokens  # as in its training data
-    control.post(Ready(start.device))
-    return RolloutProcess(
-        control, memory, fragments, engine, tokenizer, length_max, turns, start_tokens=start_tokens
-    )
+        transcriber = Transcriber(control.post, wording.decode, time.perf_counter)
+        turns = Turns(engine, partial(rulebook_of, spec, start.run_id, task=own), transcriber.post)
+    control.post(Ready(start.device, wording.chats))
+    length_max = spec.data.sequence_length
+    return RolloutProcess(control, memory, fragments, engine, wording, length_max, turns)
 
 
 def _backend(name: str, model: PreTrainedModel, limits: Limits, length_max: int) -> Backend:

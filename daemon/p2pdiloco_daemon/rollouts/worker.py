@@ -20,7 +20,7 @@ from p2pdiloco_daemon.children.child import Child
 from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.children.keeper import ChildKeeper, kept_alive
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
-from p2pdiloco_daemon.rollouts.backends import TORCH
+from p2pdiloco_daemon.rollouts.backends import TORCH, cache_bytes, rollout_device
 from p2pdiloco_daemon.rollouts.interface import (
     RolloutsBusy,
 )
@@ -31,6 +31,7 @@ from p2pdiloco_daemon.rollouts.messages import (
     Installed,
     InstallWeights,
     Message,
+    Noted,
     Progressed,
     Ready,
     Refused,
@@ -42,9 +43,6 @@ from p2pdiloco_daemon.rollouts.trajectories import ROWS_MAX, TURNS_MAX, LocalWor
 
 WAITING_MAX = 32
 """Completions that may queue behind the running ones. More are refused as busy."""
-
-CACHE_BYTES = 1 << 28
-"""The size of the KV cache."""
 
 REFRESH_S = 5.0
 """The shortest time between policy updates, each of which clears the KV cache."""
@@ -146,6 +144,8 @@ class Rollouts(ChildKeeper[Command, Message], LocalWorker):
     ) -> None:
         ChildKeeper.__init__(self, options.threads, memory_fd, options.forkserver)
         LocalWorker.__init__(self)
+        self.chats: bool | None = None
+        """Whether the model has a chat template; None until the process is ready."""
         self._options = options
         self._on_event = on_event
         self._executor = executor
@@ -187,11 +187,11 @@ class Rollouts(ChildKeeper[Command, Message], LocalWorker):
         return Start(
             spec=self._options.spec.model_dump_json(),
             run_id=self._options.run_id,
-            device=self._options.device,
+            device=rollout_device(self._options.device),
             threads=self._options.threads,
             rows_max=ROWS_MAX,
             waiting_max=WAITING_MAX + TURNS_MAX,
-            cache_bytes=CACHE_BYTES,
+            cache_bytes=cache_bytes(self._options.spec),
             backend=self._options.backend,
             directory=self._options.directory,
         )
@@ -213,8 +213,10 @@ class Rollouts(ChildKeeper[Command, Message], LocalWorker):
                     answer.put_nowait(message)
             case Installed():
                 self._installed.put_nowait(message)
+            case Noted() if message.text:
+                logger.warning("%s", message.text)
             case Ready():
-                child.is_ready = True
+                child.is_ready, self.chats = True, message.chats
             case _:
                 pass
         self._on_message(message)

@@ -18,6 +18,8 @@ from aiohttp.typedefs import Handler
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.status import figures, metrics
+from p2pdiloco_daemon.status.api_routes import API_PREFIX, NO_WORKER, add_api, api_error
+from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH as COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import Status
 
 ReadStatus = Callable[[], Status]
@@ -29,12 +31,11 @@ TakeServed = Callable[[bytes], None]
 
 LOOPBACK = "127.0.0.1"
 LOOPBACK_NAMES = frozenset({"127.0.0.1", "localhost", "[::1]"})
-COMPLETIONS_PATH = "/v1/completions"
 ACTION_HEADER = "X-P2PDiloco"
 """A custom header makes a browser ask first before it sends the request to another origin."""
 
-BODY_BYTES_MAX = 64 * 1024
-"""A report of a thousand answers."""
+BODY_BYTES_MAX = 256 * 1024
+"""A chat of some 50,000 tokens."""
 EVENT_INTERVAL_S = 1.0
 EVENT_CLIENTS_MAX = 16
 """A person has a few tabs; each open stream costs one JSON document a second."""
@@ -51,6 +52,8 @@ _STATIC = {
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
     "/chart.js": ("chart.js", "text/javascript"),
+    "/episodes.js": ("episodes.js", "text/javascript"),
+    "/trial.js": ("trial.js", "text/javascript"),
     "/experts.js": ("experts.js", "text/javascript"),
     "/text.js": ("text.js", "text/javascript"),
     "/favicon.svg": ("favicon.svg", "image/svg+xml"),
@@ -98,8 +101,7 @@ def build_app(
         app.router.add_post("/api/settle", _settle_handler(settle))
     if take_served is not None:
         app.router.add_post("/api/served", _served_handler(take_served))
-    if complete is not None:
-        app.router.add_post(COMPLETIONS_PATH, complete)
+    add_api(app.router, complete or _no_worker)
     return app
 
 
@@ -196,22 +198,23 @@ class _EventStreams:
 @web.middleware
 async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Loopback names only; errors of the router as JSON."""
+    refuse = _api_error if request.path.startswith(API_PREFIX) else _error
     if not _is_loopback(request.headers.get("Host", "")):
-        return _error(403, "this page answers only to 127.0.0.1, localhost and [::1]")
+        return refuse(403, "this page answers only to 127.0.0.1, localhost and [::1]")
     if request.transport is None:
         raise ConnectionResetError("the client disconnected")
     try:
         return await handler(request)
     except web.RequestPayloadError:
-        return _error(400, "the body is not encoded as its headers say")
+        return refuse(400, "the body is not encoded as its headers say")
     except web.HTTPNotFound:
-        return _error(404, f"there is nothing at {request.path}")
+        return refuse(404, f"there is nothing at {request.path}")
     except web.HTTPRequestEntityTooLarge as error:
-        return _error(413, error.text or "the body is too large")
+        return refuse(413, error.text or "the body is too large")
     except web.HTTPMethodNotAllowed as error:
         allowed = ", ".join(sorted(error.allowed_methods))
         message = f"{request.path} takes {allowed}, not {request.method}"
-        return _error(405, message, {"Allow": allowed})
+        return refuse(405, message, {"Allow": allowed})
 
 
 def _is_loopback(host: str) -> bool:
@@ -256,6 +259,14 @@ def _served_handler(take_served: TakeServed) -> Handler:
         return web.json_response({"accepted": True}, status=202)
 
     return post_served
+
+
+async def _no_worker(_request: web.Request) -> web.Response:
+    return _api_error(404, NO_WORKER)
+
+
+def _api_error(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
+    return web.json_response(api_error(status, message), status=status, headers=headers)
 
 
 def _error(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:

@@ -140,6 +140,8 @@ class Pacing:
     fragments: Sequence[NextSync] = ()
     target_s: float | None = None
     """What an answer served here should take at most; None while nothing is served here."""
+    per_token: bool = False
+    """Whether the target and the bounds are seconds per token of the node's own completions."""
     quiet: Bound | None = None
     """The bound with no transfer or merge in flight."""
     syncing: Bound | None = None

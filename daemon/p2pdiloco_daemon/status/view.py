@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Annotated, Any, TypeAlias, TypeVar
 
 from p2pdiloco_daemon.status import whole_run
+from p2pdiloco_daemon.status.episodes import Episode as Episode
 from p2pdiloco_daemon.status.experts import Experts as Experts
 from p2pdiloco_daemon.status.figures import Figure, Metric
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
@@ -184,7 +185,7 @@ class Learning:
     """The step of the last processed share."""
     reward: Annotated[
         float | None,
-        Metric("reward", "Mean reward of the last processed share, 0 to 1."),
+        Metric("reward", "Mean reward of the last processed share."),
         Figure("Reward", ".3f", "headline", "step {step:count}", "no rollouts yet"),
     ] = None
     drift: Annotated[
@@ -199,6 +200,11 @@ class Learning:
         Figure("Episodes used", "count", "dispatching", "of {episodes:,}, {dropped:,} too old"),
     ] = 0
     dropped: Annotated[int, Metric("episodes_dropped_total", "Episodes that were too old.")] = 0
+    failed: Annotated[
+        int,
+        Metric("episodes_failed_total", "Episodes whose environment gave no result."),
+        Figure("Episodes failed", "count", "dispatching", "without a reward", warn_above=0),
+    ] = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -417,6 +423,8 @@ class Status:
     """None unless the learner trains a mixture of experts."""
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share of it)."""
+    recent_episodes: Sequence[Episode] = ()
+    """A sample of those that this node's worker has ended, newest first."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None

@@ -23,3 +23,11 @@ def test_a_share_that_nothing_was_learnt_from_has_no_drift() -> None:
     report = ShareReport()
     report.take(ShareProcessed(3, 16, 0, 16, 0.5, 0.0, 0.0))
     assert report.status().drift is None
+
+
+def test_a_share_whose_episodes_have_all_failed_has_no_reward() -> None:
+    report = ShareReport()
+    report.take(ShareProcessed(0, 16, 12, 0, -3.0, 0.0, 0.0, num_failed=2))
+    report.take(ShareProcessed(1, 16, 0, 0, 0.0, 0.0, 0.0, num_failed=16))
+    assert (report.status().failed, report.status().reward) == (18, None)
+    assert list(report.rewards.points()) == [(0, -3.0)]

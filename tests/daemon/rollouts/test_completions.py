@@ -27,7 +27,8 @@ def part(text: str, *tokens: int, version: int = 4) -> Progressed:
         array("f", [-0.5] * len(tokens)),
         array("q", [version] * len(tokens)),
     )
-    return Progressed(1, text, *(column.tobytes() for column in columns))
+    spelled = json.dumps([f"<{token}>" for token in tokens])
+    return Progressed(1, text, *(column.tobytes() for column in columns), spelled)
 
 
 ANSWER = (part("In the ", 1, 2), part("beginning", 3, version=5), Finished(1, "length", 2))
@@ -109,10 +110,10 @@ def test_an_answer_has_text_tokens_versions_and_usage() -> None:
             "token_ids": [1, 2, 3],
             "policy_versions": [4, 4, 5],
             "logprobs": {
-                "tokens": ["token_id:1", "token_id:2", "token_id:3"],
+                "tokens": ["<1>", "<2>", "<3>"],
                 "token_logprobs": [-0.5, -0.5, -0.5],
-                "top_logprobs": None,
-                "text_offset": None,
+                "top_logprobs": [{"<1>": -0.5}, {"<2>": -0.5}, {"<3>": -0.5}],
+                "text_offset": [0, 3, 6],
             },
         }
     ]
@@ -172,7 +173,10 @@ def test_a_node_that_starts_or_is_busy_says_so() -> None:
     ("wrong", "where"),
     [
         ({"prompt": ""}, "prompt: it is empty"),
-        ({"n": 2}, "n: Input should be 1"),
+        ({"prompt": ["a", "b"], "n": 17}, "prompts times n is at most 32"),
+        ({"prompt": [[]]}, "prompt: it is empty"),
+        ({"frequency_penalty": 0.5}, "penalties are not supported"),
+        ({"logit_bias": {"1": 2}}, "logit_bias: expected no entries"),
         ({"prompt": [-1]}, "prompt: expected a text, or token ids of 0 and more"),
         ({"stop": list("abcde")}, "stop: expected a text of 1 to 256 characters, or at most 4"),
         ({"temperature": -1}, "temperature"),

@@ -31,7 +31,8 @@ from p2pdiloco_daemon.rollouts.messages import (
     Stop,
     Submit,
 )
-from p2pdiloco_daemon.rollouts.process import NO_VERSION, Control, OpenCompletion, RolloutProcess
+from p2pdiloco_daemon.rollouts.process import NO_VERSION, Control, RolloutProcess
+from p2pdiloco_daemon.rollouts.wording import OpenCompletion, Prompt, Wording
 
 
 class LetterTokenizer:
@@ -67,7 +68,7 @@ class Stage:
             self.memory,
             self.fragments,
             self.engine,
-            LetterTokenizer(),
+            Wording(LetterTokenizer()),
             POSITIONS,
         )
 
@@ -256,7 +257,7 @@ def test_stop_ends_the_loop(stage: Stage) -> None:
 def test_text_is_shown_once_no_stop_can_take_it_back(
     pieces: list[str], stops: list[str], shown: list[str]
 ) -> None:
-    answer = OpenCompletion(PlainTokenizer(), stops, prompt_tokens=1)
+    answer = OpenCompletion(Wording(PlainTokenizer()), Submit(stops=json.dumps(stops)), Prompt([1]))
     told = [
         answer.extend([ord(c) for c in piece], is_last=index == len(pieces) - 1)[1]
         for index, piece in enumerate(pieces)

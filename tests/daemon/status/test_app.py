@@ -228,7 +228,7 @@ def test_a_program_that_serves_here_says_how_that_goes() -> None:
                 400,
                 {"error": "report: Invalid JSON"},
             )
-        async with session.post("/api/served", data=bytes(70_000), headers=headers) as response:
+        async with session.post("/api/served", data=bytes(300_000), headers=headers) as response:
             assert response.status == 413
             assert "exceeded" in (await response.json())["error"]
 

@@ -11,6 +11,7 @@ import pytest
 
 from p2pdiloco_daemon.curve import Curve
 from p2pdiloco_daemon.status import metrics, view, whole_run
+from p2pdiloco_daemon.status.episodes import Turn
 
 HOSTILE = '</script><img src=x onerror=alert(1)>"\\\n\u202ename\ud800'
 
@@ -53,6 +54,9 @@ pacing.fragments[].fragment pacing.fragments[].opens pacing.fragments[].reason
 pacing.fragments[].steps pacing.policy pacing.pressure.link pacing.quiet.bound_s
 pacing.quiet.coverage pacing.quiet.late pacing.relearned pacing.sentence
 pacing.syncing.bound_s pacing.syncing.coverage pacing.syncing.late pacing.target_s
+pacing.per_token learning.failed recent_episodes[].is_cut recent_episodes[].reward
+recent_episodes[].step recent_episodes[].trajectory recent_episodes[].turns[].answer
+recent_episodes[].turns[].number recent_episodes[].turns[].prompt
 plan.density plan.density_reason plan.grace_s plan.inner_steps plan.offers plan.overlap_steps
 plan.pace_s plan.period_reason plan.period_s plan.sync_s
 peer_id protocol_version
@@ -117,6 +121,15 @@ def status(name: str = "birch") -> view.Status:
         state=view.NodeState.TRAINING,
         sentence="Training with 1 other node.",
         uptime_s=61.5,
+        recent_episodes=[
+            view.Episode(
+                step=1,
+                trajectory=2,
+                reward=-1.5,
+                is_cut=False,
+                turns=[Turn(number=0, prompt="1+1=", answer="2")],
+            )
+        ],
         progress=[
             view.Progress(
                 what="Fetching",

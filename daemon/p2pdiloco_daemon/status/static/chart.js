@@ -4,6 +4,7 @@ import {
   whole, NONE, count, byId, el, withAttributes, fill, setText, inUnit,
 } from "./text.js";
 
+const brief = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
 const MARGIN = { left: 56, right: 20, top: 10, bottom: 40 };
 
 const LOSS_CHART = {
@@ -27,7 +28,7 @@ const RUN_CHART = {
 const REWARD_CHART = {
   ...LOSS_CHART,
   title: "Reward",
-  why: "Higher is better: how well the tasks are done that this node learns from, 1 at best.",
+  why: "Higher is better: the mean reward of the episodes that this node learns from, on the task’s own scale.",
   training: null,
   heldOut: "reward",
   unit: "reward",
@@ -231,8 +232,8 @@ function scaleFor(points, width, height, limit = Infinity) {
   const steps = points.map(([step]) => step);
   const values = points.map(([, value]) => value);
   const [low, high] = [Math.min(...values), Math.max(...values)];
-  const pad = Math.max((high - low) * 0.06, 0.01);
-  const [bottom, top] = [Math.max(low - pad, 0), Math.min(high + pad, limit)];
+  const pad = Math.max((high - low) * 0.06, Math.abs(high) * 0.001, 0.01);
+  const [bottom, top] = [low < 0 ? low - pad : Math.max(low - pad, 0), Math.min(high + pad, limit)];
   const [first, last] = [Math.min(...steps), Math.max(...steps)];
   const [w, h] = [width - MARGIN.left - MARGIN.right, height - MARGIN.top - MARGIN.bottom];
   const extent = Math.max(last - first, 1);
@@ -265,7 +266,7 @@ function axes(scale, width, height, words) {
     ...[...scale.yTicks.map(scale.y), bottom].map((y) => withAttributes(svg("line"), {
       class: "rule", x1: MARGIN.left, x2: right, y1: y, y2: y,
     })),
-    ...scale.yTicks.map((tick) => label(MARGIN.left - 8, scale.y(tick) + 4, "end", String(tick))),
+    ...scale.yTicks.map((tick) => label(MARGIN.left - 8, scale.y(tick) + 4, "end", Math.abs(tick) < 1e4 ? String(tick) : brief.format(tick))),
     ...scale.xTicks.map((tick) => label(scale.x(tick), bottom + 17, "middle", count(tick))),
     upright,
     label((MARGIN.left + right) / 2, height - 4, "middle", words.over),

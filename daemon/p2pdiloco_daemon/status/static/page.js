@@ -4,7 +4,9 @@
 // hold text, never as markup: nothing in this file parses a string as HTML.
 
 import { accuracy, apart, chart } from "./chart.js";
+import { drawEpisodes } from "./episodes.js";
 import { experts } from "./experts.js";
+import { trial } from "./trial.js";
 import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
 } from "./text.js";
@@ -288,7 +290,7 @@ function drawPacing(status) {
   const bound = (b) => `${span(b.bound_s)} for 95 % (held for ${percent(b.coverage)}), ${percent(b.late)} late`;
   const served = pacing.target_s === null
     ? [["Served here", "nothing that tells of it"]]
-    : [["Answers, at most", span(pacing.target_s)],
+    : [[pacing.per_token ? "Per token, at most" : "Answers, at most", span(pacing.target_s)],
        ["Without a merge", bound(pacing.quiet)],
        ["During a merge", bound(pacing.syncing)],
        ["Learnt from", `${plural(pacing.answers_total, "answer")}, anew ${plural(pacing.relearned, "time")}`]];
@@ -424,6 +426,8 @@ function draw(status) {
   drawCard(status, "plan");
   drawPacing(status);
   drawLedger(status);
+  trial.show(status);
+  drawEpisodes(status);
   drawRollouts(status);
   drawDispatching(status);
   drawTraffic(status);
@@ -499,6 +503,7 @@ chart.start();
 accuracy.start();
 experts.start();
 apart.start();
+trial.start();
 connection.open();
 setInterval(() => connection.watch(), RETRY_MS);
 document.addEventListener("visibilitychange", () => connection.turn());

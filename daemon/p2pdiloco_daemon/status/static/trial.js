@@ -1,0 +1,148 @@
+// The box in which a person tries the model: a chat if it has a template, else a continuation.
+// What the model writes enters as text nodes only.
+
+import { plural, byId, el, setText } from "./text.js";
+
+const ANSWER_TOKENS = 256;
+const TEMPERATURE = 0.7;
+
+export const trial = {
+  model: null,
+  isLooking: false,
+  isServing: false,
+  messages: [],
+  running: null,
+
+  start() {
+    byId("trial-form").addEventListener("submit", (event) => {
+      event.preventDefault();
+      if (this.running) this.running.abort();
+      else this.ask();
+    });
+    byId("trial-text").addEventListener("keydown", (event) => {
+      if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+      event.preventDefault();
+      this.ask();
+    });
+    byId("trial-clear").addEventListener("click", () => this.clear());
+  },
+
+  show({ rollouts, run, overview }) {
+    byId("trial-card").hidden = Boolean(overview) || !run.task || ["vision", "script"].includes(run.task);
+    this.isServing = rollouts?.state === "serving";
+    if (!rollouts) this.model = null;
+    if (this.isServing && !this.model) this.look();
+    byId("trial-off").hidden = Boolean(rollouts);
+    byId("trial-form").hidden = !rollouts;
+    byId("trial-why").hidden = !rollouts;
+    this.draw();
+  },
+
+  /** Asks what kind of model it is. After a failure, the next status asks again. */
+  async look() {
+    if (this.isLooking) return;
+    this.isLooking = true;
+    try {
+      [this.model] = (await (await request("/v1/models")).json()).data;
+      this.tell("");
+    } catch (error) {
+      this.tell(error.message, "bad");
+    }
+    this.isLooking = false;
+    this.draw();
+  },
+
+  draw() {
+    const isReady = this.isServing && this.model;
+    const chats = this.model?.chats;
+    const why = chats ? "Chat with the model as it is trained so far." : "Begin a text, and the model goes on with it, as it is trained so far.";
+    setText("trial-why", isReady ? why : "The worker that generates text is starting.");
+    setText("trial-send", this.running ? "Stop" : chats ? "Send" : "Continue");
+    byId("trial-text").placeholder = chats ? "Your message" : "The start of a text";
+    byId("trial-send").disabled = !isReady && !this.running;
+    byId("trial-clear").hidden = !byId("trial-log").childElementCount;
+  },
+
+  tell(text, tone = "") {
+    setText("trial-note", text);
+    byId("trial-note").className = `soft ${tone}`;
+  },
+
+  clear() {
+    this.running?.abort();
+    this.messages = [];
+    byId("trial-log").replaceChildren();
+    this.tell("");
+    this.draw();
+  },
+
+  async ask() {
+    const text = byId("trial-text").value;
+    if (this.running || !this.isServing || !this.model || !text.trim()) return;
+    const { chats } = this.model;
+    if (!chats) this.clear();
+    const { messages } = this;
+    const asked = { role: "user", content: text };
+    const answer = new Text();
+    const rows = chats
+      ? [el("dt", "", "You"), el("dd", "read", text), el("dt", "", "Model"), el("dd", "written", answer)]
+      : [el("dt", "", "Text"), el("dd", "read", text, el("span", "written", answer))];
+    byId("trial-log").append(...rows);
+    if (chats) byId("trial-text").value = "";
+    await this.stream(chats ? { messages: [...messages, asked] } : { prompt: text }, answer);
+    if (answer.data) {
+      messages.push(asked, { role: "assistant", content: answer.data });
+    } else {
+      rows.forEach((row) => row.remove());
+      byId("trial-text").value ||= text;
+    }
+    this.draw();
+  },
+
+  async stream(question, answer) {
+    this.running = new AbortController();
+    this.tell("Writing…");
+    this.draw();
+    try {
+      const response = await request(question.messages ? "/v1/chat/completions" : "/v1/completions", {
+        method: "POST",
+        headers: { "Content-Type": "application/json" },
+        body: JSON.stringify({ ...question, max_tokens: ANSWER_TOKENS, fit: true, temperature: TEMPERATURE, stream: true }),
+        signal: this.running.signal,
+      });
+      for await (const { choices: [choice], usage } of events(response)) {
+        answer.appendData(choice.text ?? choice.delta.content);
+        byId("trial-log").scrollTop = byId("trial-log").scrollHeight;
+        const cut = choice.finish_reason === "length" ? ", cut at the limit" : "";
+        if (usage) this.tell(`${plural(usage.completion_tokens, "token")}${cut}`);
+      }
+    } catch (error) {
+      if (error.name === "AbortError") this.tell("");
+      else this.tell(`No whole answer: ${error.message}`, "bad");
+    }
+    this.running = null;
+  },
+};
+
+async function request(path, options) {
+  const response = await fetch(path, options);
+  if (!response.ok) throw new Error((await response.json()).error.message);
+  return response;
+}
+
+/** The documents of a stream of server-sent events, up to its `[DONE]`. */
+async function* events(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
+    const frames = (rest + piece.value).split("\n\n");
+    rest = frames.pop();
+    for (const data of frames.map((frame) => frame.slice("data: ".length))) {
+      if (data === "[DONE]") return;
+      const event = JSON.parse(data);
+      if (event.error) throw new Error(event.error.message);
+      yield event;
+    }
+  }
+  throw new Error("the node has closed the connection");
+}

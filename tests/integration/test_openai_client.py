@@ -1,0 +1,224 @@
+"""The `openai` package against the real server and worker, with a model that knows a few texts."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import openai
+import pytest
+import torch
+from anyio.from_thread import start_blocking_portal
+from forked import shared_forkserver
+from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
+
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.recipes import fine_tuning
+from p2pdiloco.rollout.prompting import Prompter
+from p2pdiloco.spec import DataSpec, RunSpec
+from p2pdiloco_daemon.children.forkserver import Forkserver
+from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.rollouts.completions import Completions
+from p2pdiloco_daemon.rollouts.messages import Installed
+from p2pdiloco_daemon.rollouts.worker import Policy, RolloutEvent, RolloutOptions, running_rollouts
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
+
+LENGTH = 256
+HELLO: Any = [{"role": "user", "content": "Hi"}]
+TOOLS: Any = [
+    {"type": "function", "function": {"name": "add", "description": "", "parameters": {}}}
+]
+CALL = '[CALL]add{"x": 1}'
+TEMPLATE = (
+    "{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}"
+    "{% for m in messages %}<turn>{{ m.role }}\n{{ m.content }}{% for c in m.tool_calls or [] %}"
+    "[CALL]{{ c.function.name }}{{ c.function.arguments | tojson }}{% endfor %}<end>\n{% endfor %}"
+    "{% if add_generation_prompt %}<turn>assistant\n{% endif %}"
+)
+GREEDY: Any = {"model": "any", "temperature": 0}
+
+
+def write_taught_model(folder: Path) -> None:
+    tokenizer = load_tokenizer(str(write_checkpoint(folder)))
+    tokenizer.chat_template = TEMPLATE
+    tokenizer.save_pretrained(folder)
+    prompter = Prompter(tokenizer, [2])
+    called = [*HELLO, prompter.message(f"So.\n{CALL}", TOOLS), {"role": "tool", "content": "2"}]
+    lessons = [
+        (prompter.chat_prompt(HELLO), "Yes, hé!<end>"),
+        (prompter.text_prompt("One"), " two<eos>"),
+        (prompter.chat_prompt(HELLO, TOOLS), f"So.\n{CALL}<end>"),
+        (prompter.chat_prompt(HELLO, TOOLS), f"{CALL}<end>"),
+        (prompter.chat_prompt(called, TOOLS), "2<end>"),
+    ]
+    tokens, labels = torch.zeros(5, 64, dtype=torch.long), torch.full((5, 64), -100)
+    for row, (prompt, text) in enumerate(lessons):
+        whole = torch.tensor(prompt + prompter.continuation(text))
+        start = len(prompt) + text.startswith(CALL)  # That call is begun for the model.
+        tokens[row, : len(whole)], labels[row, start : len(whole)] = whole, whole[start:]
+    model = tiny_model()
+    optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
+    for _ in range(150):
+        model(input_ids=tokens, labels=labels).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    model.save_pretrained(folder)
+
+
+@asynccontextmanager
+async def serving(
+    spec: RunSpec, directory: Path, forkserver: Forkserver | None
+) -> AsyncIterator[str]:
+    policy, installed = Policy(7, genesis_anchors(directory, spec)), asyncio.Event()
+
+    def hear(event: RolloutEvent) -> None:
+        if isinstance(event, Installed):
+            installed.set()
+
+    options = RolloutOptions(
+        spec=spec,
+        run_id="run",
+        fragments=fragments_of(spec),
+        newest=lambda: policy,
+        forkserver=forkserver,
+        directory=str(directory),
+    )
+    async with AsyncExitStack() as stack:
+        executor, completions = stack.enter_context(ThreadPoolExecutor(1)), Completions()
+        worker = await stack.enter_async_context(running_rollouts(options, hear, executor))
+        completions.model, completions.rollouts = spec.name, worker
+        async with asyncio.timeout(300):
+            await installed.wait()
+        app = build_app(lambda: pytest.fail("no status is read"), complete=completions.handle)
+        yield await stack.enter_async_context(serving_page(app, 0))
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[openai.OpenAI]:
+    folder, forks = tmp_path_factory.mktemp("openai"), shared_forkserver()
+    write_taught_model(folder / "base")
+    data = DataSpec(source="files", paths=(str(write_chats(folder / "chats.jsonl")),))
+    draft = fine_tuning("tiny", str(folder / "base"), data, None, LENGTH)
+    spec = build_run(Inputs(draft, folder), folder / "n", is_kept=True).spec
+    with (
+        start_blocking_portal() as portal,
+        portal.wrap_async_context_manager(serving(spec, folder / "n", forks)) as url,
+        openai.OpenAI(base_url=f"{url}v1", api_key="none", max_retries=0) as opened,
+    ):
+        yield opened
+
+
+def test_the_model_is_listed(client: openai.OpenAI) -> None:
+    [model] = client.models.list()
+    assert (model.id, model.to_dict()["chats"]) == ("tiny", True)
+    assert client.models.retrieve("tiny") == model
+
+
+def test_a_chat_ends_at_the_end_token_which_is_not_in_the_text(client: openai.OpenAI) -> None:
+    parts: Any = [{"role": "user", "content": [{"type": "text", "text": "Hi"}]}]
+    answer = client.chat.completions.create(messages=parts, logprobs=True, **GREEDY)
+    [choice] = answer.choices
+    assert (choice.message.role, choice.message.content) == ("assistant", "Yes, hé!")
+    assert choice.finish_reason == "stop"
+    assert len(choice.logprobs.content) == answer.usage.completion_tokens
+    assert "".join(each.token for each in choice.logprobs.content).startswith("Yes, h")
+
+
+def test_a_stream_has_the_same_text_and_its_usage_last(client: openai.OpenAI) -> None:
+    *chunks, last = client.chat.completions.create(
+        messages=HELLO, stream=True, stream_options={"include_usage": True}, **GREEDY
+    )
+    assert "".join(chunk.choices[0].delta.content for chunk in chunks) == "Yes, hé!"
+    assert [chunk.choices[0].finish_reason for chunk in chunks][-2:] == [None, "stop"]
+    whole = client.chat.completions.create(messages=HELLO, **GREEDY)
+    assert (last.choices, last.usage) == ([], whole.usage)
+
+
+def test_a_stop_or_a_limit_ends_a_chat(client: openai.OpenAI) -> None:
+    [stopped] = client.chat.completions.create(messages=HELLO, stop=", h", **GREEDY).choices
+    assert (stopped.message.content, stopped.finish_reason) == ("Yes", "stop")
+    instructed = [{"role": "developer", "content": "Be brief."}, *HELLO]
+    cut = client.chat.completions.create(messages=instructed, max_completion_tokens=1, **GREEDY)
+    assert (cut.choices[0].finish_reason, cut.usage.completion_tokens) == ("length", 1)
+
+
+def test_choices_differ_and_a_seed_repeats_them(client: openai.OpenAI) -> None:
+    asked: Any = {"model": "", "messages": HELLO, "temperature": 9, "max_tokens": 6, "seed": 1}
+    [alone] = client.chat.completions.create(**asked).choices
+    first, second = client.chat.completions.create(n=2, **asked).choices
+    assert alone == first and first.message != second.message and second.index == 1
+
+
+def test_a_tool_is_called_and_its_result_is_read(client: openai.OpenAI) -> None:
+    [choice] = client.chat.completions.create(messages=HELLO, tools=TOOLS, **GREEDY).choices
+    [call] = choice.message.tool_calls
+    assert (choice.finish_reason, choice.message.content) == ("tool_calls", "So.")
+    assert (call.function.name, json.loads(call.function.arguments)) == ("add", {"x": 1})
+    result = {"role": "tool", "tool_call_id": call.id, "content": "2"}
+    messages = [*HELLO, choice.message.model_dump(), result]
+    [choice] = client.chat.completions.create(messages=messages, tools=TOOLS, **GREEDY).choices
+    assert (choice.finish_reason, choice.message.content) == ("stop", "2")
+
+
+def test_a_streamed_call_never_shows_as_text(client: openai.OpenAI) -> None:
+    with client.chat.completions.stream(messages=HELLO, tools=TOOLS, **GREEDY) as stream:
+        message = stream.get_final_completion().choices[0].message
+    assert (message.role, message.content) == ("assistant", "So.")
+    assert [call.function.arguments for call in message.tool_calls or []] == ['{"x": 1}']
+
+
+def test_tool_choice_begins_a_call_or_hides_the_tools(client: openai.OpenAI) -> None:
+    def answer(choice: Any) -> Any:
+        asked = {"messages": HELLO, "tools": TOOLS, "tool_choice": choice, **GREEDY}
+        return client.chat.completions.create(**asked).choices[0].message
+
+    for forced in ("required", {"type": "function", "function": {"name": "add"}}):
+        message = answer(forced)
+        assert (message.content, message.tool_calls[0].function.name) == (None, "add")
+    assert answer("none").content == "Yes, hé!"
+
+
+@pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")
+def test_completions_take_lists_and_nulls(client: openai.OpenAI) -> None:
+    unset: Any = dict.fromkeys(["max_tokens", "n", "stream", "stop", "top_p", "echo", "best_of"])
+    answer = client.completions.create(
+        prompt=["One", "One"], logit_bias={}, logprobs=5, **unset, **GREEDY
+    )
+    assert [(each.text, each.finish_reason) for each in answer.choices] == [(" two", "stop")] * 2
+    assert "".join(answer.choices[0].logprobs.tokens) == " two"
+    assert client.completions.create(prompt=[[7, 8]], **GREEDY).usage.prompt_tokens == 2
+
+
+@pytest.mark.parametrize(
+    ("wrong", "parameter", "words"),
+    [
+        ({"max_tokens": LENGTH}, None, "shorten one of them"),
+        ({"response_format": {"type": "json_object"}}, "response_format", "cannot be enforced"),
+        ({"tool_choice": "required"}, None, "not among the tools"),
+        ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "messages", "text"),
+    ],
+    ids=["too long", "format", "no tools", "image"],
+)
+def test_the_client_understands_a_refusal(
+    client: openai.OpenAI, wrong: dict[str, object], parameter: str | None, words: str
+) -> None:
+    with pytest.raises(openai.BadRequestError, match=words) as caught:
+        client.chat.completions.create(**{"messages": HELLO, **GREEDY, **wrong})
+    assert (caught.value.type, caught.value.param) == ("invalid_request_error", parameter)
+
+
+def test_the_guards_of_the_page_hold(client: openai.OpenAI) -> None:
+    with pytest.raises(openai.PermissionDeniedError) as caught:
+        client.models.list(extra_headers={"Host": "elsewhere.invalid"})
+    assert caught.value.type == "invalid_request_error"
+    form = {"Content-Type": "text/plain"}
+    with pytest.raises(openai.APIStatusError, match="415"):
+        client.chat.completions.create(messages=HELLO, extra_headers=form, **GREEDY)
