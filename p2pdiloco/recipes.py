@@ -154,7 +154,7 @@ def for_images(draft: RunSpec) -> RunSpec:
 def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
     """Turns a draft of `fine_tuning` into one that learns from rewards."""
     rate = RL_LORA_LEARNING_RATE if draft.adapter else RL_FULL_LEARNING_RATE
-    inner = draft.inner.model_copy(update={"learning_rate": rate, "warmup_steps": 2})
+    inner = draft.inner.model_copy(update={"learning_rate": rate, "warmup_steps": 0})
     rl = RlSpec(**{**RL_KEYS, **rl_keys})
     return RunSpec(
         **{**draft.model_dump(exclude_unset=True), "inner": inner, "sync": RL_SYNC, "rl": rl}

@@ -97,14 +97,14 @@ class Swarm:
 
     def __init__(self, directory: Path, invite: str, session: aiohttp.ClientSession) -> None:
         self.nodes: list[Node] = []
-        self._directory = directory
+        self.directory = directory
         self._invite = invite
         self._session = session
         self._frozen: list[psutil.Process] = []
 
-    async def join(self, name: str, home: Home = HERE) -> Node:
+    async def join(self, name: str, home: Home = HERE, options: Sequence[str] = ()) -> Node:
         """Starts a node; again under the same name, it goes on where it ended."""
-        process = await start_node(self._directory / name, free_port(), self._invite, home)
+        process = await start_node(self.directory / name, free_port(), self._invite, home, options)
         node = Node(process, self._session)
         self.nodes.append(node)
         return node
@@ -137,11 +137,14 @@ class Swarm:
 
 
 @asynccontextmanager
-async def running_swarm(spec: RunSpec) -> AsyncIterator[Swarm]:
-    """A bootstrap peer, no node yet; takes everything down."""
+async def running_swarm(
+    spec: RunSpec, write_files: Callable[[Path], None] = lambda folder: None
+) -> AsyncIterator[Swarm]:
+    """A bootstrap peer, no node yet; takes everything down. `write_files` adds the run's files."""
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
         directory = Path(name)
         write_draft(directory / "run.toml", pinned(spec))
+        write_files(directory)
         first = bootstrap_peer(
             directory / "run.toml", directory / "bootstrap", directory / "bootstrap.log"
         )

@@ -7,7 +7,7 @@
 Each step is played with one engine, its groups are dealt to as many learners as there would be
 nodes, each makes the inner steps of its share, and their outer gradients are merged: the arithmetic
 of the daemons without codec and checks. Says the mean reward of the steps, and now and then that of
-tasks that no step has. The spec is that of `p2pdiloco demo --task rl`, with what the environment
+tasks that no step has. The spec is that of the demo's guessing game, with what the environment
 needs (`settings.py`), changed by `--set`. Each call adds its run to the others' figures.
 """
 

@@ -12,7 +12,7 @@ _GYM_TOKENS = 224
 
 
 def spec_of(environment: str, checkpoint: Path | None = None) -> RunSpec:
-    """The spec of `p2pdiloco demo --task rl` with another environment, and with what that needs;
+    """The spec of the demo's guessing game with another environment, and with what that needs;
     with a checkpoint, it begins with that model."""
     kind = environment.partition(":")[0]
     turns_max, answer_tokens_max = _ANSWERS[kind]

@@ -6,7 +6,7 @@
     python -m benchmarks.rl.swarm calm --environment sums
     python -m benchmarks.rl.swarm calm --environment calculator --checkpoint DIRECTORY
 
-Real daemons on this machine, as `p2pdiloco demo --task rl` starts them; each call measures one of
+Real daemons on this machine, as `p2pdiloco demo` starts them; each call measures one of
 the three and keeps the others' figures.
 
     calm     three nodes, left alone

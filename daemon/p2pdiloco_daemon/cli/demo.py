@@ -28,6 +28,7 @@ from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft, vision_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.cli.numbers import count_of, positive_number_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
+from p2pdiloco_daemon.demo import reading
 from p2pdiloco_daemon.demo.digits import write_digits
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, claim_demo_directory
 from p2pdiloco_daemon.demo.display import Display
@@ -56,7 +57,7 @@ GUESSING = RunSpec(
     sync=SyncSpec(num_fragments=1, inner_steps=4),
     rl=RlSpec(),
 )
-"""The draft of `--task rl`."""
+"""The draft of `--task rl --preset tiny`."""
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -104,15 +105,18 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--task",
         choices=("text", "chat", "vision", "rl"),
         help="what a new demo learns: text; chat, which fine-tunes a pretrained model with LoRA; "
-        "vision, to read handwritten digits; or rl, to guess a number from what its nodes roll "
-        "out (default: text)",
+        "vision, to read handwritten digits; or rl, which teaches a pretrained model from rewards "
+        "to answer questions about a text (default: text)",
     )
     model = parser.add_mutually_exclusive_group()
-    model.add_argument("--model", help=f"for --task chat (default: {CHAT_MODEL}, 269 MB) or vision")
+    model.add_argument(
+        "--model", help=f"for --task chat or rl (default: {CHAT_MODEL}, 269 MB), or vision"
+    )
     model.add_argument(
         "--preset",
         choices=get_args(Preset),
-        help="the new model of --task text (default: tiny) or vision (default: tiny-vit)",
+        help="the new model of --task text (default: tiny) or vision (default: tiny-vit); "
+        "with --task rl it learns to guess a number, and nothing is downloaded",
     )
     parser.add_argument(
         "--data",
@@ -184,7 +188,8 @@ def report(outcome: JsonObject) -> list[str]:
 def _learnt(outcome: JsonObject) -> list[str]:
     if outcome["reward_after"] is not None:
         rewards = f"{outcome['reward_before']:.3f} -> {outcome['reward_after']:.3f}"
-        return [f"reward         {rewards} of 1, on tasks that it has not seen"]
+        line, chance = f"reward         {rewards} on unseen tasks", outcome["reward_by_chance"]
+        return [line if chance is None else f"{line}; chance is {chance:.3f}"]
     losses = f"{outcome['loss_before']:.3f} -> {outcome['loss_after']:.3f}"
     if outcome["accuracy_after"] is None:
         return [f"held-out loss  {losses} nats per byte"]
@@ -214,6 +219,8 @@ def _input(outcome: JsonObject) -> str:
 def _prompt(outcome: JsonObject) -> str:
     if outcome["sample"].startswith(SAMPLE_QUESTION):
         return SAMPLE_QUESTION
+    if reading.INSTRUCTION in outcome["sample"]:
+        return reading.SAMPLE_QUESTION
     return "And God said" if outcome["reward_after"] is None else outcome["sample"].split("\n")[0]
 
 
@@ -223,21 +230,30 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     if task == "vision" or (task is None and preset in VISION_PRESETS):
         data = data_of([arguments.data], None) if arguments.data else _DIGITS
         return _with(vision_draft("demo", arguments.model, preset, data, None, None), strategy)
-    if preset and (task in ("chat", "rl") or preset in VISION_PRESETS):
+    if preset and (task == "chat" or preset in VISION_PRESETS):
         raise UserError(f"--preset {preset} is not for --task {task}; leave out one of the two")
     if task == "chat":
         data = data_of([arguments.data], None) if arguments.data else _WORD_PROBLEMS
         draft = pretrained_draft("demo", arguments.model or CHAT_MODEL, data, AdapterSpec(), None)
         return _with(draft.model_copy(update={"task": "chat"}), strategy)
+    if task == "rl":
+        return _rl_draft(arguments)
     if arguments.model or arguments.data:
         raise UserError("--model and --data are for --task chat or vision")
-    if task == "rl":
-        if strategy not in (None, "quorum"):
-            raise UserError(f"--task rl is learnt with --strategy quorum, got {strategy}")
-        return GUESSING
     if strategy is None and task is None and preset is None:
         return None
     return _with(RunSpec(name="demo", model=ModelSpec(preset=preset or "tiny")), strategy)
+
+
+def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
+    if arguments.strategy not in (None, "quorum"):
+        raise UserError(f"--task rl is learnt with --strategy quorum, got {arguments.strategy}")
+    if arguments.data:
+        raise UserError("--data is not for --task rl; for prompts of your own, see `new --task rl`")
+    if arguments.preset:
+        return GUESSING.model_copy(update={"model": ModelSpec(preset=arguments.preset)})
+    named = pretrained_draft("demo", arguments.model or CHAT_MODEL, DataSpec(), None, None)
+    return reading.reading_draft(str(named.model.checkpoint))
 
 
 def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
@@ -266,6 +282,8 @@ def _prepare_directory(directory: Path | None, draft: RunSpec | None) -> Path:
             write_word_problems(work / draft.data.paths[0])
         if draft and draft.data.paths == _DIGITS.paths:
             write_digits(work / draft.data.paths[0])
+        if draft and draft.rl and draft.rl.code:
+            reading.write_reading_task(work)
         claim_demo_directory(work, NODES_MAX)
     except OSError as error:
         raise UserError(

@@ -1,11 +1,8 @@
 """Evaluates the nodes' directories after a demo, in a child process because it loads torch."""
 
 import sys
-import time
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from pathlib import Path
-from statistics import fmean
 from typing import TYPE_CHECKING, TypedDict
 
 import numpy as np
@@ -17,6 +14,7 @@ from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.one_shot import output_of
+from p2pdiloco_daemon.demo import reading
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, replacing_checkpoint
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION
 from p2pdiloco_daemon.genesis import read_signed_spec
@@ -28,12 +26,13 @@ if TYPE_CHECKING:
     from torch.nn import Module
 
     from p2pdiloco.tasks.base import Task
-    from p2pdiloco.tasks.rl.checks import Rulebook
-    from p2pdiloco.tasks.rl.episodes import Episode
 
 _PROMPT = "In the beginning "
 _SAMPLE_TOKENS = 300
 _ANSWER_TOKENS = 100
+_TASKS, _PRETRAINED_TASKS = 128, 64
+"""The tasks on which an rl run is scored; a pretrained model is slower."""
+_RANDOM_DIGITS_REWARD = 0.369
 
 
 class Request(BaseModel, frozen=True):
@@ -57,6 +56,8 @@ class Findings(BaseModel, frozen=True):
     """The mean reward on unseen prompts, with the genesis weights; None unless the task is rl."""
     reward_after: float | None = None
     """The same, with the exported checkpoint."""
+    reward_by_chance: float | None = None
+    """That of answers drawn without reading, where the demo knows it."""
     accuracy_before: float | None = None
     """The held-out accuracy with the genesis weights; None unless the task is vision."""
     accuracy_after: float | None = None
@@ -102,7 +103,7 @@ def examine(request: Request) -> Findings:
         task.export(weights[1], folder)
     models = (_model_with(task, anchors) for anchors in weights)
     score = _accuracies if spec.data_format == "images" else _losses
-    scores = _rewards(task.spec, models) if spec.rl else score(task, models, request.checkpoint)
+    scores = _rewards(task, models) if spec.rl else score(task, models, request.checkpoint)
     return Findings(
         **scores,
         checkpoint=str(request.checkpoint),
@@ -136,6 +137,7 @@ class _Scores(TypedDict, total=False):
     loss_after: float
     reward_before: float
     reward_after: float
+    reward_by_chance: float | None
     accuracy_before: float
     accuracy_after: float
     accuracy_by_chance: float
@@ -188,27 +190,26 @@ def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _
     )
 
 
-def _rewards(spec: RunSpec, models: "Iterable[Module]") -> _Scores:
-    """Scores each model on as many prompts as a step has trajectories."""
-    from p2pdiloco.tasks.rl.rules import rulebook_of
+def _rewards(task: "Task", models: "Iterable[Module]") -> _Scores:
+    from p2pdiloco_daemon.demo.rewards import play_unseen
 
-    rules = rulebook_of(spec, "evaluation", 0)
-    tasks = replace(rules.tasks, num_groups=rules.tasks.num_trajectories, group_size=1)
-    rules = replace(rules, tasks=tasks)
-    before, after = (_roll_out(model, rules) for model in models)
-    return {
-        "reward_before": fmean(episode.reward for episode in before),
-        "reward_after": fmean(episode.reward for episode in after),
-        "sample": rules.tokenizer.decode(after[0].tokens),
-    }
+    spec = task.spec
+    num_tasks = _PRETRAINED_TASKS if spec.model.checkpoint else _TASKS
+    before, after = (play_unseen(spec, task.files, model, num_tasks) for model in models)
+    return _Scores(
+        reward_before=before.reward,
+        reward_after=after.reward,
+        reward_by_chance=_chance(spec),
+        sample=after.sample,
+    )
 
 
-def _roll_out(model: "Module", rules: "Rulebook") -> "list[Episode]":
-    from p2pdiloco.rollout.engine import Engine, Limits
-    from p2pdiloco.tasks.rl.local_rollout import play_step
-
-    limits = Limits(num_waiting_max=rules.tasks.num_trajectories)
-    return play_step(Engine(model.eval(), limits, time.monotonic), rules)
+def _chance(spec: RunSpec) -> float | None:
+    assert spec.rl
+    if spec.rl.code:
+        return reading.BLIND_REWARD if reading.is_reading(spec) else None
+    is_guessing = (spec.rl.environment, spec.rl.turns_max) == ("guess", 4)
+    return _RANDOM_DIGITS_REWARD if is_guessing else None
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from p2pdiloco_daemon.demo.evaluation import Request, evaluate
 from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.demo.verdict import NodeOutcome, result
+from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 SETTLE_TIMEOUT_S = 60.0
@@ -137,11 +138,14 @@ def has_model(status: JsonObject) -> bool:
 async def _nodes(options: DemoOptions, invite: str) -> AsyncIterator[list[NodeProcess]]:
     """The nodes, started at once, and all ended afterwards."""
     nodes: list[NodeProcess] = []
+    signed = await asyncio.to_thread(read_signed_spec, options.directory / "bootstrap")
+    digest = signed.spec.code_digest if signed else None
+    consent = ("--allow-code", digest) if digest else ()  # the user is the run's owner
     try:
         for index in range(options.num_nodes):
             directory = options.directory / f"node-{index + 1}"
             port = options.first_port + index
-            nodes.append(await start_node(directory, port, invite, options.home, _STAY))
+            nodes.append(await start_node(directory, port, invite, options.home, _STAY + consent))
         yield nodes
     finally:
         await end(nodes)

@@ -33,6 +33,7 @@ def result(findings: Findings, nodes: Sequence[NodeOutcome]) -> JsonObject:
         "loss_after": findings.loss_after,
         "reward_before": findings.reward_before,
         "reward_after": findings.reward_after,
+        "reward_by_chance": findings.reward_by_chance,
         "accuracy_before": findings.accuracy_before,
         "accuracy_after": findings.accuracy_after,
         "accuracy_by_chance": findings.accuracy_by_chance,

@@ -1,0 +1,32 @@
+"""Scores a policy on tasks that no step of its run has had. It imports torch."""
+
+import time
+from dataclasses import dataclass, replace
+from statistics import fmean
+
+from torch.nn import Module
+
+from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.local_rollout import play_step
+from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco_daemon.own_task.task import open_rl_task
+
+
+@dataclass(frozen=True, slots=True)
+class Played:
+    reward: float
+    """The mean; a failed episode counts as 0."""
+    sample: str
+    """The first trajectory."""
+
+
+def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -> Played:
+    """Plays each task once, at the run's temperature. It runs the run's code, if that has any."""
+    with open_rl_task(spec, files, held_out=True) as task:
+        rules = rulebook_of(files.localized(spec), "evaluation", 0, task)
+        rules = replace(rules, tasks=replace(rules.tasks, num_groups=num_tasks, group_size=1))
+        engine = Engine(model.eval(), Limits(num_waiting_max=num_tasks), time.monotonic)
+        episodes = play_step(engine, rules)
+    return Played(fmean(e.reward for e in episodes), rules.tokenizer.decode(episodes[0].tokens))
