@@ -130,6 +130,22 @@ def test_the_chat_demo_fine_tunes_a_checkpoint(tmp_path: Path) -> None:
     assert outcome["anchors_identical"] is True
 
 
+@pytest.mark.exhaustive
+def test_the_rl_demo_runs_its_reward_file_and_names_chance(tmp_path: Path) -> None:
+    model, port = str(write_checkpoint(tmp_path / "model")), free_ports(2)
+    command = [sys.executable, "-m", "p2pdiloco_daemon.cli.main", "demo", "--task", "rl", "--json"]
+    where = ["--model", model, "--nodes", "2", "--dir", str(tmp_path / "demo"), "--port", str(port)]
+    with subprocess.Popen([*command, *where], stdout=subprocess.PIPE, text=True) as demo:
+        try:
+            wait_until("some steps", partial(has_merged, demo, port, 3))
+        finally:
+            demo.send_signal(signal.SIGINT)
+        outcome = json.loads(demo.communicate(timeout=PATIENCE_S)[0].splitlines()[-1])
+    assert demo.returncode == 0 and outcome["anchors_identical"]
+    assert outcome["reward_by_chance"] == 0.1 and "What color is the" in outcome["sample"]
+    assert not any("not true" in log.read_text() for log in (tmp_path / "demo").glob("*.log"))
+
+
 @pytest.mark.parametrize(("strategy", "merges"), [("gossip", 6), ("factored", 2)])
 @pytest.mark.exhaustive
 def test_nodes_that_gossip_go_on_without_one_and_stay_near_each_other(

@@ -79,6 +79,8 @@ class Rulebook:
     """The policy versions that may have chosen tokens."""
     format: Format | None = None
     """Without one, the tokenizer codes each text alone."""
+    num_logits: int = 0
+    """The model's vocabulary, which may be padded beyond the tokenizer's."""
 
     def conversation(self, trajectory: int) -> Conversation:
         return Conversation(
@@ -159,7 +161,7 @@ def _foreign(episode: Episode, rules: Rulebook) -> Refusal | None:
     old = next((p for p, _, version in episode.chosen() if version not in rules.versions), None)
     if old is not None:
         return Refusal(Reason.WRONG_VERSION, old)
-    size = rules.tokenizer.vocabulary_size
+    size = rules.num_logits or rules.tokenizer.vocabulary_size
     unknown = next((i for i, token in enumerate(episode.tokens) if token >= size), None)
     if unknown is not None:
         return Refusal(Reason.UNKNOWN_TOKEN, unknown)

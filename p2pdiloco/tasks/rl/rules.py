@@ -59,6 +59,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
         task=task.at_step(step) if isinstance(task, StepAware) else task or task_of(spec),
         tokenizer=_tokenizer(spec.data),
         format=text_format,
+        num_logits=0 if end_tokens is None else _num_logits(spec),
         policy=Policy(temperature=rl.temperature, stop_token=min(stops), more_stop_tokens=stops),
         limits=limits_of(spec),
         versions=frozenset({step}),
@@ -75,6 +76,13 @@ def step_of(rules: Rulebook) -> Step:
         prompt_tokens=tuple(_prompt_tokens(rules, first) for first in group_starts),
         group_size=tasks.group_size,
     )
+
+
+def _num_logits(spec: RunSpec) -> int:
+    match spec.architecture.config:
+        case {"text_config": {"vocab_size": int(size)}} | {"vocab_size": int(size)}:
+            return size
+    return 0
 
 
 def _prompt_tokens(rules: Rulebook, trajectory: int) -> int:

@@ -117,6 +117,15 @@ def test_a_failure_costs_one_trajectory_and_nobody_is_blamed(folder: str) -> Non
     assert [each.advantage for each in selection.chosen] == [1.0, -1.0]
 
 
+def test_a_model_may_choose_a_padding_row_of_its_vocabulary(folder: str) -> None:
+    rules = rules_of(folder, Scripted([Ended(0.0)]))
+    size, conversation = rules.tokenizer.vocabulary_size, rules.conversation(0)
+    conversation.answered([Token(size, -1.0, 0), Token(END_OF_TURN, -1.0, 0)])
+    assert conversation.episode
+    assert check_transcript(conversation.episode, replace(rules, num_logits=size + 1)) is None
+    assert check_transcript(conversation.episode, replace(rules, num_logits=size))
+
+
 def test_end_tokens_come_from_tokenizer_template_and_generation_settings(folder: str) -> None:
     generation = GenerationConfig(eos_token_id=[7, 99_999])
     assert end_tokens_of(load_tokenizer(folder), generation) == (0, END_OF_TURN, 7)
