@@ -11,13 +11,11 @@ from p2pdiloco.data.decoding import check_encoding, split_lines
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.reader import FileReader
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import DataReport, PromptRow
 from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes, holds_messages
 from p2pdiloco.data.turns import read_turns
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
-
-PromptRow = dict[str, JsonValue]
 
 ROW_BYTES_MAX = 1 << 19
 """A row is read and sent to the task's code for each trajectory."""

@@ -11,6 +11,9 @@ from pydantic import JsonValue
 Message = dict[str, JsonValue]
 """As chat templates take it: `role`, `content` (a string), perhaps `tool_calls` and others."""
 
+PromptRow = dict[str, JsonValue]
+"""A task of an rl run: its `prompt`, and the columns that its rewards need."""
+
 Progress = Callable[[int, int | None], None]
 """Called with the bytes done, and the bytes in all where that is known."""
 

@@ -64,11 +64,12 @@ class Attempt:
         reset = getattr(self._environment, "reset", None)
         if reset is None:
             raise Misuse("makes an environment that has no `reset`", self._code.factory)
-        observation, prompt = self._code.offer(reset, deepcopy(self._row)), self._row.get("prompt")
-        if observation is None and not prompt:
-            raise Misuse("must return the prompt, because the row has none", reset)
+        prompt: str | list[Json] | None = self._row.get("prompt")
+        observation = self._code.offer(reset, deepcopy(self._row))
         if observation is None:
-            return self._row["prompt"]  # type: ignore[no-any-return]
+            if not prompt:
+                raise Misuse("must return the prompt, because the row has none", reset)
+            return prompt
         words = _words(observation, reset)
         if not prompt:
             return words

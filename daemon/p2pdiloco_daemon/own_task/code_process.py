@@ -103,8 +103,8 @@ class CodeProcess:
         try:
             reply = child.ask(request, timeout_s or self.code.timeout_s)
         except (OSError, ValueError) as error:
-            limit = f"{timeout_s:g} s" if timeout_s else f"{self.code.timeout_s:g} s, which is "
-            limit += "" if timeout_s else "rl.code_timeout_s"
+            own_limit = f"{self.code.timeout_s:g} s (rl.code_timeout_s)"
+            limit = f"{timeout_s:g} s" if timeout_s else own_limit
             reply = Reply(error=child.cause(error, limit), line=child.last_line(), is_fatal=True)
         if reply.is_fatal:
             self._stop()

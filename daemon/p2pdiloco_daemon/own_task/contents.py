@@ -16,7 +16,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, JsonValue
 
-from p2pdiloco.data.prompts import PromptRow
+from p2pdiloco.data.records import PromptRow
 
 CONTENTS_FILE = "contents.json"
 TRAINING, HELD_OUT = "training", "held-out"

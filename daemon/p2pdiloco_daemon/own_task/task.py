@@ -10,8 +10,7 @@ from pathlib import Path, PurePath
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.prompts import PromptRow
-from p2pdiloco.data.records import Message
+from p2pdiloco.data.records import Message, PromptRow
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RlSpec, RunSpec

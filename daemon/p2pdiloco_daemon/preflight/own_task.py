@@ -14,6 +14,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.run_files import RunFiles, sha256_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
+from p2pdiloco.tasks.rl.model_formats import ChatFormat
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
 from p2pdiloco_daemon.own_task.code_process import LOAD_S, Code, CodeProcess
 from p2pdiloco_daemon.own_task.contents import CONTENTS_FILE, Contents, write_rows
@@ -118,6 +119,10 @@ def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: Inputs) -> None:
     """Refuses prompts that the format cannot express, and warns of those that are too long."""
     text_format = rulebook_of(spec, "genesis", 0, task).format
     assert text_format
+    if task.contents.tools and not isinstance(text_format, ChatFormat):
+        raise UserError(
+            'rl.code has tools, which need a model with a chat template and rl.format = "chat"'
+        )
     num_rows = task.contents.num_training_rows
     count = TRIAL_ROWS if task.contents.has_environment else PROMPTS_MEASURED
     lengths = []

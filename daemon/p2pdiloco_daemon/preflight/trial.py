@@ -60,6 +60,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         if spec.rl and not code:
             _require_room_for_answers(files.localized(spec))
         step = _take_step(built, files, model)
+        model_facts = _model_facts(inputs, model, difference)  # the engine freezes the model
         if spec.rl:
             require_decodable(model, spec)
     if spec.data.source == "own":
@@ -68,7 +69,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         name=spec.name,
         task=spec.task_name,
         sharing=report.sharing_of(spec),
-        model=_model_facts(inputs, model, difference),
+        model=model_facts,
         data=built.data,
         images=built.images,
         code=code,

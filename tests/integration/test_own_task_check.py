@@ -1,0 +1,99 @@
+"""An owner's task is tried before it is signed, and the signed spec holds its digest."""
+
+from pathlib import Path
+
+import pytest
+from own_tasks import says, write_sources
+from pydantic import ValidationError
+from tiny_checkpoint import write_checkpoint
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.run_files import RunFiles, sha256_of
+from p2pdiloco.spec import POLICY_PROTOCOL_VERSION, RunSpec
+from p2pdiloco.spec_file import read_spec_file
+from p2pdiloco.tasks.rl.environments import Ended
+from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.own_task.task import open_rl_task
+from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.report import Report
+from p2pdiloco_daemon.preflight.trial import try_draft
+
+pytestmark = pytest.mark.loopback
+
+FIRST = Path("first")
+NEW = ["new", "spec/run.toml", "--task=rl", "--model=base", "--adapter=lora"]
+FILES = ["--code=rewards.py", "--prompts=prompts.jsonl"]
+ROWS = [{"prompt": f"{n}+1=", "answer": n + 1} for n in range(50)]
+EXACT = """
+def exact(completions, answer, trainer_state):
+    return [trainer_state.global_step + (completions[0] == str(answer[0]))]
+"""
+
+
+@pytest.fixture(autouse=True)
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_checkpoint(Path("base"))
+
+
+def check(source: str, rows: list[object] = ROWS) -> tuple[RunSpec, Report]:
+    write_sources(Path(), source, rows)
+    assert main([*NEW, *FILES]) == 0
+    draft = with_defaults(read_spec_file(Path("spec/run.toml")))
+    checked = try_draft(TrialRequest(draft=draft, directory=FIRST, base=Path("spec").absolute()))
+    return draft.with_genesis(checked.genesis), checked.report
+
+
+def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
+    spec, report = check(EXACT)
+    assert spec.protocol_version == POLICY_PROTOCOL_VERSION
+    assert spec.code_digest == sha256_of(Path("rewards.py"))
+    assert spec.code_digest in "".join(report.lines())
+    assert (report.code.reward_min, report.code.reward_max) == (0, 1)
+    assert report.model.num_trained_parameters > 0
+
+    files = RunFiles.in_directory(FIRST)
+    with open_rl_task(spec, files, held_out=True) as task:
+        dialogue = rulebook_of(files.localized(spec), "run", 7, task).task.begin(0)
+        assert dialogue.step(says(str(int(dialogue.prompt[:-3]) + 1))) == Ended(8.0)
+
+    without_files = spec.genesis.model_copy(update={"manifest": None})
+    with pytest.raises(ValidationError, match=r"lists task/code\.py once"):
+        spec.with_genesis(without_files)
+
+
+@pytest.mark.parametrize(
+    ("body", "cause"),
+    [
+        ("[float(completions[0])]", r"(?s)on the answer ''.*rewards\.py, line 4: ValueError"),
+        ("[time.time() % 1]", "not deterministic"),
+        ("[seen.append(1) or len(seen)]", "not deterministic"),
+        ("[None]", "every reward is None"),
+    ],
+)
+def test_a_reward_that_fails_or_varies_is_refused(body: str, cause: str) -> None:
+    with pytest.raises(UserError, match=cause):
+        check(f"import time\nseen = []\ndef reward(completions):\n    return {body}")
+
+
+def test_a_missing_column_is_named() -> None:
+    with pytest.raises(UserError, match=r"line 1: exact cannot be called .*'answer'"):
+        check(EXACT, [{"prompt": "1+1="}])
+
+
+def test_prompts_without_room_for_an_answer_are_refused() -> None:
+    with pytest.raises(UserError, match="leaves no room"):
+        check(EXACT, [{"prompt": "1+" * 200, "answer": 0}])
+
+
+@pytest.mark.parametrize(
+    ("flags", "cause"),
+    [([], "needs --model"), (["--code=no.py"], "no such file"), ([*FILES, "--epochs=1"], "epochs")],
+)
+def test_new_says_what_is_wrong(
+    flags: list[str], cause: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*NEW, *flags]) == 2
+    assert cause in capsys.readouterr().err

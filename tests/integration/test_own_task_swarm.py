@@ -1,0 +1,68 @@
+"""Real nodes learn from an owner's reward file with an adapter, once they have agreed to it."""
+
+import json
+from pathlib import Path
+
+import pytest
+import tomlkit
+from own_tasks import write_sources
+from swarm_processes import BootstrapProcess, Daemon, NodeProcess, wait_until
+from tiny_checkpoint import write_checkpoint
+
+from p2pdiloco.run_files import sha256_of
+from p2pdiloco_daemon.cli.main import main
+
+pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1200)]
+
+REWARDS = """
+import os
+with open({trace!r}, "a") as trace:
+    print(__file__, file=trace)
+
+def length(completions, completion_ids, **kwargs):
+    if len(completion_ids[0]) == 5 and completion_ids[0][0] % 8 == 0:
+        raise ValueError("unlucky")
+    return [len(completions[0][0]["content"]) / 10]
+"""
+
+
+def describe_run(folder: Path) -> str:
+    rows = [{"prompt": [{"role": "user", "content": f"Say {n}"}]} for n in range(40)]
+    write_sources(folder, REWARDS.format(trace=str(folder / "loaded")), rows)
+    model, spec = write_checkpoint(folder / "model"), folder / "run.toml"
+    files = ["--code", str(folder / "rewards.py"), "--prompts", str(folder / "prompts.jsonl")]
+    assert not main(["new", str(spec), "--task=rl", f"--model={model}", "--adapter=lora", *files])
+    document = tomlkit.parse(spec.read_text())
+    document["rl"].update(num_groups=4, group_size=4, answer_tokens_max=5, replayed_share=0.5)
+    return document.as_string()
+
+
+def has_learnt(node: NodeProcess) -> bool:
+    assert node.is_alive, node.words()
+    status = node.status()
+    return bool(status and status["reward_curve"] and min(node.versions()) >= 3)
+
+
+def test_members_that_agree_learn_and_others_run_nothing(tmp_path: Path) -> None:
+    started: list[Daemon] = [boot := BootstrapProcess(tmp_path, spec=describe_run(tmp_path))]
+    try:
+        digest = sha256_of(tmp_path / "rewards.py")
+        assert f"--allow-code {digest}" in boot.log.read_text()
+        (tmp_path / "loaded").write_text("")
+
+        started.append(wary := NodeProcess(tmp_path / "a", boot.invite))
+        assert wary.process.wait(300) == 2
+        assert f"--allow-code {digest}" in wary.words()
+        assert sha256_of(tmp_path / "a/run-files/task/code.py") == digest
+        assert (tmp_path / "loaded").read_text() == ""
+
+        options = ["--allow-code", digest[:12]]
+        nodes = [NodeProcess(tmp_path / name, boot.invite, options=options) for name in "ab"]
+        started += nodes
+        wait_until("both to learn", lambda: all(map(has_learnt, nodes)))
+        for node in nodes:
+            assert "not true" not in json.dumps(node.get()["events"])
+        assert "/boot/" not in (tmp_path / "loaded").read_text()
+    finally:
+        for daemon in started:
+            daemon.end()
