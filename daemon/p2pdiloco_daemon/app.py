@@ -74,7 +74,8 @@ from p2pdiloco_daemon.rollouts.worker import (
 from p2pdiloco_daemon.run_report import unit_of
 from p2pdiloco_daemon.shell import Expected
 from p2pdiloco_daemon.signals import stop_signals
-from p2pdiloco_daemon.status.app import COMPLETIONS_PATH, build_app, serving_page
+from p2pdiloco_daemon.status.api_routes import add_api
+from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
@@ -111,8 +112,7 @@ class NodeContext:
     board: StatusBoard
     settle: SettleRequest
     served: ServedLog
-    completions: Completions | None
-    """None if this node does not answer any."""
+    completions: Completions
     scripts: ScriptListener | None
     """None if this node starts a learner of its own."""
     stop: asyncio.Event
@@ -173,12 +173,12 @@ async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncItera
         traffic = Traffic()
         board, settle = StatusBoard(node_dir, identity.peer_id, started, traffic), SettleRequest()
         served = ServedLog()
-        completions = Completions() if options.rollouts else None
+        completions = Completions(expects_worker=options.rollouts)
         page = build_app(
             board.read,
             settle=settle,
             take_served=served.take,
-            complete=completions.handle if completions else None,
+            complete=completions.handle,
         )
         board.page_url = await stack.enter_async_context(serving_page(page, options.status_port))
         logger.info("the status page is at %s", board.page_url)
@@ -344,8 +344,8 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
     if run.signed.spec.sync.adaptive:
         membership = run.shell.node.state.membership
         add_probe(server, lambda peer: peer in membership.members, context.traffic)
-    if context.completions:
-        server.router.add_post(COMPLETIONS_PATH, context.completions.handle)
+    if context.options.rollouts:
+        add_api(server.router, context.completions.handle)
     if run.rl:
         run.rl.add_to(server)
     async with host.serving(server):
@@ -356,13 +356,15 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
 async def _generating(
     context: NodeContext, run: RunContext, worker: Executor
 ) -> AsyncIterator[Rollouts]:
-    """Runs a rollout worker, which also serves completions if the options ask for that."""
+    """Runs a rollout worker, which also serves completions."""
     if run.signed.spec.rl:
         run.shell.tell("this run learns from rollouts: this node generates, too")
     now, report = asyncio.get_running_loop().time, RolloutReport()
 
     def on_event(event: RolloutEvent) -> None:
         report.take(event, now())
+        assert context.board.reporter
+        context.board.reporter.episodes.take(event)
 
     options = RolloutOptions(
         spec=run.signed.spec,
@@ -378,14 +380,12 @@ async def _generating(
     async with running_rollouts(options, on_event, worker) as rollouts:
         assert context.board.reporter
         context.board.reporter.rollouts = report
-        if context.completions:
-            context.completions.model = run.signed.spec.name
-            context.completions.rollouts = rollouts
+        context.completions.model = run.signed.spec.name
+        context.completions.rollouts = rollouts
         try:
             yield rollouts
         finally:
-            if context.completions:
-                context.completions.rollouts = None
+            context.completions.rollouts = None
 
 
 def _newest_policy(storage: NodeStorage) -> Policy | None:
