@@ -1,6 +1,7 @@
 """Real nodes learn from an owner's reward file with an adapter, once they have agreed to it."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -12,17 +13,29 @@ from tiny_checkpoint import write_checkpoint
 from p2pdiloco.run_files import sha256_of
 from p2pdiloco_daemon.cli.main import main
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.loopback,
+    pytest.mark.slow,
+    pytest.mark.exhaustive,
+    pytest.mark.timeout(1200),
+]
 
 REWARDS = """
-import os
 with open({trace!r}, "a") as trace:
     print(__file__, file=trace)
 
 def length(completions, completion_ids, **kwargs):
-    if len(completion_ids[0]) == 5 and completion_ids[0][0] % 8 == 0:
-        raise ValueError("unlucky")
+    while len(completion_ids[0]) == 10 and completion_ids[0][0] % 16 == 0:
+        pass
     return [len(completions[0][0]["content"]) / 10]
+
+class Twice:
+    def reset(self):
+        self.turn = 0
+
+    def step(self, answer):
+        self.turn += 1
+        return "Again", 0.1, self.turn == 2
 """
 
 
@@ -34,6 +47,7 @@ def describe_run(folder: Path) -> str:
     assert not main(["new", str(spec), "--task=rl", f"--model={model}", "--adapter=lora", *files])
     document = tomlkit.parse(spec.read_text())
     document["rl"].update(num_groups=4, group_size=4, answer_tokens_max=5, replayed_share=0.5)
+    document["rl"]["code_timeout_s"] = 1.0
     return document.as_string()
 
 
@@ -60,6 +74,8 @@ def test_members_that_agree_learn_and_others_run_nothing(tmp_path: Path) -> None
         nodes = [NodeProcess(tmp_path / name, boot.invite, options=options) for name in "ab"]
         started += nodes
         wait_until("both to learn", lambda: all(map(has_learnt, nodes)))
+        cause = re.compile(r"rewards\.py, line [56]: it took more than 1 s")
+        wait_until("a hang", lambda: any(cause.search(node.words()) for node in nodes))
         for node in nodes:
             assert "not true" not in json.dumps(node.get()["events"])
         assert "/boot/" not in (tmp_path / "loaded").read_text()

@@ -32,7 +32,7 @@ from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
-from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
@@ -47,6 +47,7 @@ from p2pdiloco_daemon.rollouts.messages import (
     InstallWeights,
     Load,
     Message,
+    Noted,
     Play,
     Progressed,
     Ready,
@@ -363,12 +364,21 @@ def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
     wording, turns = wording_of(task, model.generation_config), None
     if spec.rl is not None:
-        own = OwnTask(spec.rl, code_of(spec, files)) if spec.code_digest else None
+        own = _own_task(spec, files, control) if spec.code_digest else None
         transcriber = Transcriber(control.post, wording.decode, time.perf_counter)
         turns = Turns(engine, partial(rulebook_of, spec, start.run_id, task=own), transcriber.post)
     control.post(Ready(start.device, wording.chats))
     length_max = spec.data.sequence_length
     return RolloutProcess(control, memory, fragments, engine, wording, length_max, turns)
+
+
+def _own_task(spec: RunSpec, files: RunFiles, control: Control) -> OwnTask:
+    """A node starts its worker only after its member has agreed to the code."""
+
+    def note(text: str = "") -> None:
+        control.post(Noted(text))
+
+    return OwnTask(rl_of(spec), code_of(spec, files), tell=note, on_call=note)
 
 
 def _backend(name: str, model: PreTrainedModel, limits: Limits, length_max: int) -> Backend:

@@ -130,7 +130,7 @@ def test_a_table_that_a_run_need_not_have_is_there_as_comments() -> None:
 def test_every_key_of_the_spec_is_in_the_draft() -> None:
     vision = parse_spec('name = "a"\ntask = "vision"\ndata.paths = ["photos"]', "run.toml")
     text = draft_text(RunSpec(name="a")) + draft_text(vision)
-    keys = {line.removeprefix("# ").split(" =")[0] for line in text.splitlines()} | {"module"}
+    keys = {line.lstrip("# ").split(" =")[0] for line in text.splitlines()} | {"module"}
     for section in (ModelSpec, DataSpec, InnerSpec, OuterSpec, SyncSpec, RlSpec):
         assert set(section.model_fields) <= keys
 
@@ -170,4 +170,4 @@ def test_it_offers_what_is_registered(
         assert f"# One of: {', '.join(table)}.\n" in draft_text(RunSpec(name="a"))
     with pytest.raises(SystemExit):
         main(["new", "--help"])
-    assert f"--task {{{','.join(registry.DATA_TASKS)}}}" in capsys.readouterr().out
+    assert f"--task {{{','.join(registry.DATA_TASKS)},rl}}" in capsys.readouterr().out
