@@ -86,7 +86,13 @@ class Swarm:
                     store.save_snapshot(state, None, ())
 
     async def join(
-        self, host: Host, step_s: float, *, trains: bool = False, phase: float = 0.0
+        self,
+        host: Host,
+        step_s: float,
+        *,
+        trains: bool = False,
+        phase: float = 0.0,
+        flags: Sequence[str] = (),
     ) -> Member:
         """Starts a node. If the first member trains, it saves every state that it holds."""
         probe = Probe(
@@ -99,7 +105,7 @@ class Swarm:
         )
         probe.export()
         home = Home("0.0.0.0", host.prefix, self._forkserver, host.network)
-        options = ("--device", "cpu", "--precision", "float32")
+        options = ("--device", "cpu", "--precision", "float32", *flags)
         directory = self._directory / host.name
         node = await start_node(directory, STATUS_PORT, self._invite, home, options)
         self.members.append(Member(host, probe, node))
@@ -111,6 +117,10 @@ class Swarm:
         """Starts a node on each host, and then the clock."""
         for i, (host, step_s) in enumerate(zip(hosts, steps_s, strict=True)):
             await self.join(host, step_s, trains=trains, phase=i / len(hosts))
+        await self.release()
+
+    async def release(self) -> None:
+        """Starts the clock once the members are ready."""
         if not await self.until(self._are_ready, READY_S):
             sentences = [status["sentence"] for status in await self.statuses()]
             raise RuntimeError(f"not all learners are ready after {READY_S:.0f} s: {sentences}")
@@ -180,6 +190,7 @@ def run_swarm(
     async def run(spec: RunSpec, forkserver: Forkserver | None) -> tuple[Swarm, JsonObject]:
         home = Home(first.address, first.prefix, forkserver, first.network)
         paths = directory / "run.toml", directory / "first", directory / "first.log"
+        Probe(directory=directory, name="first", step_s=0.0).export()  # it holds states, too
         async with bootstrap_peer(*paths, home) as invite:
             swarm = Swarm(spec, directory, invite, forkserver)
             try:
