@@ -15,11 +15,13 @@ import json
 import random
 import sys
 import time
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf, pi, sin
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +51,7 @@ STEPS_PER_PERIOD = 80
 SLACK_STEPS = 60
 QUIET_RATE, BURST_RATE = 1.5, 6.0
 """Requests per second."""
+KINDS = ("bursty", "wave", "periodic", "memoryless")
 
 
 # -------------------------------------------------------------------- what the load will be
@@ -65,25 +68,39 @@ class Schedule:
 
     @classmethod
     def drawn(cls, kind: str, seed: int, length_s: float) -> "Schedule":
-        """`bursty`: spells of 4 to 9 s, quiet for 6 to 18 s; `wave`: a sine of 40 s."""
+        """`bursty`: spells of 4 to 9 s, quiet for 6 to 18 s; `memoryless`: exponential spells of
+        the same means; `periodic`: 30 s in every 120, as in the paper; `wave`: a sine of 40 s."""
         rng, at, bursts = random.Random(seed), 0.0, []
+        if kind == "periodic":
+            at = -rng.uniform(0, 120)
         while at < length_s:
-            at += rng.uniform(6, 18)
-            end = at + rng.uniform(4, 9)
+            quiet_s, burst_s = _spells(kind, rng)
+            at += quiet_s
+            end = at + burst_s
             bursts.append((at, end))
             at = end
         return cls(kind, seed, length_s, tuple(bursts))
 
     def rate(self, t: float) -> float:
         if self.kind == "wave":
-            share = (1 + np.sin(2 * np.pi * t / 40 + self.seed)) / 2
-            return float(QUIET_RATE + (BURST_RATE - QUIET_RATE) * share)
-        busy = any(start <= t < end for start, end in self.bursts)
+            share = (1 + sin(2 * pi * t / 40 + self.seed)) / 2
+            return QUIET_RATE + (BURST_RATE - QUIET_RATE) * share
+        begun = bisect_right(self.bursts, (t, inf))
+        busy = begun and t < self.bursts[begun - 1][1]
         return BURST_RATE if busy else QUIET_RATE
 
     def requests_between(self, start: float, end: float) -> float:
         """As many are expected."""
         return sum(self.rate(start + 0.1 * n) for n in range(round((end - start) / 0.1))) * 0.1
+
+
+def _spells(kind: str, rng: random.Random) -> tuple[float, float]:
+    """Returns the seconds of the next pause, and of the burst after it."""
+    if kind == "periodic":
+        return 90.0, 30.0
+    if kind == "memoryless":
+        return rng.expovariate(1 / 12), rng.expovariate(1 / 6.5)
+    return rng.uniform(6, 18), rng.uniform(4, 9)
 
 
 @dataclass
@@ -98,10 +115,13 @@ class Oracle:
     def judge(self, moment: Moment) -> tuple[bool, str]:
         now = self.elapsed_s()
         if moment.version not in self._planned:
-            starts = np.arange(now, now + max(moment.left_s, 0.3), 0.25)
-            met = [self.schedule.requests_between(s, s + self.duration_s()) for s in starts]
-            self._planned[moment.version] = float(starts[int(np.argmin(met))])
+            starts = [now + 0.25 * n for n in range(1 + round(moment.left_s / 0.25))]
+            self._planned[moment.version] = min(starts, key=self._requests_met)
         return now >= self._planned[moment.version], "the schedule says so"
+
+    def _requests_met(self, start: float) -> float:
+        """Includes those in progress at the start, and those that queue behind the last."""
+        return self.schedule.requests_between(start - 0.3, start + self.duration_s() + 0.7)
 
 
 POLICIES = ("fixed", "random", "gate", "workload", "calibrated", "oracle")

@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from statistics import fmean, stdev
 from typing import Any
 
-from benchmarks.pacing.parts import SLACK_STEPS, STEPS_PER_PERIOD, Oracle, Schedule
+from benchmarks.pacing.parts import BURST_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Oracle, Schedule
 from p2pdiloco.pacing.calibration import LatencySample
+from p2pdiloco.pacing.outlook import Outlook
 from p2pdiloco.pacing.pacer import Pacer, Served
 from p2pdiloco.pacing.policies import (
     Calibrated,
@@ -31,7 +32,8 @@ from p2pdiloco.pacing.policies import (
 from p2pdiloco.pacing.schedule import SyncTimes, next_offset, window
 
 TICK_S = 0.25
-TELL_TICKS = 2
+TELL_TICKS = 4
+"""Once a second, as in a node."""
 RATE_S = 3.0
 TOKENS_PER_STEP = 512
 
@@ -117,6 +119,7 @@ class Replay:
         self._free_at = 0.0
         self._told: list[LatencySample] = []
         self._came: deque[float] = deque()
+        self._num_came = 0
 
     def run(self, make: Callable[["Replay"], Policy]) -> Outcome:
         policy = self.pacer.policy = make(self)
@@ -172,6 +175,7 @@ class Replay:
             request = self._requests.popleft()
             self._work(request.arrived)
             self._came.append(request.arrived)
+            self._num_came += 1
             request.load = self._rate(request.arrived)
             self._waiting.append(request)
         self._work(self.now)
@@ -212,20 +216,36 @@ class Replay:
         pressure = Pressure(
             link=float(self._is_syncing(self.now)), serving=min(1.0, rate / self.burst_rate)
         )
-        served = Served(self.target_s, rate, rate, tuple(self._told))
-        self._told = []
-        self.pacer.measured(pressure, served)
+        passed_s = TELL_TICKS * TICK_S
+        served = Served(
+            self.target_s,
+            rate,
+            self._num_came / passed_s,
+            tuple(self._told),
+            active=len(self._waiting) + len(self._leaving),
+            syncing=self.sync_until > self.now - passed_s,
+        )
+        self._told, self._num_came = [], 0
+        uses_forecast = isinstance(self.pacer.policy, Calibrated | WorkloadAware)
+        self.pacer.measured(pressure, served if uses_forecast else None)
 
 
 def _requests(trace: Trace, schedule: Schedule, rng: random.Random) -> list[_Request]:
     """A Poisson process at the schedule's rate, by thinning."""
-    at, found, most = 0.0, [], max(schedule.rate(0.1 * n) for n in range(600))
+    at, found, most = 0.0, [], BURST_RATE
     while at < schedule.length_s:
         at += rng.expovariate(most)
         quiet, syncing = rng.choice(trace.quiet), rng.choice(trace.syncing)
         if rng.random() < schedule.rate(at) / most:
             found.append(_Request(at, quiet, syncing))
     return found
+
+
+class NoOutlook(Outlook):
+    """Never predicts, so that `Calibrated` judges by the load of the last seconds alone."""
+
+    def fit(self, extra_late: Sequence[float]) -> None:
+        pass
 
 
 class Never:
@@ -244,6 +264,7 @@ POLICIES: dict[str, Callable[[Replay], Policy]] = {
     "workload-aware, staleness as published": lambda replay: WorkloadAware(staleness=-0.25),
     "workload-aware, with cost": lambda replay: WorkloadAware(cost=1.0),
     "random": lambda replay: RandomMoment(replay.sync_rng),
+    "calibrated, no outlook": lambda replay: Calibrated(outlook=NoOutlook()),
     "calibrated": lambda replay: Calibrated(),
     "oracle": lambda replay: Oracle(
         replay.schedule, lambda: replay.now, lambda: fmean(replay.trace.sync_s)

@@ -1,0 +1,52 @@
+"""Gives the daemons of `benchmarks.pacing.serving` their policies.
+
+The gate and calibrated are the product's own. The oracle exists only here.
+"""
+
+import random
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from unittest.mock import patch
+
+from benchmarks.links.probe import Probe, wait_for
+from benchmarks.pacing.parts import Oracle, Schedule
+from p2pdiloco import node
+from p2pdiloco.pacing.outlook import SyncLength
+from p2pdiloco.pacing.pacer import Pacer, Served, policy_called
+from p2pdiloco.pacing.policies import Fixed, Policy, Pressure
+
+ARMS = ("random", "pressure-gate", "calibrated", "oracle")
+SERVER = "server"
+
+
+@contextmanager
+def paced_by(arm: str, schedule: Schedule) -> Iterator[None]:
+    """Applies to the daemons of a forkserver that is started inside the block. Only the serving
+    node asks for time, so that its policy alone chooses the moments."""
+
+    def pacer(_policy_of_the_spec: Policy) -> Pacer:
+        probe = Probe.inherited()
+        if probe.name != SERVER:
+            return Pacer(Fixed())
+        if arm == "oracle":
+            return _OraclePacer(schedule, probe)
+        return Pacer(policy_called(arm, random.Random(f"moments {schedule.seed}")))
+
+    with patch.object(node, "Pacer", pacer):
+        yield
+
+
+class _OraclePacer(Pacer):
+    """Knows the schedule, and measures how long a merge takes."""
+
+    def __init__(self, schedule: Schedule, probe: Probe) -> None:
+        self._sync = SyncLength()
+        started = cache(lambda: float(wait_for(probe.directory / "start")))
+        oracle = Oracle(schedule, lambda: time.monotonic() - started(), lambda: self._sync.seconds)
+        super().__init__(oracle)
+
+    def measured(self, pressure: Pressure, served: Served | None) -> None:
+        super().measured(pressure, served)
+        self._sync.add(served is not None and served.syncing)

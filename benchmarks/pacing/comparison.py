@@ -1,0 +1,57 @@
+"""Compares policies with matched random and with the oracle, paired by seed."""
+
+import random
+from collections.abc import Mapping, Sequence
+from statistics import fmean, quantiles
+
+from benchmarks.harness.reporting import table
+
+RESAMPLES = 4000
+SEEDS_MIN = 5
+"""A bootstrap over fewer seeds says nothing."""
+
+Interval = tuple[float, float, float]
+"""An estimate, and the ends of its 95 % confidence interval."""
+
+
+def saved(late: Sequence[float], at_random: Sequence[float]) -> Interval:
+    """By how much a policy is below random, on average."""
+    return _ratio([r - x for r, x in zip(at_random, late, strict=True)], [1.0] * len(late))
+
+
+def share_of_oracle(
+    late: Sequence[float], at_random: Sequence[float], oracle: Sequence[float]
+) -> Interval | None:
+    """The share of the oracle's gain that a policy gets; None unless that gain is certain."""
+    gains = [r - x for r, x in zip(at_random, oracle, strict=True)]
+    if saved(oracle, at_random)[1] <= 0:
+        return None
+    return _ratio([r - x for r, x in zip(at_random, late, strict=True)], gains)
+
+
+def comparison(late: Mapping[str, Sequence[float]], merges: Mapping[str, Sequence[float]]) -> str:
+    """`late` has each policy's percentage of late answers, for the same seeds in the same order."""
+    if len(late["random"]) < SEEDS_MIN:
+        return f"Seeds with all arms: {len(late['random'])}. A comparison needs {SEEDS_MIN}."
+    rows = []
+    for name, each in late.items():
+        share = share_of_oracle(each, late["random"], late["oracle"])
+        rows.append(
+            [
+                name,
+                f"{fmean(merges[name]):.1f}",
+                f"{fmean(each):.2f}",
+                "{:.2f} ({:.2f} to {:.2f})".format(*saved(each, late["random"])),
+                "{:.0%} ({:.0%} to {:.0%})".format(*share) if share else "the oracle gains nothing",
+            ]
+        )
+    columns = ["policy", "merges", "late, %", "points below random", "share of the oracle's gain"]
+    return table(columns, rows)
+
+
+def _ratio(above: Sequence[float], below: Sequence[float]) -> Interval:
+    """The ratio of the sums, with a percentile bootstrap over the pairs."""
+    rng, pairs = random.Random(0), list(zip(above, below, strict=True))
+    drawn = (zip(*rng.choices(pairs, k=len(pairs)), strict=True) for _ in range(RESAMPLES))
+    cuts = quantiles((sum(a) / max(sum(b), 1e-9) for a, b in drawn), n=40)
+    return sum(above) / sum(below), cuts[0], cuts[-1]

@@ -1,0 +1,225 @@
+"""How many of a node's own completions do merges make late, under each policy?
+
+    python -m benchmarks.pacing.serving             runs what is not stored yet, then reports
+    python -m benchmarks.pacing.serving --seeds 0   only reports
+
+Two real daemons merge a model of 10.7 M parameters over shaped links. One of them has a core to
+itself and its children, and answers completions for a client on its machine. The learners add noise
+in place of training. For one seed, all arms get the same requests and the same windows.
+
+It needs root and an idle machine. Each run is stored on its own, so it can be stopped at any time.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import random
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+import aiohttp
+import psutil
+
+from benchmarks.harness.reporting import machine, read_json, write_json
+from benchmarks.lab import Rate, open_lab, why_not
+from benchmarks.links.options import common_parser, new_run, working_directory
+from benchmarks.links.swarm import READY_S, STATUS_PORT, Member, Swarm, run_swarm
+from benchmarks.pacing.arms import ARMS, SERVER, paced_by
+from benchmarks.pacing.comparison import comparison
+from benchmarks.pacing.parts import BURST_RATE, KINDS, SLACK_STEPS, STEPS_PER_PERIOD, Schedule
+from p2pdiloco.pacing.completions import PROMPT_TOKEN_WEIGHT, TARGET_FACTOR
+from p2pdiloco.spec import InnerSpec, ModelSpec, RunSpec, SyncSpec
+from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
+from p2pdiloco_daemon.status.view import JsonObject
+
+FIRST_SEED = 1000
+STEP_S = 0.25
+PROMPT_TOKENS, ANSWER_TOKENS = (4, 32), (2, 16)
+ANSWER_TIMEOUT_S = 60.0
+SYNC = SyncSpec(
+    num_fragments=1,
+    inner_steps=STEPS_PER_PERIOD,
+    slack_steps=SLACK_STEPS,
+    pacing="calibrated",
+    quorum=2,
+    wire="int8",
+)
+INNER = InnerSpec(batch_size=8)
+"""Room for the tokens that a paced learner claims, which the screening would else refuse."""
+_SETTING = ("load", "seconds", "warm_up", "mbit", "preset", "set")
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    at: float
+    prompt: list[int]
+    max_tokens: int
+
+
+def questions(schedule: Schedule) -> Iterator[Question]:
+    """A Poisson process at the schedule's rate, by thinning."""
+    rng, at = random.Random(f"questions {schedule.seed}"), 0.0
+    while (at := at + rng.expovariate(BURST_RATE)) < schedule.length_s:
+        if rng.random() < schedule.rate(at) / BURST_RATE:
+            prompt = list(rng.randbytes(rng.randint(*PROMPT_TOKENS)))
+            yield Question(at, prompt, rng.randint(*ANSWER_TOKENS))
+
+
+async def ask_all(schedule: Schedule, started: float) -> list[tuple[float, float | None]]:
+    """Returns when each request was due, and its seconds per token; None if it failed."""
+    async with (
+        aiohttp.ClientSession(
+            f"http://127.0.0.1:{STATUS_PORT}",
+            connector=aiohttp.TCPConnector(limit=0),
+            timeout=aiohttp.ClientTimeout(ANSWER_TIMEOUT_S),
+            raise_for_status=True,
+        ) as session,
+        asyncio.TaskGroup() as tasks,
+    ):
+        asked = [
+            (round(q.at, 2), tasks.create_task(_ask(session, q, started + q.at)))
+            for q in questions(schedule)
+        ]
+    return [(at, task.result()) for at, task in asked]
+
+
+async def _ask(session: aiohttp.ClientSession, question: Question, due: float) -> float | None:
+    await asyncio.sleep(due - time.monotonic())
+    body = {"prompt": question.prompt, "max_tokens": question.max_tokens, "seed": 0}
+    try:
+        async with session.post(COMPLETIONS_PATH, json=body) as response:
+            usage = (await response.json())["usage"]
+    except (aiohttp.ClientError, TimeoutError):
+        return None
+    tokens = max(1, usage["completion_tokens"]) + PROMPT_TOKEN_WEIGHT * usage["prompt_tokens"]
+    return round(float((time.monotonic() - due) / tokens), 5)
+
+
+def measure(arm: str, seed: int, options: argparse.Namespace) -> JsonObject:
+    schedule = Schedule.drawn(options.load, seed, options.warm_up + options.seconds)
+    model = ModelSpec(preset=options.preset)
+    draft = new_run(RunSpec(name="serving", model=model, inner=INNER, sync=SYNC), options.set)
+
+    async def script(swarm: Swarm) -> JsonObject:
+        swarm.give_weights(hosts)
+        server = await swarm.join(hosts[0], STEP_S, flags=("--rollouts",))
+        await swarm.join(hosts[1], STEP_S)
+        if not await swarm.until(lambda: _is_serving(server), READY_S):
+            raise RuntimeError(f"the node does not serve after {READY_S:.0f} s")
+        await swarm.release()
+        _pin(server.host.process_ids(), cores[:1])
+        _pin([os.getpid(), *hosts[1].process_ids(), *first.process_ids()], cores[1:])
+        answers = await asyncio.to_thread(
+            server.host.call, lambda: asyncio.run(ask_all(schedule, swarm.started))
+        )
+        for member in swarm.members:
+            member.require_running()
+        merged_at = [round(e["at"], 2) for e in server.probe.events("state", swarm.started)]
+        return {
+            "token_s": [token_s for at, token_s in answers if at >= options.warm_up],
+            "asked_at": [at for at, _ in answers if at >= options.warm_up],
+            "merged_at": [at for at in merged_at if options.warm_up <= at < schedule.length_s],
+            "pacing": (await swarm.statuses())[0]["pacing"],
+            "machine": machine(),
+        }
+
+    link, cores = Rate(up=options.mbit, down=options.mbit), sorted(os.sched_getaffinity(0))
+    with (
+        working_directory(f"{seed}-{arm}", options.keep) as directory,
+        open_lab() as lab,
+        paced_by(arm, schedule),
+    ):
+        first, hosts = lab.public("first"), [lab.public(name, link) for name in (SERVER, "peer")]
+        try:
+            return run_swarm(draft, first, directory, script)[1]
+        finally:
+            _pin([os.getpid()], cores)
+
+
+async def _is_serving(member: Member) -> bool:
+    if not member.probe.events("ready"):
+        return False
+    rollouts = (await member.status())["rollouts"]
+    return bool(rollouts and rollouts["state"] == "serving")
+
+
+def _pin(process_ids: Sequence[int], cores: Sequence[int]) -> None:
+    for process_id in process_ids:
+        for thread in psutil.Process(process_id).threads():
+            with suppress(ProcessLookupError):  # it has just ended
+                os.sched_setaffinity(thread.id, cores)
+
+
+def late_percent(runs: dict[str, JsonObject]) -> dict[str, float]:
+    """All arms of a seed get one target, from the random arm. A failed request is late."""
+    target_s = TARGET_FACTOR * median(s for s in runs["random"]["token_s"] if s is not None)
+    return {
+        arm: 100 * sum(s is None or s > target_s for s in run["token_s"]) / len(run["token_s"])
+        for arm, run in runs.items()
+    }
+
+
+def report(directory: Path) -> str:
+    """Compares the seeds for which all arms are stored."""
+    seeds = sorted({path.name.partition("-")[0] for path in directory.glob("*-*.json")})
+    stored = [{arm: read_json(directory / f"{seed}-{arm}") for arm in ARMS} for seed in seeds]
+    complete = [runs for runs in stored if all(runs.values())]
+    late = [late_percent(runs) for runs in complete]
+    compared = comparison(
+        {arm: [each[arm] for each in late] for arm in ARMS},
+        {arm: [len(runs[arm]["merged_at"]) for runs in complete] for arm in ARMS},
+    )
+    return (
+        f"# Pacing a node's own completions, live\n\n{len(complete)} seeds of "
+        f"`{json.dumps(read_json(directory / 'setting'))}`. In brackets: 95 % confidence, by a "
+        f"bootstrap over paired seeds.\n\n{compared}\n"
+    )
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = common_parser(__doc__, seconds=480)
+    parser.add_argument("--warm-up", type=float, default=120, help="seconds that do not count")
+    parser.add_argument("--seeds", type=int, default=10)
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
+    parser.add_argument("--load", choices=KINDS, default="bursty")
+    parser.add_argument("--mbit", type=float, default=50, help="of each link, each way")
+    parser.add_argument("--preset", default="small", help="the model")
+    return parser
+
+
+def main() -> None:
+    options = _parser().parse_args()
+    directory = options.output / "pacing" / f"serving_{options.load}"
+    if options.seeds:
+        _require_lab()
+        _keep_setting(directory, {key: getattr(options, key) for key in _SETTING})
+    for seed in range(FIRST_SEED, FIRST_SEED + options.seeds):
+        for arm in random.Random(seed).sample(options.arms, len(options.arms)):
+            if not read_json(path := directory / f"{seed}-{arm}"):
+                print(f"seed {seed}, {arm}", flush=True)
+                write_json(path, measure(arm, seed, options))
+    print(text := report(directory))
+    if directory.exists():
+        directory.with_suffix(".md").write_text(text)
+
+
+def _require_lab() -> None:
+    if reason := why_not():
+        raise SystemExit(reason)
+    if len(os.sched_getaffinity(0)) < 2:
+        raise SystemExit("the serving node needs a core of its own; use a machine with two")
+
+
+def _keep_setting(directory: Path, setting: JsonObject) -> None:
+    if (stored := read_json(directory / "setting")) and stored != setting:
+        raise SystemExit(f"{directory} holds runs of {stored}; repeat that, or change --output")
+    write_json(directory / "setting", setting)
+
+
+if __name__ == "__main__":
+    main()
