@@ -163,7 +163,8 @@ class _NameAndPairs:
 
 def _body_of(probe: str) -> tuple[_Body, int]:
     """The kind of the first body in a text with probe calls, and where it starts."""
-    name_at, arguments = probe.index(NAME), {KEY: VALUE, OTHER_KEY: OTHER_VALUE}
+    name_at = probe.index(NAME)
+    arguments: JsonValue = {KEY: VALUE, OTHER_KEY: OTHER_VALUE}
     for brace in re.finditer(r"\{", probe):
         with suppress(ValueError):
             found = _json_object(probe, brace.start())[0]

@@ -232,7 +232,8 @@ def _with_call_ids(messages: Sequence[Message]) -> list[Message]:
             wanted = message.get("tool_call_id")
             call = pending.pop(ids.index(wanted) if wanted in ids else 0)
             known = {"tool_call_id": call.get("id"), "name": _function_of(call).get("name")}
-        completed.append({key: value for key, value in known.items() if value} | message)
+        known = {key: value for key, value in known.items() if value}
+        completed.append(known | message)
     return completed
 
 

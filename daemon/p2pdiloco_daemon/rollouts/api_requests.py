@@ -254,8 +254,9 @@ class ChatRequest(Request):
 
     def _chat(self) -> str:
         chat = self.model_dump(include={"messages", "tools"}, exclude_none=True)
-        chat |= {"tools": []} if self.tool_choice == "none" else {"forced": self._forced}
-        return json.dumps(chat, ensure_ascii=False)
+        if self.tool_choice == "none":
+            chat["tools"] = []
+        return json.dumps(chat | {"forced": self._forced}, ensure_ascii=False)
 
     def _prompted(self, common: Question) -> list[Question]:
         limit = self.max_completion_tokens or self.max_tokens

@@ -106,7 +106,7 @@ class ModelWording(Wording):
         if not self.chats:
             raise ValueError(_NO_CHATS)
         asked = json.loads(chat)
-        tools, forced = asked["tools"], asked.get("forced")
+        tools, forced = asked["tools"], asked["forced"]
         tokens = self.prompter.chat_prompt(asked["messages"], tools)
         if not tools:
             return Prompt(tokens)

@@ -94,6 +94,7 @@ def test_a_browser_draws_a_new_figure_and_text_stays_text(tmp_path: Path) -> Non
     assert "<dt>Skipped steps</dt><dd>1,234" in page
     assert all(f"<dt>{label}</dt>" in page for label in rows(EXTENDED))
     assert "<dd>&lt;b&gt;{step}&lt;/b&gt;</dd>" in page and MARKUP not in page
+    assert '<dd class="written">&lt;b&gt;{step}&lt;/b&gt;</dd>' in page and "reward -1.5" in page
     assert "Load of the experts: 2 layers, 4 experts each; 2 idle." in page
     assert "Accuracy over inner steps of this node, 2 points." in page
 

@@ -127,7 +127,7 @@ def status(name: str = "birch") -> view.Status:
                 trajectory=2,
                 reward=-1.5,
                 is_cut=False,
-                turns=[Turn(number=0, prompt="1+1=", answer="2")],
+                turns=[Turn(number=0, prompt="1+1=", answer=name)],
             )
         ],
         progress=[
