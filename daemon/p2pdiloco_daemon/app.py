@@ -298,8 +298,8 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
         files = RunFiles.in_directory(context.node_dir.directory)
         rl = None
         if signed.spec.rl:
-            task = stack.enter_context(open_rl_task(signed.spec, files))
-            rl = RlService(signed, shell, context.traffic, files, task)
+            rl_task = stack.enter_context(open_rl_task(signed.spec, files))
+            rl = RlService(signed, shell, context.traffic, files, rl_task)
         run = RunContext(signed, storage, shell, LearnerReport(), asyncio.Event(), rl, provisioner)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))

@@ -107,7 +107,8 @@ def _weights(given: object, num_functions: int) -> list[float]:
 
 def _factory(names: Mapping[str, Any], own: list[Function]) -> Function | None:
     for name in ("environment_factory", "environment"):
-        if callable(factory := names.get(name)):
+        factory: Function | None = names.get(name)
+        if callable(factory):
             return factory
     if names.get("environment_factory") is not None:
         raise Misuse("`environment_factory` must be one class or function, and not a table of them")
