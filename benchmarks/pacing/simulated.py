@@ -43,7 +43,7 @@ def simulate(kind: str, seeds: range) -> dict[str, dict[str, list[float]]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=20)
+    parser.add_argument("--seeds", type=int, default=16)
     parser.add_argument("--first-seed", type=int, default=FIRST_SEED)
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     options = parser.parse_args()
