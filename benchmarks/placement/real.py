@@ -124,7 +124,7 @@ class Runs:
         """Whatever the policy, the tokens are the same."""
         ours = setting.model, setting.load, setting.seed
         for key, other in self._runs.items():
-            model, load, _policy, _drafts, seed = key.split("/")
+            model, load, _policy, _drafts, seed = key.rsplit("/", 4)
             same = (model, int(load), int(seed)) != ours or other.digest == run.digest
             assert same, f"{setting.key} brought other tokens than {key}"
         self._runs[setting.key] = run

@@ -18,6 +18,7 @@ from benchmarks.placement.world import Finished, Job, Turn, Workload
 from benchmarks.rollouts.workload import dialogues, observations
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Request
+from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl.dispatch.turns import Load
@@ -58,12 +59,18 @@ class Texts:
         """The whole trajectory before that turn."""
         group = self._workload.group(trajectory)
         num_tokens = self._workload.step.prompt_tokens[group]
-        tokens = _last_bytes(dialogues(random.Random(f"group {group}"), num_tokens), num_tokens)
+        tokens = self.opening(random.Random(f"group {group}"), num_tokens)
         for number, before in enumerate(self._workload.turns[trajectory][:turn]):
             tokens += self._answers[trajectory, number]
             rng, observed = random.Random(f"{trajectory}/{number}"), before.observed_tokens
-            tokens += _last_bytes(observations(rng, observed), observed)
+            tokens += self.observation(rng, observed)
         return tuple(tokens)
+
+    def opening(self, rng: random.Random, num_tokens: int) -> list[int]:
+        return _last_bytes(dialogues(rng, num_tokens), num_tokens)
+
+    def observation(self, rng: random.Random, num_tokens: int) -> list[int]:
+        return _last_bytes(observations(rng, num_tokens), num_tokens)
 
     def answered(self, trajectory: int, turn: int, tokens: list[int]) -> None:
         known = self._answers.setdefault((trajectory, turn), tokens)
@@ -87,9 +94,8 @@ def calibrated_engine(
     clock: Callable[[], float] = time.process_time,
 ) -> Engine:
     """As the rollout process makes it, but for the size of the cache."""
-    probe = Engine(copy.deepcopy(model), Limits(), clock)
     limits = Limits(
-        cache_bytes=cache_tokens * probe.cache.rows.slot_bytes,
+        cache_bytes=cache_tokens * Rows(model).slot_bytes,
         num_rows_max=ROWS_MAX,
         num_waiting_max=TURNS_MAX,
     )

@@ -5,7 +5,7 @@
 A real worker of an rl run, tiny preset with random weights, works without a break: turns from the
 beginning and from histories, completions of random prompts, checks with replay, and some of each
 withdrawn in the middle. Its policy changes every `POLICY_S`. Sampled is the memory that is the
-worker's alone (USS). What it may keep is bounded: keys and values (`CACHE_BYTES`), and what the
+worker's alone (USS). What it may keep is bounded: keys and values (`cache_bytes`), and what the
 drafter remembers of answers (some 130 MB once 262,144 tokens were generated); until these are full
 it grows. Slopes are those of a line through the samples.
 """

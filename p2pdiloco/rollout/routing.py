@@ -23,7 +23,7 @@ class RouterTies(TorchFunctionMode):
     """Watches the top-k selections of one pass over one sequence of `num_tokens`."""
 
     def __init__(self, num_tokens: int) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._num_tokens = num_tokens
         self.places: set[int] = set()
 

@@ -155,7 +155,7 @@ def logits_in_chunks(
 
     def next_chunk(_head: nn.Module, given: tuple[Tensor, ...]) -> Tensor:
         if not chunks:
-            chunks.extend(given[0][:, list(places)].split(chunk_size, dim=1))
+            chunks.extend(torch.split(given[0][:, list(places)], chunk_size, dim=1))
         return chunks.pop(0)
 
     for first in range(0, len(places), chunk_size):

@@ -14,8 +14,8 @@ nodes on their own, all go unseen with probability (1 - f)^(n m).
 The checks do not prove that the peer generated the episode rather than copied it, or that it
 withheld none (the dispatcher reassigns those, with the same result). They say nothing of the tokens
 of unsampled episodes, or of near ties beyond the first few. An honest engine with other logits,
-such as bf16 or a mixture of experts near a router tie, sometimes chooses other tokens and is
-refused. The verifier needs the weights of the version, and trusts its own.
+such as bf16, sometimes chooses other tokens and is refused; a mixture of experts is checked more
+loosely. The verifier needs the weights of the version, and trusts its own.
 
 An environment may fail on one machine and not on another, for example by a time limit, and nobody
 is blamed for that. A claimed failure is believed, since it only withholds an episode. Where the

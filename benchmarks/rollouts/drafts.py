@@ -1,0 +1,173 @@
+"""What drafts bring an instruct model at low load, on long trajectories with a tool.
+
+    python -m benchmarks.rollouts.drafts [--seeds 3] [--temperature 1.0] [--group-size 2]
+
+One group plays `review.py` on two engines, one with drafts and one without. They take steps in
+turns, so a machine that changes its speed affects both alike. The drafter starts empty, as in the
+first step of a run. Both engines must give the same tokens.
+"""
+
+import argparse
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from statistics import geometric_mean
+from typing import Any
+
+import torch
+
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.rollouts.review import MODEL, Reviews, load
+from p2pdiloco.learn.text import HubTokenizer
+from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.prompting import Prompter
+from p2pdiloco.rollout.request import Token
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.tasks.rl import conversation
+from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
+from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.model_formats import ChatFormat
+
+OUTPUT = RESULTS / "rollout_drafts"
+KINDS = ("prefill", "decode", "float64")
+LIMITS = conversation.Limits(turns_max=4, answer_tokens_max=64, tokens_max=4096)
+
+
+@dataclass(slots=True)
+class Player:
+    """A group on one engine."""
+
+    engine: Engine
+    conversations: list[conversation.Conversation]
+    num_tokens: int = 0
+    seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(KINDS, 0.0))
+
+    def steps(self) -> Iterator[bool]:
+        by_id = {self._submit(each): each for each in self.conversations}
+        answers: dict[str, list[Token]] = {}
+        while self.engine.has_work:
+            kind, num_verdicts = self._next_kind(), self.engine.referee.num_verdicts
+            started = time.process_time()
+            added = self.engine.step()
+            kind = kind if self.engine.referee.num_verdicts == num_verdicts else "float64"
+            self.seconds[kind] += time.process_time() - started
+            for progress in added:
+                self.num_tokens += len(progress.tokens)
+                answers.setdefault(progress.id, []).extend(progress.tokens)
+                if progress.finish is not None:
+                    playing = by_id[progress.id]
+                    playing.answered(answers[progress.id])
+                    if playing.episode is None:
+                        by_id[self._submit(playing)] = playing
+            yield True
+
+    def _submit(self, playing: conversation.Conversation) -> str:
+        self.engine.submit(playing.request())
+        return playing.request().id
+
+    def _next_kind(self) -> str:
+        scheduler = self.engine.scheduler
+        has_prompts = scheduler.waiting or any(r.num_pending > 1 for r in scheduler.running)
+        return "prefill" if has_prompts else "decode"
+
+
+def rules_of(
+    source: str, prompter: Prompter, seed: int, group_size: int, temperature: float
+) -> Rulebook:
+    ends = prompter.end_tokens
+    return Rulebook(
+        tasks=StepTasks("drafts", seed, SHARED, 1, group_size),
+        task=Reviews(),
+        tokenizer=HubTokenizer(source),
+        policy=conversation.Policy(
+            temperature=temperature, stop_token=min(ends), more_stop_tokens=ends
+        ),
+        limits=LIMITS,
+        versions=frozenset({0}),
+        format=ChatFormat(prompter),
+    )
+
+
+def compare(source: str, seed: int, group_size: int, temperature: float) -> dict[str, Any]:
+    players = []
+    for drafter in (None, SuffixDrafter()):
+        model, prompter = load(source)
+        rules = rules_of(source, prompter, seed, group_size, temperature)
+        engine = Engine(model, Limits(num_rows_max=group_size), time.process_time, drafter=drafter)
+        engine.calibrate()
+        players.append(Player(engine, [rules.conversation(i) for i in range(group_size)]))
+    playing = [(player, player.steps()) for player in players]
+    while playing:
+        playing.sort(key=lambda pair: (pair[0].num_tokens, sum(pair[0].seconds.values())))
+        if not next(playing[0][1], False):
+            del playing[0]
+    plain, drafting = players
+    tokens = [[each.tokens for each in player.conversations] for player in players]
+    assert tokens[0] == tokens[1], "drafts changed the tokens"
+    assert not any(each.failure for each in plain.conversations), "the dialogue failed"
+    return {
+        "machine": machine(),
+        "lengths": [len(each) for each in tokens[0]],
+        "generated": plain.num_tokens,
+        "plain_s": plain.seconds,
+        "drafting_s": drafting.seconds,
+        "drafted": drafting.engine.num_drafted,
+        "held": drafting.engine.num_held,
+        "margin": plain.engine.referee.margin,
+    }
+
+
+def report(result: dict[str, Any]) -> str:
+    head = (
+        "# Drafts on long trajectories\n\nCommand: `python -m benchmarks.rollouts.drafts`. CPU time"
+        " on one thread, in float32. Both engines gave the same tokens. A step counts as prefill if"
+        " it has prompt tokens, and as float64 if the referee decided a near tie in it."
+    )
+    parts = [head]
+    columns = ["seed", "lengths", "generated", "accepted of drafted"]
+    columns += ["s without drafts: prefill, decode, float64", "s with drafts", "speedup"]
+    for setting, runs in result.items():
+        rows = [
+            [
+                seed,
+                ", ".join(map(str, run["lengths"])),
+                run["generated"],
+                f"{run['held']} of {run['drafted']}",
+                _seconds(run["plain_s"]),
+                _seconds(run["drafting_s"]),
+                f"{_speedup(run):.2f}",
+            ]
+            for seed, run in runs.items()
+        ]
+        mean = geometric_mean(map(_speedup, runs.values()))
+        parts += [f"## {setting}", table(columns, rows), f"Geometric mean: {mean:.2f}."]
+    return "\n\n".join(parts)
+
+
+def _seconds(by_kind: dict[str, float]) -> str:
+    return ", ".join(f"{by_kind[kind]:.1f}" for kind in KINDS)
+
+
+def _speedup(run: dict[str, Any]) -> float:
+    return float(sum(run["plain_s"].values()) / sum(run["drafting_s"].values()))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--model", default=MODEL)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--temperature", type=float, default=1.0)
+    parser.add_argument("--group-size", type=int, default=2)
+    given = parser.parse_args()
+    torch.set_num_threads(1)
+    result = read_json(OUTPUT)
+    setting = f"{given.model}, {given.group_size} at once, temperature {given.temperature:g}"
+    runs = result.setdefault(setting, {})
+    for seed in range(given.seeds):
+        if str(seed) not in runs:
+            runs[str(seed)] = compare(given.model, seed, given.group_size, given.temperature)
+            write(OUTPUT, result, report(result))
+
+
+if __name__ == "__main__":
+    main()
