@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from own_tasks import says, write_sources
 from pydantic import ValidationError
-from tiny_checkpoint import write_checkpoint
+from tiny_checkpoint import tiny_model, write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
@@ -76,6 +76,14 @@ def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
 def test_a_reward_that_fails_or_varies_is_refused(body: str, cause: str) -> None:
     with pytest.raises(UserError, match=cause):
         check(f"import time\nseen = []\ndef reward(completions):\n    return {body}")
+
+
+@pytest.mark.exhaustive
+def test_tools_are_tried_too() -> None:
+    write_checkpoint(Path("base"), tiny_model(max_position_embeddings=1024))
+    tool = 'def now() -> float:\n    """Tells the time."""\n    return time.time()'
+    with pytest.raises(UserError, match=r"not deterministic: with the answer .*'now'"):
+        check(f"import time\n{EXACT}\n{tool}\ntools = [now]")
 
 
 def test_a_missing_column_is_named() -> None:
