@@ -18,6 +18,7 @@ from p2pdiloco_daemon.rollouts.completions import Completions
 from p2pdiloco_daemon.rollouts.interface import RolloutsBusy
 from p2pdiloco_daemon.rollouts.messages import Finished, Progressed, Refused
 from p2pdiloco_daemon.rollouts.worker import Answer, AnswerEvent, Died, Question, Rollouts
+from p2pdiloco_daemon.status.api_routes import MODELS_PATH, add_api
 from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, COMPLETIONS_PATH
 
 
@@ -282,5 +283,20 @@ def test_a_client_that_does_not_take_the_end_is_cut_off(monkeypatch: pytest.Monk
             body = {"prompt": "In", "stream": True}
             async with session.post(COMPLETIONS_PATH, json=body):
                 await worker.left.wait()
+
+    asyncio.run(run())
+
+
+def test_a_node_without_a_worker_says_how_to_get_one() -> None:
+    async def run() -> None:
+        app = web.Application()
+        add_api(app.router, Completions(expects_worker=False).handle)
+        async with (
+            serving_on_tcp(app) as url,
+            aiohttp.ClientSession(url) as session,
+            session.get(MODELS_PATH) as response,
+        ):
+            assert response.status == 404
+            assert "join --rollouts" in (await response.json())["error"]["message"]
 
     asyncio.run(run())

@@ -27,14 +27,14 @@ export const trial = {
     byId("trial-clear").addEventListener("click", () => this.clear());
   },
 
-  show({ rollouts, run, overview }) {
+  show({ rollouts, learning, run, overview }) {
     byId("trial-card").hidden = Boolean(overview) || !run.task || ["vision", "script"].includes(run.task);
     this.isServing = rollouts?.state === "serving";
     if (!rollouts) this.model = null;
     if (this.isServing && !this.model) this.look();
-    byId("trial-off").hidden = Boolean(rollouts);
-    byId("trial-form").hidden = !rollouts;
-    byId("trial-why").hidden = !rollouts;
+    const hasWorker = Boolean(rollouts || learning);
+    byId("trial-off").hidden = hasWorker;
+    for (const id of ["trial-why", "trial-log", "trial-form"]) byId(id).hidden = !hasWorker;
     this.draw();
   },
 
