@@ -4,7 +4,8 @@
 
 It needs the package `gguf`, and a Llama with SmolLM's tokenizer. Both decode greedily and without
 drafts. Each load is asked twice: for one token, which times the prompts, and then for many, with
-the prompts cached. Flash attention is off, since on a CPU it is slow with float32 keys.
+the prompts cached. Flash attention is off. With it, at 2,049 tokens, llama.cpp prefilled twice as
+fast but decoded at less than a third of the speed.
 """
 
 import json
