@@ -18,7 +18,7 @@ from p2pdiloco.tasks.rl.rules import loss_rules_of, rl_of
 
 
 @dataclass
-class Progress(TrainerCallback):
+class Progress(TrainerCallback):  # type: ignore[misc]
     """The CPU time after each optimizer step, and the mean reward of each generation."""
 
     cpu_s: list[float] = field(default_factory=list)

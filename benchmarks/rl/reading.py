@@ -53,8 +53,6 @@ async def swarm_arm(spec: RunSpec, num_steps: int) -> Result:
             await swarm.join(name, options=consent)
         async with asyncio.timeout(num_steps * STEP_TIMEOUT_S):
             cpu_s, rewards = await _watch(swarm, num_steps)
-        for node in swarm.nodes:
-            node.started.process.terminate()
         await swarm.end()
         model, version = _model_of(swarm.directory)
     first, last = min(cpu_s), max(cpu_s)
