@@ -118,6 +118,7 @@ def test_a_hung_peer_stalls_nobody(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

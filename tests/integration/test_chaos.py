@@ -94,7 +94,7 @@ def living() -> Iterator[Living]:
         yield swarm
 
 
-@pytest.mark.parametrize("seed", seeds(len(SEEDS), quick=3))
+@pytest.mark.parametrize("seed", seeds(len(SEEDS), quick=1))
 def test_the_swarm_survives(living: Living, seed: int) -> None:
     episode = living.call(lambda swarm, watch: play(swarm, watch, seed))
     assert [*episode.faults, *episode.left_out]

@@ -190,6 +190,7 @@ def test_a_merge_that_leads_elsewhere_is_told(node: Node, tmp_path: Path) -> Non
         newest_states(node.spec, fragments_of(node.spec), damaged)
 
 
+@pytest.mark.exhaustive
 def test_samples_follow_from_the_seed_and_go_beyond_the_trained_length(exported: Path) -> None:
     first = Sampler(exported, num_tokens=200, seed=1).continue_text(PROMPT)
     assert first == Sampler(exported, num_tokens=200, seed=1).continue_text(PROMPT)
@@ -197,6 +198,7 @@ def test_samples_follow_from_the_seed_and_go_beyond_the_trained_length(exported:
     assert len(first) > 0
 
 
+@pytest.mark.exhaustive
 def test_a_command_leaves_no_temporary_file(exported: Path, tmp_path: Path) -> None:
     place = tmp_path / "temporary"
     place.mkdir()

@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_examples_work_in_a_copy_of_the_package(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "p2pdiloco", tmp_path / "p2pdiloco")
     for section in (ROOT / "docs" / "extending.md").read_text().split("\n## ")[1:]:

@@ -103,6 +103,7 @@ def rolls_out(node: NodeProcess) -> bool:
     return bool(stages.get("generating") or stages.get("waiting"))
 
 
+@pytest.mark.exhaustive
 def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +174,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
     assert (final.step, final.value) == (run.tokens_merged, pytest.approx(loss, abs=1e-4))
 
 
+@pytest.mark.exhaustive
 def test_an_rl_run_ends_with_rollouts_in_flight(tmp_path: Path) -> None:
     with ExitStack() as stack:
         first = BootstrapProcess(tmp_path, spec=RL_SPEC)

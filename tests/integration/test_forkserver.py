@@ -126,6 +126,7 @@ def test_it_ends_as_one_that_was_executed(tmp_path: Path, order: str, how: str) 
         assert words.endswith("RuntimeError: it was told to fail") == (order == "fail")
 
 
+@pytest.mark.exhaustive
 def test_none_outlives_the_daemon(tmp_path: Path) -> None:
     with running(tmp_path) as daemon:
         _name, pid, *_ = daemon.ask("wait")

@@ -30,6 +30,7 @@ def forked_trial(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launch, "run_child", run_from_forkserver)
 
 
+@pytest.mark.exhaustive
 def test_a_draft_becomes_a_run_once(tmp_path: Path) -> None:
     owner = Identity.generate()
     signed = prepare_run(DRAFT, owner, tmp_path)

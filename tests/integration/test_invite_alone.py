@@ -69,6 +69,7 @@ def swarm(tmp_path: Path) -> Iterator[Swarm]:
         daemon.end()
 
 
+@pytest.mark.exhaustive
 def test_members_with_the_invite_alone_merge_and_export(swarm: Swarm) -> None:
     before = load_file(swarm.model / "model.safetensors")
     invite = swarm.begin()

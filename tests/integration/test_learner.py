@@ -336,6 +336,7 @@ def test_no_orphan_is_left_when_the_daemon_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bytes_sent", [b"", b"\xff" * 64], ids=["closed", "garbage"])
+@pytest.mark.exhaustive
 def test_a_control_socket_that_closes_or_talks_garbage_ends_it(bytes_sent: bytes) -> None:
     daemon, child = socket.socketpair()
     memory_fd = open_memory_file(8)

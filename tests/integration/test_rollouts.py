@@ -97,6 +97,7 @@ def test_what_a_node_answers_presses_on_its_pacing(node: NodeProcess) -> None:
     wait_until("answers to count as serving", presses)
 
 
+@pytest.mark.exhaustive
 def test_pacing_learns_from_what_a_node_answers(node: NodeProcess) -> None:
     def has_learnt() -> bool:
         choice_of(node)

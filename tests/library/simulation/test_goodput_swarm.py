@@ -40,6 +40,7 @@ def test_nobody_waits_for_slower_accelerators_and_grace_takes_them_in() -> None:
     assert grace.contributors > 7
 
 
+@pytest.mark.exhaustive
 def test_volunteers_at_home_merge_without_a_central_syncer() -> None:
     result = run_volunteers(num_volunteers=12, hours=0.2, seed=3)
     assert result.uptime == 1.0
