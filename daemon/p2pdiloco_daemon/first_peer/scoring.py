@@ -30,7 +30,7 @@ def why_unscored(spec: RunSpec) -> str | None:
     if spec.model.module:
         return "only the members' scripts can run the model"
     if spec.rl:
-        return "an rl run has no held-out data; the members' pages show the reward"
+        return "an rl run has no held-out loss; the members' pages show the reward"
     if spec.data.source == "own":
         return "the members keep their data to themselves; their pages show their held-out loss"
     return None

@@ -36,6 +36,7 @@ from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
+from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.own_task.task import OwnTask, code_of
 from p2pdiloco_daemon.rollouts.backends import TORCH
 from p2pdiloco_daemon.rollouts.messages import (
@@ -349,6 +350,7 @@ def _receive_start(control: Control) -> Start:
 
 
 def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
+    quiet_libraries()
     torch.set_num_threads(start.threads)
     files = RunFiles.in_directory(Path(start.directory))
     task = open_task(RunSpec.model_validate_json(start.spec), files)

@@ -172,7 +172,8 @@ def test_the_report_of_a_run_that_learns_from_rollouts_tells_the_reward() -> Non
     told = result(found, [outcome("node-1"), outcome("node-2")])
     assert all_is_well(told)
     text = "\n".join(report(told))
-    assert "0.020 -> 0.500 of 1, on tasks that it has not seen" in text
+    assert "0.020 -> 0.500 on unseen tasks" in text
+    assert "unseen tasks; chance is 0.100" in "\n".join(report(told | {"reward_by_chance": 0.1}))
     assert "--prompt 'Guess 0 to 9.'" in text
 
 
