@@ -16,6 +16,7 @@ import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
 from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.run_files import RunFiles
@@ -23,6 +24,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.loop import RlLoop
+from p2pdiloco_daemon.children.allocator import unmap_large_blocks
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
@@ -115,6 +117,8 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
     quiet_libraries()
     torch.set_num_threads(start.threads)
     spec = RunSpec.model_validate_json(start.spec)
+    if spec.rl and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
+        unmap_large_blocks()  # or the heap keeps most of what checkpointing frees
     return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))
 
 

@@ -1,0 +1,13 @@
+"""Keeps glibc's heap from growing with large tensors that live for unlike times."""
+
+import ctypes
+import platform
+
+_M_MMAP_THRESHOLD = -3
+_LARGE_BYTES = 1 << 20
+
+
+def unmap_large_blocks() -> None:
+    """Makes freed large blocks go back to the system, at the price of page faults."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
