@@ -27,7 +27,7 @@ from p2pdiloco.tasks.rl.environments import (
 from p2pdiloco.tasks.rl.rules import rl_of, task_of
 from p2pdiloco_daemon.own_task.code_process import Code, CodeProcess
 from p2pdiloco_daemon.own_task.contents import CONTENTS_FILE, HELD_OUT, TRAINING, Contents, read_row
-from p2pdiloco_daemon.own_task.referee import History, Referee
+from p2pdiloco_daemon.own_task.reply_cache import History, ReplyCache
 
 NO_REWARD = "every reward is None"
 
@@ -89,7 +89,7 @@ class OwnTask:
         self._folder = code.path.parent
         self._part = HELD_OUT if held_out else TRAINING
         self._process = CodeProcess(code)
-        self._referee = Referee(self._process, rl.num_groups * (rl.group_size + 1), on_call)
+        self._replies = ReplyCache(self._process, rl.num_groups * (rl.group_size + 1), on_call)
         self._failures = _FailureLog(tell)
         self._step = 0
 
@@ -111,7 +111,7 @@ class OwnTask:
         except EnvironmentFailed as error:
             self._failures.add(str(error))
             raise
-        return _Dialogue(self._referee, self._failures, history, prompt, self.contents.tools)
+        return _Dialogue(self._replies, self._failures, history, prompt, self.contents.tools)
 
     def row_of(self, seed: int) -> PromptRow:
         """It has None in the columns that only other rows fill, as in a dataset."""
@@ -129,7 +129,7 @@ class OwnTask:
 
     def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
         has_reset = self.contents.has_environment
-        match self._referee.reply_to(history).reply if has_reset else row.get("prompt"):
+        match self._replies.reply_to(history).reply if has_reset else row.get("prompt"):
             case str() as text:
                 return text
             case list() as messages:
@@ -153,7 +153,7 @@ class _FailureLog:
 class _Dialogue:
     def __init__(
         self,
-        referee: Referee,
+        replies: ReplyCache,
         failures: _FailureLog,
         history: History,
         prompt: str | Sequence[Message],
@@ -161,7 +161,7 @@ class _Dialogue:
     ) -> None:
         self.prompt = prompt
         self.tools = tools
-        self._referee = referee
+        self._replies = replies
         self._failures = failures
         self._history = history
 
@@ -176,7 +176,7 @@ class _Dialogue:
     def _then(self, request: dict[str, object]) -> Observed | Replied | Ended | Failed:
         self._history = History.of(request, self._history)
         try:
-            reply = self._referee.reply_to(self._history)
+            reply = self._replies.reply_to(self._history)
         except EnvironmentFailed as error:
             return self._failed(str(error))
         if reply.reply is not None:

@@ -36,7 +36,7 @@ class History:
         return cls(request, before, blake2b(text, digest_size=16).digest())
 
 
-class Referee:
+class ReplyCache:
     """Safe for several threads. `on_call` is called before each wait for the process."""
 
     def __init__(
