@@ -70,12 +70,6 @@ class HubTokenizer:
     def vocabulary_size(self) -> int:
         return len(self._tokenizer)
 
-    @property
-    def start_tokens(self) -> tuple[int, ...]:
-        """The beginning-of-sequence token, where the tokenizer puts one before a text."""
-        first = self._tokenizer.encode("a")[:1]
-        return tuple(first) if first == [self._tokenizer.bos_token_id] else ()
-
     def encode(self, text: bytes) -> list[int]:
         """A character cut by a block's border is dropped."""
         encoded = self._tokenizer(text.decode(errors="ignore"), add_special_tokens=False)

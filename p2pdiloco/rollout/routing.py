@@ -8,15 +8,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 TIE = 1e-5
 """Scores this close, relative to a token's largest, may swap: about 100 float32 roundings."""
-
-
-def has_experts(model: nn.Module) -> bool:
-    return any(name.endswith(".experts") for name, _module in model.named_modules())
 
 
 class RouterTies(TorchFunctionMode):

@@ -31,9 +31,10 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
+from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.request import Running
-from p2pdiloco.rollout.routing import RouterTies, has_experts
+from p2pdiloco.rollout.routing import RouterTies
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide, noise_key
 
 SAFETY = 8.0
@@ -73,7 +74,7 @@ class Referee:
         """
         self._model = model
         self._rounded_logits = rounded_logits or partial(plain_logits, model)
-        self._has_experts = has_experts(model)
+        self._has_experts = bool(expert_modules(model))
         self.margin = 0.0
         """The assumed bound on the error of a float32 logit."""
         self.num_verdicts = 0
@@ -182,7 +183,7 @@ def _in_float64(model: PreTrainedModel) -> Iterator[None]:
     layers = [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
     in_layers = {parameter for layer in layers for parameter in layer.parameters()}
     with ExitStack() as undo, ExitStack() as undo_layer, torch.no_grad():
-        if has_experts(model):  # the grouped product takes no float64
+        if expert_modules(model):  # the grouped product takes no float64
             undo.callback(model.set_experts_implementation, model.config._experts_implementation)
             model.set_experts_implementation("eager")
         _widen([p for p in model.parameters() if p not in in_layers], undo)
