@@ -50,28 +50,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="port of the status page, on this machine only (default: %(default)s)",
     )
     parser.add_argument(
-        "--rollouts",
-        action="store_true",
-        help="answer OpenAI's API (/v1/chat/completions, /v1/completions) on the port of the "
-        "status page, and of the other nodes, "
-        "with the model as it is trained (takes memory for a second copy, as every node of a run "
-        "that learns from rollouts does in any case)",
-    )
-    parser.add_argument(
-        "--rollout-backend",
-        choices=BACKENDS,
-        default=TORCH,
-        help="what generates: p2pdiloco's own engine, or vLLM, which needs `python -m pip install "
-        "'vllm>=0.32,<0.34'`; the tokens are the same (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--pacing-target",
-        type=float,
-        metavar="SECONDS",
-        help="with --rollouts, in a run with calibrated pacing: the time per token above which a "
-        "completion is late (default: twice the median of those that met no merge)",
-    )
-    parser.add_argument(
         "--listen",
         type=host_and_port,
         default=("0.0.0.0", 0),
@@ -107,11 +85,38 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="in a run whose rewards are its owner's Python code: agree to run the file with this "
         "SHA-256, of which the first 12 digits suffice; is remembered (default: ask on a terminal)",
     )
+    _add_serving_options(parser)
     _add_device_options(parser)
     _add_file_options(parser)
     _add_fit_options(parser)
     add_supervisor_option(parser)
     parser.set_defaults(run=run)
+
+
+def _add_serving_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("generating text")
+    group.add_argument(
+        "--rollouts",
+        action="store_true",
+        help="answer OpenAI's API (/v1/chat/completions, /v1/completions) on the port of the "
+        "status page, and of the other nodes, "
+        "with the model as it is trained (takes memory for a second copy, as every node of a run "
+        "that learns from rollouts does in any case)",
+    )
+    group.add_argument(
+        "--rollout-backend",
+        choices=BACKENDS,
+        default=TORCH,
+        help="what generates: p2pdiloco's own engine, or vLLM, which needs `python -m pip install "
+        "'vllm>=0.32,<0.34'`; the tokens are the same (default: %(default)s)",
+    )
+    group.add_argument(
+        "--pacing-target",
+        type=float,
+        metavar="SECONDS",
+        help="with --rollouts, in a run with calibrated pacing: the time per token above which a "
+        "completion is late (default: twice the median of those that met no merge)",
+    )
 
 
 def _add_device_options(parser: argparse.ArgumentParser) -> None:

@@ -111,6 +111,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         choices=(*DATA_TASKS, "rl"),
         help="what to learn; rl learns from the rewards in --code (default: as the data suggests)",
     )
+    _add_rl_options(parser)
+    _add_end_options(parser)
+    parser.set_defaults(run=run)
+
+
+def _add_rl_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--code",
         metavar="FILE",
@@ -122,6 +128,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="FILE",
         help="for rl: rows with a prompt and any other columns; it is sent to the members",
     )
+
+
+def _add_end_options(parser: argparse.ArgumentParser) -> None:
     end = parser.add_mutually_exclusive_group()
     end.add_argument(
         "--end-tokens",
@@ -136,7 +145,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="N",
         help="end it after N times the tokens of the training data, such as 3 or 0.5",
     )
-    parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
