@@ -60,14 +60,14 @@ class UserCode:
 
     def offer(self, function: Function, keywords: Mapping[str, object]) -> Any:
         """Calls it with those of the keywords that it takes."""
-        parameters = inspect.signature(function).parameters
+        parameters, offered = inspect.signature(function).parameters, ", ".join(keywords)
         if not any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             keywords = {name: value for name, value in keywords.items() if name in parameters}
         try:
             inspect.signature(function, follow_wrapped=False).bind(**keywords)
         except TypeError as error:
             cause = f"cannot be called ({error}); is that a column of the prompts?"
-            raise Misuse(cause, function) from None
+            raise Misuse(f"{cause} It may take {offered}", function) from None
         return self.call(function, **keywords)
 
     @cached_property
