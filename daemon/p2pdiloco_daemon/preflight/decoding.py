@@ -9,7 +9,7 @@ from p2pdiloco.spec import RunSpec
 
 
 def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
-    """UserError if a rollout worker would refuse the model, which cannot be trained afterwards."""
+    """UserError if a rollout worker would refuse the model. This leaves it unfit for training."""
     take_over(model)
     if spec.data.sequence_length > num_positions(model):
         raise UserError(
