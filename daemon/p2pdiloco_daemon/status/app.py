@@ -2,16 +2,18 @@
 
 Only the person at this machine is meant to read it, so it is guarded against the two ways in which
 a web page from elsewhere reaches a loopback port: every request must name a loopback host (DNS
-rebinding), and the one that acts needs a header that a foreign page cannot send unasked (cross-site
+rebinding), and those that act need a header that a foreign page cannot send unasked (cross-site
 requests). The page itself loads nothing from elsewhere and writes only text into its document.
 """
 
 import asyncio
 import errno
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import asdict
 from importlib import resources
+from pathlib import PurePath
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -20,6 +22,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.status import figures, metrics
 from p2pdiloco_daemon.status.api_routes import API_PREFIX, NO_WORKER, add_api, api_error
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH as COMPLETIONS_PATH
+from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.view import Status
 
 ReadStatus = Callable[[], Status]
@@ -28,6 +31,8 @@ Settle = Callable[[], Awaitable[None]]
 """Asks the node to settle; returns as soon as the node has taken the request."""
 TakeServed = Callable[[bytes], None]
 """Accepts the latency report of a local server; raises UserError if it is invalid."""
+Act = Callable[[str, Mapping[str, object]], Awaitable[Control]]
+"""Carries out one of `ACTIONS` with the fields of its request; raises UserError to refuse it."""
 
 LOOPBACK = "127.0.0.1"
 LOOPBACK_NAMES = frozenset({"127.0.0.1", "localhost", "[::1]"})
@@ -47,16 +52,13 @@ BACKLOG = 16
 """The listen queue; all connections in it are accepted at once."""
 SHUTDOWN_TIMEOUT_S = 2.0
 
-_STATIC = {
-    "/": ("page.html", "text/html"),
-    "/page.css": ("page.css", "text/css"),
-    "/page.js": ("page.js", "text/javascript"),
-    "/chart.js": ("chart.js", "text/javascript"),
-    "/episodes.js": ("episodes.js", "text/javascript"),
-    "/trial.js": ("trial.js", "text/javascript"),
-    "/experts.js": ("experts.js", "text/javascript"),
-    "/text.js": ("text.js", "text/javascript"),
-    "/favicon.svg": ("favicon.svg", "image/svg+xml"),
+ACTIONS = ("pause", "resume", "leave", "limits")
+_PAGE = "page.html"
+_CONTENT_TYPES = {
+    ".html": "text/html",
+    ".css": "text/css",
+    ".js": "text/javascript",
+    ".svg": "image/svg+xml",
 }
 _SECURITY_HEADERS = {
     "Content-Security-Policy": (
@@ -77,15 +79,15 @@ def build_app(
     settle: Settle | None = None,
     take_served: TakeServed | None = None,
     complete: Handler | None = None,
+    act: Act | None = None,
     event_interval_s: float = EVENT_INTERVAL_S,
 ) -> web.Application:
-    """Builds the application; it is read-only without `settle`, `take_served` and `complete`."""
+    """Builds the application; it is read-only without the handlers that are optional."""
     app = web.Application(middlewares=[_guard], client_max_size=BODY_BYTES_MAX)
     streams = _EventStreams(read_status, event_interval_s)
     app.on_response_prepare.append(_add_security_headers)
     app.on_shutdown.append(streams.close)
-    for path, (name, content_type) in _STATIC.items():
-        app.router.add_get(path, _static_handler(name, content_type))
+    _add_static_files(app.router)
 
     async def get_status(_request: web.Request) -> web.Response:
         return web.json_response(read_status().to_json())
@@ -101,6 +103,9 @@ def build_app(
         app.router.add_post("/api/settle", _settle_handler(settle))
     if take_served is not None:
         app.router.add_post("/api/served", _served_handler(take_served))
+    if act is not None:
+        for action in ACTIONS:
+            app.router.add_post(f"/api/{action}", _action_handler(act, action))
     add_api(app.router, complete or _no_worker)
     return app
 
@@ -229,9 +234,14 @@ async def _add_security_headers(_request: web.Request, response: web.StreamRespo
     response.headers.update(_SECURITY_HEADERS)
 
 
-def _static_handler(name: str, content_type: str) -> Handler:
-    body = resources.files(__package__).joinpath("static", name).read_bytes()
+def _add_static_files(router: web.UrlDispatcher) -> None:
+    for file in resources.files(__package__).joinpath("static").iterdir():
+        if content_type := _CONTENT_TYPES.get(PurePath(file.name).suffix):
+            path = "/" if file.name == _PAGE else f"/{file.name}"
+            router.add_get(path, _static_handler(file.read_bytes(), content_type))
 
+
+def _static_handler(body: bytes, content_type: str) -> Handler:
     async def get_static(_request: web.Request) -> web.Response:
         return web.Response(body=body, content_type=content_type, charset="utf-8")
 
@@ -259,6 +269,25 @@ def _served_handler(take_served: TakeServed) -> Handler:
         return web.json_response({"accepted": True}, status=202)
 
     return post_served
+
+
+def _action_handler(act: Act, action: str) -> Handler:
+    async def post_action(request: web.Request) -> web.Response:
+        if request.headers.get(ACTION_HEADER) != "1":
+            return _error(403, f"send the header {ACTION_HEADER}: 1 with this request")
+        try:
+            return web.json_response(asdict(await act(action, _fields(await request.read()))))
+        except UserError as error:
+            return _error(400, str(error))
+
+    return post_action
+
+
+def _fields(body: bytes) -> Mapping[str, object]:
+    with suppress(ValueError, RecursionError):
+        if isinstance(fields := json.loads(body.strip() or b"{}"), dict):
+            return fields
+    raise UserError('the body must be a JSON object, such as {"until": "2h"}, or empty')
 
 
 async def _no_worker(_request: web.Request) -> web.Response:

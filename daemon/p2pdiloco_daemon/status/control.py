@@ -1,0 +1,41 @@
+"""The part of the status that tells what a person has allowed the node: its pause and limits."""
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from p2pdiloco_daemon.status.figures import Metric
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pause:
+    cause: str
+    """"asked", "hours", "battery", "traffic" or "memory"."""
+    until: float | None
+    """Unix seconds; None if no time is known."""
+    sentence: str
+    """Such as "Paused until 18:00."."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LimitTexts:
+    """Each limit as `p2pdiloco limit` takes it; None where there is none."""
+
+    upload: str | None = None
+    memory: str | None = None
+    threads: str | None = None
+    hours: str | None = None
+    traffic: str | None = None
+    on_battery: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Control:
+    pause: Pause | None = None
+    limits: LimitTexts = field(default_factory=LimitTexts)
+    threads: Annotated[int, Metric("threads", "CPU threads to train with.")] = 1
+    traffic_bytes: Annotated[
+        int, Metric("period_traffic_bytes", "Bytes sent and received in the limit's period.")
+    ] = 0
+    """In the period of the traffic limit, or today if there is none."""
+    problem: str | None = None
+    """Why the pause, the limits or the traffic count could not be saved."""
