@@ -25,6 +25,13 @@ VISITORS_MAX = 32
 Judge = Callable[[str, bytes], Refusal | None]
 """(authenticated peer, packed certificate) -> why the peer would not be admitted."""
 
+_IS_VISIT = web.RequestKey("is_visit", bool)
+
+
+def is_visit(request: web.Request) -> bool:
+    """Whether a gate has accepted the request's visitor. The header alone proves nothing."""
+    return request.get(_IS_VISIT, False)
+
 
 class Visits:
     """The visitors of one peer."""
@@ -46,6 +53,7 @@ class Visits:
         self._ends_at.move_to_end(peer)
         if len(self._ends_at) > VISITORS_MAX:
             self._ends_at.popitem(last=False)
+        request[_IS_VISIT] = True
         return await handler(request)
 
     def _refusal(self, peer: str, header: str) -> Refusal | None:
