@@ -31,6 +31,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.install_hints import install_command
 from p2pdiloco.rollout.costs import CostTable
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
 from p2pdiloco.rollout.pace import Pace
@@ -57,7 +58,7 @@ try:
 except ImportError as error:
     raise UserError(
         f"the rollout backend vllm cannot be loaded ({error}); install it with"
-        " pip install 'vllm>=0.32,<0.34', or choose the backend torch"
+        f" {install_command('vllm>=0.32,<0.34')}, or choose the backend torch"
     ) from error
 
 _FREE_SHARE_MIN = 0.01

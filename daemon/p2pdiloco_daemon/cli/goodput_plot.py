@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.install_hints import install_command
 from p2pdiloco.simulation.goodput import Cell
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ def require_plot(path: Path) -> None:
     if find_spec("matplotlib") is None:
         raise UserError(
             "--plot needs matplotlib, which is not installed: "
-            "python -m pip install 'matplotlib>=3.8'"
+            + install_command("matplotlib>=3.8")
         )
 
 

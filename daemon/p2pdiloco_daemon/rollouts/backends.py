@@ -3,6 +3,7 @@
 from importlib.util import find_spec
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.install_hints import install_command
 from p2pdiloco.spec import RunSpec
 
 TORCH = "torch"
@@ -53,5 +54,5 @@ def require_backend(backend: str) -> None:
     if backend == VLLM and find_spec("vllm") is None:
         raise UserError(
             "--rollout-backend vllm needs vLLM, which is not installed: "
-            "python -m pip install 'vllm>=0.32,<0.34'"
+            + install_command("vllm>=0.32,<0.34")
         )

@@ -338,7 +338,7 @@ def test_a_backend_that_is_not_installed_is_refused_before_anything_else(
 ) -> None:
     monkeypatch.setattr(backends, "find_spec", lambda name: None)
     words = complaint(capsys, "join", "--rollout-backend", "vllm", "--dir", str(tmp_path / "node"))
-    assert words.endswith("not installed: python -m pip install 'vllm>=0.32,<0.34'")
+    assert words.endswith(" -m pip install 'vllm>=0.32,<0.34'")
     assert not (tmp_path / "node").exists()
 
 
@@ -347,7 +347,7 @@ def test_simulate_says_what_a_picture_needs(
 ) -> None:
     monkeypatch.setattr(goodput_plot, "find_spec", lambda name: None)
     words = complaint(capsys, "simulate", "--plot", str(tmp_path / "a.png"))
-    assert words.endswith("not installed: python -m pip install 'matplotlib>=3.8'")
+    assert words.endswith(" -m pip install 'matplotlib>=3.8'")
 
 
 def test_simulate_prints_and_writes_a_small_table(

@@ -16,7 +16,7 @@ from p2pdiloco_daemon.cli.main import build_parser
         (["--data", ""], "no such file"),
         (["--base", "model"], "model: there is no such folder"),
         (["--precision", "4bit", "--rollouts"], "leave out one"),
-        (["--precision", "4bit"], "python -m pip install bitsandbytes"),
+        (["--precision", "4bit"], " -m pip install bitsandbytes"),
         (["--shard"], "--shard needs two devices or more"),
         (["--devices", "2", "--dev", "cpu"], "--device and --devices"),
         (["--devices", "2", "--attach"], "start the script with torchrun"),

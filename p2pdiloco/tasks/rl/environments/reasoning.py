@@ -11,10 +11,12 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.install_hints import install_command
 from p2pdiloco.spec import RlSpec
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Outcome
 
 VERSION = "0.1.25"
+_REQUIREMENT = f"reasoning-gym=={VERSION}"
 
 UNREPEATABLE = frozenset({"isomorphic_strings", "list_functions", "ransom_note"})
 """These generators iterate over sets of strings, so their questions differ between processes."""
@@ -54,12 +56,12 @@ class ReasoningGym:
         except ImportError as error:
             raise UserError(
                 "the task needs the package reasoning-gym; install it with"
-                f" pip install reasoning-gym=={VERSION}"
+                f" {install_command(_REQUIREMENT)}"
             ) from error
         if found != VERSION:
             raise UserError(
                 f"the task needs reasoning-gym {VERSION}, because the same tasks must be asked on"
-                f" all nodes, got {found}; install it with pip install reasoning-gym=={VERSION}"
+                f" all nodes, got {found}; install it with {install_command(_REQUIREMENT)}"
             )
         self._create: Callable[..., _Dataset] = reasoning_gym.create_dataset
         self._name, self._settings = name, dict(settings or {})
