@@ -1,0 +1,64 @@
+"""DIR/join-options.json: the options of the last `join`, with which the service repeats it.
+
+It holds no invite, and nothing that the node remembers by itself.
+"""
+
+import argparse
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
+
+OPTIONS_FILE = "join-options.json"
+
+KEPT = (
+    *("port", "listen", "via", "stay", "attach", "rollouts", "rollout_backend", "pacing_target"),
+    *("device", "devices", "shard", "base", "precision", "micro_batch", "gradient_checkpointing"),
+)
+"""By their names in the parsed arguments of `join`."""
+
+_DEFAULTS = ("--listen=0.0.0.0:0", "--rollout-backend=torch")
+
+
+def option_words(arguments: argparse.Namespace) -> tuple[str, ...]:
+    """One word for each option; together they mean the same in any working directory."""
+    words = []
+    for name in KEPT:
+        flag = f"--{name.replace('_', '-')}"
+        match getattr(arguments, name):
+            case str(folder) if name == "base":
+                words.append(f"{flag}={Path(os.path.expanduser(folder)).absolute()}")
+            case None | False | "auto":
+                pass
+            case True:
+                words.append(flag)
+            case (str(host), int(port)):
+                words.append(f"{flag}={host}:{port}")
+            case list(values):
+                words += [f"{flag}={value}" for value in values]
+            case value:
+                words.append(f"{flag}={value}")
+    return tuple(word for word in words if word not in _DEFAULTS)
+
+
+def remember_options(directory: Path, words: Sequence[str]) -> None:
+    """Call it with the directory locked. A full disk does not keep the node from starting."""
+    with logging_store_errors():
+        write_whole(directory / OPTIONS_FILE, json.dumps(list(words)).encode(), ())
+
+
+def remembered_options(directory: Path) -> tuple[str, ...] | None:
+    """None if the last `join` was of a release that did not keep them."""
+    path = directory / OPTIONS_FILE
+    try:
+        words = json.loads(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, RecursionError) as error:
+        raise UserError(f"{path} cannot be read ({error}); remove it or join again") from error
+    if not (isinstance(words, list) and all(isinstance(word, str) for word in words)):
+        raise UserError(f"{path} is damaged; remove it or join again")
+    return tuple(words)
