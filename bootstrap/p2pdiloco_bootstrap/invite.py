@@ -9,6 +9,8 @@ grant for it, from which a joiner makes its certificate. Peers never see the inv
 """
 
 import base64
+import re
+import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
@@ -27,6 +29,12 @@ INVITE_LENGTH_MAX = 8192
 
 BOOTSTRAPS_MAX = 16
 """Addresses in an invite: a handful of peers with a LAN and a public address each."""
+
+_MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
+_MARKUP = re.compile(r"\x1b\[[\d;]*[A-Za-z~]|&[a-z]{2,4};|</?(?:br|wbr|p|div) ?/?>|\\r|\\n")
+"""A terminal's colours, and the line breaks and entities of HTML and JSON."""
+_DASHES = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2212", "-") | {"\u2014": "--"})
+"""What editors and phones make of one hyphen, and of two."""
 
 _OPEN_VERSION, _KEYED_VERSION = 1, 2
 _CHECKSUM_BYTES = 4
@@ -84,7 +92,7 @@ def make_invite(
         fields |= {"secret": key.secret, "grant": grant.signature}
     body = msgpack.packb(fields)
     packed = msgpack.packb([body, owner.sign(_SIGNED_PREFIX + body)])
-    return PREFIX + base64.urlsafe_b64encode(packed + _checksum(packed)).decode().rstrip("=")
+    return PREFIX + _encode(packed)
 
 
 def parse_invite(text: str, now: float) -> Invite:
@@ -95,12 +103,12 @@ def parse_invite(text: str, now: float) -> Invite:
 
 
 def read_invite(text: str) -> Invite:
-    """Checks form, damage and signature; a UserError says what to do about each.
-
-    White space inside is ignored: chats and mails wrap lines.
-    """
-    body, signature = _unwrap("".join(text.split()))
-    invite = _invite_of(body)
+    """Checks form, damage and signature of the invite in `text`. Raises UserError."""
+    match unpack_or_none(_decode(find_invite(text).removeprefix(PREFIX))[:-_CHECKSUM_BYTES]):
+        case [bytes(body), bytes(signature)]:
+            invite = _invite_of(body)
+        case _:
+            raise _from_another_version("is not a pair of body and signature")
     if not verify_with_key(invite.owner, _SIGNED_PREFIX + body, signature):
         raise UserError(
             "this invite is not signed by the owner it names: somebody changed it; "
@@ -109,32 +117,61 @@ def read_invite(text: str) -> Invite:
     return invite
 
 
-def _unwrap(text: str) -> tuple[bytes, bytes]:
-    """Returns the body and the signature of an undamaged invite."""
-    if not text.startswith(PREFIX):
+def mentions_invite(text: str) -> bool:
+    return _MENTION.search(_plain(text)) is not None
+
+
+def find_invite(text: str) -> str:
+    """Returns the one undamaged invite in pasted text, as it was made. Raises UserError.
+
+    Chats and mails wrap, quote and decorate it. An invite tells its own length and has a checksum,
+    so all around it, and all inside it that is not base64, can be dropped without a misreading.
+    """
+    _, *candidates = _MENTION.split(_plain(text))
+    if not candidates:
         raise UserError(
-            f"an invite starts with {PREFIX!r}, got {text[:20]!r}; copy the whole line that the "
-            "run's owner sent"
+            f"an invite starts with {PREFIX!r}, got {text.strip()[:20]!r}; copy the whole line "
+            "that the run's owner sent"
         )
-    if len(text) > INVITE_LENGTH_MAX:
+    if (length := sum(map(len, text.split()))) > INVITE_LENGTH_MAX:
         raise UserError(
-            f"an invite has at most {INVITE_LENGTH_MAX} characters, got {len(text)}; copy only the "
+            f"an invite has at most {INVITE_LENGTH_MAX} characters, got {length}; copy only the "
             "one line"
         )
-    encoded = text.removeprefix(PREFIX)
-    try:
-        raw = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
-    except ValueError as error:
-        raise _damaged() from error
-    packed, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
-    # The last character of base64 may carry bits that decode to nothing.
-    canonical = base64.urlsafe_b64encode(raw).decode().rstrip("=")
-    if checksum != _checksum(packed) or canonical != encoded.rstrip("="):
+    found = {encoded for each in candidates if (encoded := _undamaged_start(each))}
+    if len(found) > 1:
+        raise UserError(f"this text holds {len(found)} different invites; copy only one of them")
+    if not found:
         raise _damaged()
-    match unpack_or_none(packed):
-        case [bytes(body), bytes(signature)]:
-            return body, signature
-    raise _from_another_version("is not a pair of body and signature")
+    return PREFIX + found.pop()
+
+
+def _plain(text: str) -> str:
+    visible = "".join(c for c in text if unicodedata.category(c) != "Cf")
+    return _MARKUP.sub(" ", unicodedata.normalize("NFKC", visible).translate(_DASHES))
+
+
+def _undamaged_start(text: str) -> str | None:
+    """The base64 of one msgpack value and its checksum, if `text` starts with that."""
+    letters = re.sub(r"[^A-Za-z0-9_-]", "", text)
+    raw, unpacker = _decode(letters), msgpack.Unpacker()
+    unpacker.feed(raw)
+    try:
+        unpacker.skip()
+    except (ValueError, msgpack.UnpackException):
+        return None
+    encoded = _encode(raw[: unpacker.tell()])
+    return encoded if letters.startswith(encoded) else None
+
+
+def _encode(packed: bytes) -> str:
+    return base64.urlsafe_b64encode(packed + _checksum(packed)).decode().rstrip("=")
+
+
+def _decode(letters: str) -> bytes:
+    """A last letter that is alone in its group of four holds no byte."""
+    whole = letters[:-1] if len(letters) % 4 == 1 else letters
+    return base64.urlsafe_b64decode(whole + "=" * (-len(whole) % 4))
 
 
 def _invite_of(body: bytes) -> Invite:

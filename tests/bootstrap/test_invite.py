@@ -8,9 +8,9 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import PREFIX, make_invite, parse_invite
+from p2pdiloco_bootstrap.invite import PREFIX, find_invite, make_invite, parse_invite
 
-OWNER = Identity.generate()
+OWNER = Identity.from_secret(bytes(32))
 ADDRESSES = (f"/ip4/192.0.2.7/tcp/7441/p2p/{OWNER.peer_id}", "/ip4/10.0.0.2/tcp/7441/p2p/12D3Koo")
 RUN = "0123456789abcdef0123456789abcdef"
 EXPIRES = 2_000_000_000
@@ -35,6 +35,47 @@ def test_an_invite_carries_run_owner_addresses_and_expiry() -> None:
 def test_white_space_from_a_mail_does_no_harm() -> None:
     wrapped = "\n  ".join(TEXT[i : i + 60] for i in range(0, len(TEXT), 60))
     assert parse_invite(f"  {wrapped}\r\n", NOW) == parse_invite(TEXT, NOW)
+
+
+def wrapped(separator: str) -> str:
+    return separator.join(TEXT[i : i + 60] for i in range(0, len(TEXT), 60))
+
+
+PASTED = {
+    **{form: form.format(TEXT) for form in ("<{}>", '"{}"', "\u201c{}\u201d", "`{}`", "_{}_")},
+    **{form: form.format(TEXT) for form in ("{}.", "{}==", "{}\u200b", "\ufeff{}", "[{0}]({0})")},
+    "command": f"$ p2pdiloco join {TEXT} --threads 4",
+    "letter": f"Try p2pdiloco: it is fun.\r\n{TEXT}\r\nBest, Ann",
+    "capital": "P" + TEXT[1:],
+    "link": TEXT.replace(":", "%3A"),
+    "wide colon": TEXT.replace(":", "\uff1a"),
+    "colours": f"\x1b[1;32m{TEXT[:50]}\x1b[0m\n\x1b[1;32m{TEXT[50:]}\x1b[0m",
+    "quoted mail": "> " + wrapped("\r\n> "),
+    "html": wrapped("<br>\n&gt; "),
+    "json": wrapped("\\n"),
+    "continued": wrapped("\\\n"),
+    "soft hyphens": wrapped("\u00ad"),
+    "box": wrapped(" \u2502\n\u2502 "),
+    "markdown": TEXT.replace("_", "\\_"),
+}
+
+
+@pytest.mark.parametrize("form", PASTED)
+def test_an_invite_is_found_in_what_was_pasted(form: str) -> None:
+    assert find_invite(PASTED[form]) == TEXT
+    assert parse_invite(PASTED[form], NOW).bootstraps == ADDRESSES
+
+
+def test_typographic_dashes_are_hyphens_again() -> None:
+    text = packed_text(b"x" + b"\xfb\xef\xbe" * 3)
+    assert "--" in text
+    for dashes, typographic in (("--", "\u2014"), ("-", "\u2013"), ("-", "\u2011")):
+        assert find_invite(text.replace(dashes, typographic)) == text
+
+
+def test_of_two_invites_none_is_guessed() -> None:
+    with pytest.raises(UserError, match="2 different invites"):
+        parse_invite(f"{TEXT} or {make_invite(OWNER, RUN, ADDRESSES, EXPIRES + 1)}", NOW)
 
 
 def test_one_changed_character_anywhere_is_noticed() -> None:
