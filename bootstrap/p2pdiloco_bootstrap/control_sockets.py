@@ -1,6 +1,8 @@
 """Chooses the paths of the sockets between a host and its p2pd, and removes stale ones."""
 
 import os
+import secrets
+import socket
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -12,38 +14,83 @@ from p2pdiloco.errors import UserError
 _SOCKET_PREFIX_BYTES_MAX = 75
 """macOS allows 103 bytes in the path of a unix socket, Linux 107; hivemind's name takes 26."""
 
+SHARED_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
+"""These come before the variables, on which a node and its script may disagree."""
+_FOLDER_VARIABLES = ("XDG_RUNTIME_DIR", "TMPDIR")
+
 
 @contextmanager
 def socket_prefix(identity_path: Path) -> Iterator[str]:
     """Yields the path prefix of our control sockets, and removes them before and after.
 
-    They are beside the identity file, so the next start finds those that a `kill -9` left. If that
-    path is too long for a socket, a short directory derived from it is used.
+    They are beside the identity file, so the next start finds those that a `kill -9` left. If no
+    socket can be made there, a short directory derived from that path is used.
     """
+    remove_leftovers(identity_path)
     directory = socket_directory(identity_path)
     with ExitStack() as stack:
         if directory != identity_path.parent.resolve():
             stack.enter_context(_private_directory(directory))
-        prefix = f"{identity_path.stem}-"
-        _remove_sockets(directory, prefix)
-        stack.callback(_remove_sockets, directory, prefix)
-        yield f"{directory}/{prefix}"
+        stack.callback(_remove_sockets, directory, identity_path.stem)
+        yield f"{directory}/{identity_path.stem}-"
 
 
 def socket_directory(identity_path: Path) -> Path:
-    """The identity's directory, or else one in /tmp (macOS's own has a long name)."""
-    directory = identity_path.parent.resolve()
-    if len(bytes(directory / identity_path.stem)) <= _SOCKET_PREFIX_BYTES_MAX:
-        return directory
-    name = blake2b(bytes(directory), digest_size=6).hexdigest()
-    return Path(f"/tmp/p2pdiloco-{os.getuid()}-{name}")
+    """Where the identity's sockets are, or else the first place that can hold them. Raises
+    UserError if there is none."""
+    own, places = identity_path.parent.resolve(), _places(identity_path)
+    for place in places:
+        if _sockets_in(place, identity_path.stem) and (place == own or _is_private(place)):
+            return place
+    for place in places:
+        if holds_sockets(place if place == own else place.parent):
+            return place
+    raise UserError(
+        f"no unix socket can be made in {own} or in {', '.join(SHARED_FOLDERS)}; set TMPDIR to a "
+        "writable folder with a short path on the system's own disk"
+    )
+
+
+def holds_sockets(folder: Path) -> bool:
+    """Tries to make a private socket. exFAT, Windows drives in WSL and many shares refuse."""
+    path = folder / f"probe-{secrets.token_hex(6)}.sock"
+    try:
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.bind(str(path))
+        path.chmod(0o600)
+        return path.is_socket()
+    except OSError:
+        return False
+    finally:
+        with suppress(OSError):  # on exFAT a failed bind leaves a plain file
+            path.unlink()
+
+
+def remove_leftovers(identity_path: Path) -> None:
+    """Removes the sockets of a host that was killed."""
+    own = identity_path.parent.resolve()
+    for place in _places(identity_path):
+        if place == own:
+            _remove_sockets(place, identity_path.stem)
+        elif _is_private(place):
+            _remove_sockets(place, identity_path.stem)
+            with suppress(OSError):  # another host of the same directory is still there
+                place.rmdir()
+
+
+def _places(identity_path: Path) -> list[Path]:
+    """The directories whose paths are short enough, best first."""
+    own = identity_path.parent.resolve()
+    name = f"p2pdiloco-{os.getuid()}-{blake2b(bytes(own), digest_size=6).hexdigest()}"
+    folders = (*SHARED_FOLDERS, *(os.environ.get(each, "") for each in _FOLDER_VARIABLES))
+    places = (own, *(Path(folder, name) for folder in folders if os.path.isabs(folder)))
+    return [p for p in places if len(bytes(p / identity_path.stem)) <= _SOCKET_PREFIX_BYTES_MAX]
 
 
 @contextmanager
 def _private_directory(directory: Path) -> Iterator[None]:
     directory.mkdir(mode=0o700, exist_ok=True)
-    found = directory.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
+    if not _is_private(directory):
         raise UserError(f"{directory} is not this user's alone; have its owner remove it")
     try:
         yield
@@ -52,13 +99,22 @@ def _private_directory(directory: Path) -> Iterator[None]:
             directory.rmdir()
 
 
-def _remove_sockets(directory: Path, prefix: str) -> None:
-    for path in directory.glob(f"{prefix}*.sock"):
-        if path.name.removeprefix(prefix).startswith(("p2p", "probe")) and path.is_socket():
-            path.unlink(missing_ok=True)
+def _is_private(directory: Path) -> bool:
+    try:
+        found = directory.lstat()
+    except OSError:
+        return False
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o077
 
 
-def remove_leftovers(identity_path: Path) -> None:
-    """Removes the sockets of a host that was killed and will not restart."""
-    with socket_prefix(identity_path):
-        pass
+def _sockets_in(directory: Path, stem: str) -> list[Path]:
+    with suppress(OSError):
+        ours = (f"{stem}-p2p", f"{stem}-probe")
+        found = (path for path in directory.glob("*.sock") if path.name.startswith(ours))
+        return [path for path in found if path.is_socket()]
+    return []
+
+
+def _remove_sockets(directory: Path, stem: str) -> None:
+    for path in _sockets_in(directory, stem):
+        path.unlink(missing_ok=True)

@@ -104,7 +104,8 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
             unfinished.mkdir()
             yield unfinished
             for weights in unfinished.glob("*.safetensors"):  # written for their owner alone
-                weights.chmod(unfinished.stat().st_mode & 0o666)
+                with suppress(PermissionError):  # FAT and exFAT have no modes
+                    weights.chmod(unfinished.stat().st_mode & 0o666)
             if parent == directory:
                 for path in list(unfinished.iterdir()):
                     path.rename(directory / path.name)

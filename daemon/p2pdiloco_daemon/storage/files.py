@@ -14,7 +14,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from errno import EDQUOT, ENOSPC
+from errno import EDQUOT, EINVAL, ENOLCK, ENOSPC, ENOSYS, ENOTSUP
 from pathlib import Path
 from typing import BinaryIO
 
@@ -100,6 +100,13 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
             f"{directory} is in use by another p2pdiloco daemon (process {owner or 'unknown'}). "
             "Stop that one, or start this one with another directory."
         ) from None
+    except OSError as error:
+        if error.errno not in (ENOLCK, ENOSYS, ENOTSUP):
+            raise
+        raise UserError(
+            f"the file system of {directory} has no locks ({error.strerror}), which keep two "
+            "nodes from writing the same files; choose a --dir on a local disk"
+        ) from error
     file.truncate(0)
     file.write(f"{os.getpid()}\n".encode())
 
@@ -159,6 +166,9 @@ def _sync_folder(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (EINVAL, ENOTSUP):  # shared folders cannot sync a directory
+            raise
     finally:
         os.close(descriptor)
 

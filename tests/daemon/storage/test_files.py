@@ -1,0 +1,42 @@
+"""What a shared folder refuses: to sync a directory, and to lock a file."""
+
+import errno
+import fcntl
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco_daemon.storage.files import lock_directory, write_whole
+
+
+def refuse_to_sync_folders(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    def fsync(fd: int) -> None:
+        if stat.S_ISDIR(os.fstat(fd).st_mode):
+            raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+
+
+def test_a_folder_that_cannot_be_synced_is_no_failing_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refuse_to_sync_folders(monkeypatch, errno.EINVAL)
+    write_whole(tmp_path / "file", b"whole", ())
+    assert (tmp_path / "file").read_bytes() == b"whole"
+    refuse_to_sync_folders(monkeypatch, errno.EIO)
+    with pytest.raises(StoreError, match="Input/output error"):
+        write_whole(tmp_path / "file", b"whole", ())
+
+
+def test_a_file_system_without_locks_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def flock(_file: object, _how: int) -> None:
+        raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+    with pytest.raises(UserError, match=r"has no locks.*--dir on a local disk"):
+        lock_directory(tmp_path)
