@@ -1,27 +1,81 @@
 """Which devices a learner trains on."""
 
+import logging
 import re
 import sys
+import warnings
 from collections import Counter
+from collections.abc import Sequence
 
 import torch
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
 
 RANKS_MAX = 64
 """More than any machine has GPUs. Each rank is a process with its own copy of torch's state."""
 
+OTHER_BUILD = "install a torch that is built for this GPU (see docs/install.md#which-torch)"
+
+logger = logging.getLogger(__name__)
+
 
 def choose_device(wanted: str) -> str:
-    """A torch device name; `auto` is the fastest there is. UserError if this machine lacks it."""
-    available = available_devices()
+    """A torch device name; `auto` is the fastest that works. UserError if this machine lacks it."""
+    available, unusable = available_devices(), unusable_gpus()
     if wanted == "auto":
-        return available[-1] if "cuda" not in available else "cuda"
+        usable = [name for name in available if _indexed(name) not in unusable]
+        chosen = next((name for name in usable if name.startswith("cuda")), usable[-1])
+        if chosen != "cuda" and unusable:
+            why = "; ".join(unusable.values())
+            logger.warning("training on %s, because %s; %s", chosen, why, OTHER_BUILD)
+        return chosen
     if wanted not in available:
         raise UserError(
             f"--device {wanted} cannot be used; this machine has: {', '.join(available)}"
         )
+    if why_not := unusable.get(_indexed(wanted)):
+        raise UserError(
+            f"--device {wanted} cannot be used: {why_not}; {OTHER_BUILD}, or take --device cpu"
+        )
     return wanted
+
+
+def unusable_gpus() -> dict[str, str]:
+    """Says why, for each GPU that torch counts but cannot compute on. It makes no CUDA context."""
+    if torch.version.cuda is None:  # ROCm has no capabilities
+        return {}
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns of the same, at length
+        reasons = {f"cuda:{index}": _why_unusable(index) for index in range(count_gpus())}
+    return {name: f"{name} {reason}" for name, reason in reasons.items() if reason}
+
+
+def _why_unusable(index: int) -> str | None:
+    try:
+        card, built_for = torch.cuda.get_device_properties(index), torch.cuda.get_arch_list()
+    except RuntimeError as error:
+        return f"does not start ({one_line(error)})"
+    if not built_for or _has_code(built_for, 10 * card.major + card.minor):
+        return None
+    return (
+        f"({card.name}) has compute capability {card.major}.{card.minor}, but torch "
+        f"{torch.__version__} has code only for {' '.join(built_for)}"
+    )
+
+
+def _has_code(built_for: Sequence[str], capability: int) -> bool:
+    """Machine code (`sm_80`) runs on later cards of its major version, and PTX (`compute_80`) on
+    all later ones (CUDA Programming Guide, "Binary Compatibility" and "PTX Compatibility")."""
+    codes = (re.fullmatch(r"(sm|compute)_(\d+)[a-z]?", name) for name in built_for)
+    return any(
+        int(code[2]) <= capability and (code[1] != "sm" or int(code[2]) // 10 == capability // 10)
+        for code in codes
+        if code
+    )
+
+
+def _indexed(device: str) -> str:
+    return "cuda:0" if device == "cuda" else device
 
 
 def choose_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
@@ -29,6 +83,8 @@ def choose_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
     try:
         devices = _named_devices(wanted.lower(), num_gpus)
         _require_one_learner(devices, num_gpus)
+        if reasons := [why for name, why in unusable_gpus().items() if name in devices]:
+            raise ValueError(f"{'; '.join(reasons)}; {OTHER_BUILD}, or name other devices")
     except ValueError as error:
         raise UserError(f"--devices {wanted.strip()!r:.80}: {error}") from None
     return devices

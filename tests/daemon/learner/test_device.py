@@ -1,8 +1,10 @@
 """Which device is taken, and what is said about one that is not there."""
 
 import sys
+from types import SimpleNamespace
 
 import pytest
+import torch
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.learner import device
@@ -67,3 +69,53 @@ def test_devices_are_a_list_a_count_or_all(wanted: str, num_gpus: int, devices: 
 def test_wrong_devices_are_refused_by_name(wanted: str, num_gpus: int, words: str) -> None:
     with pytest.raises(UserError, match=words):
         choose_devices(wanted, num_gpus)
+
+
+CUDA_13 = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120"]
+
+
+def plug_in(monkeypatch: pytest.MonkeyPatch, built_for: list[str], *capabilities: int) -> None:
+    """Makes torch describe a CUDA build and cards, such as 61 for compute capability 6.1."""
+    cards = [SimpleNamespace(name="Card", major=c // 10, minor=c % 10) for c in capabilities]
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", cards.__len__)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", cards.__getitem__)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: built_for)
+
+
+@pytest.mark.parametrize(
+    ("built_for", "cards", "chosen"),
+    [
+        (CUDA_13, [61], "cpu"),
+        (CUDA_13, [70], "cpu"),
+        (CUDA_13, [75], "cuda"),
+        (CUDA_13, [89], "cuda"),
+        (CUDA_13, [130], "cuda"),
+        (CUDA_13, [61, 86], "cuda:1"),
+        (["sm_60", "sm_90a"], [61], "cuda"),
+        (["sm_60", "sm_90a"], [120], "cpu"),
+    ],
+)
+def test_auto_passes_over_a_gpu_for_which_torch_has_no_code_and_says_why(
+    built_for: list[str],
+    cards: list[int],
+    chosen: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    plug_in(monkeypatch, built_for, *cards)
+    assert choose_device("auto") == chosen
+    why = f"training on {chosen}, because cuda:0 (Card) has compute capability {cards[0] / 10}"
+    assert (why in caplog.text) == (chosen != "cuda")
+
+
+@pytest.mark.parametrize("name", ["cuda", "cuda:0"])
+def test_a_named_gpu_that_is_too_old_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, CUDA_13, 61, 86)
+    with pytest.raises(UserError, match=r"capability 6\.1, but torch .* only for sm_75.*install"):
+        choose_device(name)
+    with pytest.raises(UserError, match=r"cuda:0 \(Card\) has compute capability 6\.1"):
+        choose_devices(name, 2)
+    assert choose_devices("cuda:1", 2) == ("cuda:1",)
