@@ -103,7 +103,7 @@ class Child(Connection[C]):
 
     def kill(self) -> None:
         """Kills the whole process group."""
-        with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie
             os.killpg(self.process.pid, signal.SIGKILL)
 
 

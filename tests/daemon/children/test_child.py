@@ -1,6 +1,7 @@
 """What is said of how a child process ended."""
 
 import asyncio
+import os
 import signal
 from types import SimpleNamespace
 from typing import cast
@@ -31,3 +32,19 @@ def test_a_death_is_told_with_its_last_words(code: int, was_killed_here: bool, w
         was_killed_here=was_killed_here,
     )
     assert child.last_words().startswith(f"the learner process ended: {words}")
+
+
+@pytest.mark.parametrize("refusal", [ProcessLookupError, PermissionError])
+def test_killing_a_child_that_has_just_ended_is_no_error(
+    refusal: type[OSError], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """macOS raises PermissionError for a group whose only process is not collected yet."""
+    asked = []
+
+    def killpg(group: int, number: int) -> None:
+        asked.append((group, number))
+        raise refusal
+
+    monkeypatch.setattr(os, "killpg", killpg)
+    Child.kill(cast(Child[Stop], SimpleNamespace(process=SimpleNamespace(pid=77))))
+    assert asked == [(77, signal.SIGKILL)]
