@@ -26,6 +26,18 @@ def free_host_bytes(root: Path = _ROOT) -> int:
     return max(0, min(free))
 
 
+def container_limit_bytes(root: Path = _ROOT) -> int | None:
+    """The lowest limit of our cgroups, if it is below the machine's memory."""
+    texts = (_read(group / files[0]) for group in _cgroups(root) for files in _CGROUP_FILES)
+    limits = (int(text) for text in texts if text.strip().isdecimal())
+    return min((each for each in limits if each < psutil.virtual_memory().total), default=None)
+
+
+def total_host_bytes(root: Path = _ROOT) -> int:
+    """The memory of the container, or else of the machine."""
+    return container_limit_bytes(root) or psutil.virtual_memory().total
+
+
 def count_oom_kills(root: Path = _ROOT) -> int:
     """Processes killed for lack of memory in our cgroup, else on the machine; 0 if unknown."""
     names = ("memory.events", "memory.oom_control")

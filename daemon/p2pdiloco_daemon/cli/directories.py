@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from platformdirs import user_data_path
@@ -10,6 +11,14 @@ from platformdirs import user_data_path
 from p2pdiloco.errors import UserError
 
 _LAST_NODE_FILE = "last-node.json"
+
+
+def directory_path(text: str) -> Path:
+    """argparse type. A shell does not expand the tilde of `--dir=~/x`, or one in quotes.
+
+    Version 0.1.0 took it for a folder's name, and what it has made there is still found.
+    """
+    return Path(text if os.path.lexists(text) else os.path.expanduser(text))
 
 
 def data_directory() -> Path:
@@ -20,10 +29,12 @@ def data_directory() -> Path:
     base = "~/Library/Application Support" if sys.platform == "darwin" else "~/.local/share"
     if os.path.lexists(released := os.path.expanduser(f"{base}/p2pdiloco")):
         return Path(released)
-    try:
-        return user_data_path("p2pdiloco").expanduser()
-    except RuntimeError:
-        raise UserError("this user has no home directory; set HOME or XDG_DATA_HOME") from None
+    with suppress(RuntimeError):
+        # A relative XDG_DATA_HOME is invalid, but older versions of platformdirs take it.
+        for path in (user_data_path("p2pdiloco").expanduser(), Path(released)):
+            if path.is_absolute():
+                return path
+    raise UserError("this user has no home directory; set HOME or XDG_DATA_HOME to a full path")
 
 
 def node_directory(run_id: str) -> Path:
@@ -42,7 +53,10 @@ def remember_last_node(directory: Path) -> None:
         note.parent.mkdir(parents=True, exist_ok=True)
         note.write_text(json.dumps({"directory": str(directory.resolve())}), encoding="utf-8")
     except OSError as error:
-        raise UserError(f"{note}: cannot be written: {error.strerror}; free or mend it") from error
+        raise UserError(
+            f"{note}: cannot be written: {error.strerror}; free or mend it, set XDG_DATA_HOME to "
+            "another folder, or name a directory with --dir"
+        ) from error
 
 
 def last_node() -> Path:

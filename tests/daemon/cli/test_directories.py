@@ -64,3 +64,30 @@ def test_a_user_without_a_home_is_told_what_to_set(
         directories.data_directory()
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     assert directories.data_directory() == tmp_path / "p2pdiloco"
+
+
+@pytest.mark.parametrize("value", ["", " ", "data", "./data"])
+def test_an_empty_or_relative_xdg_data_home_is_ignored(
+    value: str, released: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_DATA_HOME", value)
+    assert directories.data_directory() == released
+    monkeypatch.setattr(directories, "user_data_path", lambda name: Path(value, name))
+    assert directories.data_directory() == released
+
+
+@pytest.mark.usefixtures("released")
+def test_a_home_that_cannot_be_written_has_a_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/dev/null")
+    with pytest.raises(UserError, match=r"cannot be written.*XDG_DATA_HOME.*--dir"):
+        directories.remember_last_node(Path())
+
+
+def test_a_tilde_that_the_shell_has_left_is_the_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    Path("~/released").mkdir(parents=True)
+    assert directories.directory_path("~/my node") == tmp_path / "my node"
+    assert directories.directory_path("~/released") == Path("~/released")
