@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import IO
 
 from p2pdiloco_daemon.children.bound import unbind
+from p2pdiloco_daemon.children.shared_memory import open_memory_file
 
 _CLONE_NEWNET = 0x40000000
 
@@ -22,7 +23,7 @@ def written_order(
         "environment": dict(environment),
         "network": str(network) if network else None,
     }
-    file = open(os.memfd_create("p2pdiloco order"), "w+")  # noqa: SIM115  # the caller closes it
+    file = open(open_memory_file(0), "w+")  # noqa: SIM115  # the caller closes it
     json.dump(order, file)
     file.seek(0)
     return file
