@@ -103,7 +103,8 @@ async def start_node(
 ) -> NodeProcess:
     """One `p2pdiloco join`."""
     where = ["--dir", str(directory), "--port", str(port), "--listen", f"{home.listen}:0"]
-    process = await _start(["join", invite, *where, *options], directory.with_suffix(".log"), home)
+    arguments = ["join", invite, *where, "--threads", "1", *options]  # they share this machine
+    process = await _start(arguments, directory.with_suffix(".log"), home)
     return NodeProcess(directory, port, process)
 
 
