@@ -9,6 +9,7 @@ from typing import Any
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain, Signer
+from p2pdiloco.protocol.names import SHORT_ID_CHARS
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.round_settings import payloads_of, step_tokens_max, sync_times_of
@@ -51,8 +52,9 @@ def restore_node(
     now: float,
     orders: OrderLog | None = None,
     is_observer: bool = False,
+    name: str | None = None,
 ) -> Node:
-    """Builds the core from what is on disk. This blocks."""
+    """Builds the core from what is on disk. This blocks. `name` is from `checked_name`."""
     spec, signer = signed.spec, _Signer(identity)
     assert spec.genesis
     storage.me = PeerId(identity.peer_id)
@@ -69,7 +71,7 @@ def restore_node(
     config = NodeConfig(
         run_id=signed.run_id,
         me=PeerId(identity.peer_id),
-        name=identity.peer_id[-8:],
+        name=name or identity.peer_id[-SHORT_ID_CHARS:],
         incarnation=next_incarnation(kept.get("incarnation"), time.time()),
         genesis_digests=spec.genesis.state_digests,
         genesis_donors=tuple(

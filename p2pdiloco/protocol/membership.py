@@ -13,6 +13,7 @@ from itertools import islice, takewhile
 from math import sqrt
 
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.wire import SIGHTINGS_MAX, Heartbeat, Sighting
 
 HEARTBEAT_S = 1.0
@@ -64,6 +65,11 @@ class Member:
     ready: bool = False
     uplink_mb_s: float = 0.0
     heartbeat: Heartbeat | None = None
+
+    @property
+    def name(self) -> str:
+        """What it calls itself, if that is fit to be shown; otherwise its short id."""
+        return shown_name(self.peer, self.heartbeat.name if self.heartbeat else "")
 
     def alive(self, now: float) -> bool:
         return now <= self.alive_until and not self.left

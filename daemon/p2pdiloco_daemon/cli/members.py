@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
@@ -26,7 +27,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "members",
         help="owner: list the members and invites",
         description="Lists what the first peer knows of each member: the name of its invite, its "
-        "merged tokens, when it was last seen, and how often it was refused.",
+        "merged tokens, when it was last seen, how often it was refused, and what it calls itself.",
     )
     parser.add_argument("--json", action="store_true", help="print JSON, for programs")
     add_run_options(parser, signs=False)
@@ -98,7 +99,13 @@ def _show(listing: JsonObject, now: float) -> None:
     print(f"run {listing['run']['name']}: {plural(len(members), 'member')}{merged}{ended}")
     if members:
         columns = ("member", "invite", "state", "tokens merged", "last seen", "refusals", "orders")
-        _print_table(columns, [_member_row(m, listing["num_orders"], now) for m in members])
+        rows = [_member_row(m, listing["num_orders"], now) for m in members]
+        if any(names := [_own_name(m) for m in members]):
+            # Last, so that no name can shift or reorder what the first peer says of a member.
+            rows = [(*row, name or "-") for row, name in zip(rows, names, strict=True)]
+            _print_table((*columns, "calls itself"), rows)
+        else:
+            _print_table(columns, rows)
     if invites:
         columns_ = ("invite", "name", "state", "members", "expires")
         _print_table(columns_, [_invite_row(each) for each in invites])
@@ -117,6 +124,11 @@ def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str
         f"{member['contributions_refused'] + member['requests_refused']:,}",
         f"{member['num_orders']} of {num_orders}",
     )
+
+
+def _own_name(member: JsonObject) -> str | None:
+    name = shown_name(member["peer"], member["name"])
+    return None if name == member["peer"][-ID_CHARS:] else name
 
 
 def _invite_row(invite: JsonObject) -> Sequence[str]:

@@ -1,0 +1,66 @@
+"""The names that nodes give themselves, for people to read.
+
+A name proves nothing, and two nodes may have the same. One may even look like another node's id,
+so a name is always shown beside its node's own short id. A node without a name sends its short id.
+"""
+
+import re
+import unicodedata
+
+from p2pdiloco.errors import UserError
+
+SHORT_ID_CHARS = 8
+
+NAME_LENGTH_MAX = 32
+"""This fits a table in a terminal and on a phone."""
+
+PUNCTUATION = " -_.'\u2019#+&@"
+"""There are no brackets or commas, which set a name apart from what is said about its node."""
+
+MARKS_IN_A_ROW_MAX = 3
+"""Scripts such as Burmese need a few. More would pile up over the lines around the name."""
+
+_BLANK_LETTERS = "\u115f\u1160\u3164\uffa0\u034f\u17b4\u17b5"
+"""Unicode counts these as letters or marks, but they show nothing."""
+
+
+def checked_name(text: str) -> str:
+    """Returns the name as other nodes will show it, or raises UserError with the reason."""
+    name = _normalized(text)
+    if problem := _problem(name):
+        raise UserError(
+            f"{text[:80]!r} cannot be a node's name: {problem}. A name has up to "
+            f"{NAME_LENGTH_MAX} letters, digits, spaces and - _ . ' # + & @"
+        )
+    return name
+
+
+def shown_name(peer: str, claimed: str) -> str:
+    """Returns what a peer calls itself if that is a valid name, and otherwise its short id."""
+    name = _normalized(claimed)
+    return peer[-SHORT_ID_CHARS:] if _problem(name) else name
+
+
+def name_and_id(peer: str, name: str) -> str:
+    """Returns "kitchen (3fKq9xZa)", or only the short id for a node without a name."""
+    short = peer[-SHORT_ID_CHARS:]
+    shown = shown_name(peer, name)
+    return short if shown == short else f"{shown} ({short})"
+
+
+def _normalized(text: str) -> str:
+    return re.sub(" +", " ", unicodedata.normalize("NFKC", text)).strip(" ")
+
+
+def _problem(name: str) -> str | None:
+    if len(name) > NAME_LENGTH_MAX:
+        return f"it has {len(name)} characters"
+    kinds = "".join(unicodedata.category(char)[0] for char in name)
+    for char, kind in zip(name, kinds, strict=True):
+        if char in _BLANK_LETTERS or (kind not in "LMN" and char not in PUNCTUATION):
+            return f"it contains {char!a}"
+    if not set(kinds) & set("LN"):
+        return "it has no letter or digit"
+    if kinds.startswith("M") or "M" * (MARKS_IN_A_ROW_MAX + 1) in kinds:
+        return "it has accents without a letter"
+    return None
