@@ -129,6 +129,14 @@ class Host:
         """The result of `function` in a thread of this namespace; sockets it makes stay here."""
         return _call_in(self.namespace, function)
 
+    def open_counters(self) -> BinaryIO:
+        """Opens the table of this host's interfaces; see `interface_bytes`."""
+        return self.call(lambda: Path("/proc/thread-self/net/dev").open("rb", buffering=0))
+
+    def send_single_packets(self) -> None:
+        """Turns segmentation offload off, so that the interface counts each packet's headers."""
+        _ip("-n", self.namespace, "link", "set", "dev", "eth0", "gso_max_segs", "1")
+
     def process_ids(self) -> list[int]:
         """Of everything that runs here now."""
         return _process_ids(self.namespace)
@@ -312,6 +320,13 @@ def why_not() -> str | None:
     except (LabError, OSError) as error:
         return f"this machine refuses network namespaces: {error}"
     return None
+
+
+def interface_bytes(counters: BinaryIO) -> tuple[int, int]:
+    """Returns the bytes that a host's interface has sent and received so far."""
+    table = os.pread(counters.fileno(), 1 << 16, 0).decode()
+    numbers = table.partition("eth0:")[2].split()
+    return int(numbers[8]), int(numbers[0])
 
 
 def namespaces() -> list[str]:

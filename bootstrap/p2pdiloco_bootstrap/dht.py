@@ -13,6 +13,7 @@ from p2pdiloco_bootstrap.control import CONTROL_TIMEOUT_S
 from p2pdiloco_bootstrap.handshake import Handshakes
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.member_records import MemberRecords
+from p2pdiloco_bootstrap.throttle import Throttle
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
@@ -29,6 +30,9 @@ log = logging.getLogger(__name__)
 
 DHT_WAIT_S = 0.5
 """The timeout of a DHT call. With hivemind's 3 s, one hung peer made a store take 6 s."""
+
+CALL_BYTES = 400
+"""Each DHT call opens a stream, names its protocol, and closes it again."""
 
 _take_stream, _answer_ping = ControlClient._handler, DHTProtocol.rpc_ping
 
@@ -72,9 +76,20 @@ class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
 
 
 @asynccontextmanager
-async def p2p_client(sockets: str, handshakes: Handshakes | None = None) -> AsyncIterator[Any]:
+async def p2p_client(
+    sockets: str, handshakes: Handshakes | None = None, throttle: Throttle | None = None
+) -> AsyncIterator[Any]:
     """hivemind's client of our p2pd, with its own socket beside p2pd's. With `handshakes`, only
     members get and may make calls, so nobody else enters the DHT's routing table either."""
+    passage = throttle or Throttle()
+
+    async def sent(message: Any) -> Any:
+        await passage.send(CALL_BYTES + message.ByteSize())
+        return message
+
+    def received(message: Any) -> Any:
+        passage.count_read(CALL_BYTES + message.ByteSize())
+        return message
 
     class LocalP2P(P2P):  # type: ignore[misc]  # hivemind has no types
         _UNIX_SOCKET_PREFIX = f"/unix{sockets}"
@@ -86,14 +101,17 @@ async def p2p_client(sockets: str, handshakes: Handshakes | None = None) -> Asyn
                 peer = context.remote_id.to_base58()
                 if handshakes and (refusal := await handshakes.check(peer)):
                     raise PermissionError(f"members only; refused: {refusal.value}")
-                return await handler(request, context)
+                return await sent(await handler(received(request), context))
 
             await super().add_protobuf_handler(name, for_members, *args, **kw)
 
-        async def call_protobuf_handler(self, peer_id: Any, *args: Any) -> Any:
+        async def call_protobuf_handler(
+            self, peer_id: Any, name: str, request: Any, *args: Any
+        ) -> Any:
             if handshakes:
                 await handshakes.require(peer_id.to_base58())
-            return await super().call_protobuf_handler(peer_id, *args)
+            await sent(request)
+            return received(await super().call_protobuf_handler(peer_id, name, request, *args))
 
     async with asyncio.timeout(CONTROL_TIMEOUT_S):
         p2p = await translated(LocalP2P.replicate(Multiaddr(f"/unix{sockets}p2pd.sock")))

@@ -34,9 +34,11 @@ from p2pdiloco_bootstrap.p2pd import NetworkDaemon, running_p2pd
 from p2pdiloco_bootstrap.ports import probe_port
 from p2pdiloco_bootstrap.reachability import Reachability
 from p2pdiloco_bootstrap.redial import Redialer
-from p2pdiloco_bootstrap.relay import running_relay
+from p2pdiloco_bootstrap.relay import running_relay, stop_relaying
 from p2pdiloco_bootstrap.serving import MAX_REQUESTS, MAX_REQUESTS_PER_PEER, counted, current_sender
 from p2pdiloco_bootstrap.streams import attach, new_session
+from p2pdiloco_bootstrap.tcp_meter import TcpMeter
+from p2pdiloco_bootstrap.throttle import Throttle
 
 log = logging.getLogger(__name__)
 
@@ -83,6 +85,9 @@ class HostOptions:
     """Multiaddrs to tell others instead of what p2pd finds out, as behind a forwarded port."""
     gate: Gate | None = None
     """None in a run that is open to anybody."""
+    throttle: Throttle | None = None
+    """It caps and counts the traffic, except what p2pd relays for others."""
+    may_relay: bool = True
 
 
 class Directory(Protocol):
@@ -119,7 +124,7 @@ class Host:
         self._control = control
         self._p2p = p2p
         self._handshakes = handshakes
-        self._session = new_session(self.open_stream, self.seek)
+        self._session = new_session(self.open_stream, self.seek, options.throttle)
         self._address_book: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         bootstraps = _by_peer(options.bootstraps)
         self._neighbours = Neighbours(bootstraps, control, self.connect, dht, self._require_member)
@@ -220,7 +225,7 @@ class Host:
                 return
             current_sender.set(peer)
             with counted(open_streams, peer):
-                await attach(server(), stream).ended
+                await attach(server(), stream, self._options.throttle).ended
 
         try:
             async with asyncio.timeout(CONTROL_TIMEOUT_S):
@@ -344,7 +349,9 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         daemon = await stack.enter_async_context(starting)
         control = Control(f"{sockets}p2pd.sock")
         handshakes = Handshakes(options.gate, control) if options.gate else None
-        p2p = await stack.enter_async_context(p2p_client(sockets, handshakes))
+        p2p = await stack.enter_async_context(p2p_client(sockets, handshakes, options.throttle))
+        if not options.may_relay:
+            await stop_relaying(p2p)
         dht = await stack.enter_async_context(dht_node(p2p, identity))
         host = Host(identity, options, daemon, control, p2p, dht, handshakes)
         stack.push_async_callback(host._close)
@@ -353,6 +360,8 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             host._maintenance.append(asyncio.create_task(work, name=name))
             stack.push_async_callback(_cancelled, host._maintenance[-1])
 
+        if options.throttle:
+            maintain(options.throttle.follow(TcpMeter(daemon.pid)), "traffic meter")
         if handshakes:
             maintain(handshakes.run(), "handshakes")
             async with asyncio.timeout(CONTROL_TIMEOUT_S):
@@ -400,7 +409,7 @@ def _p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str
         "autonat": int(not local),
         "natPortMap": int(not local),
         "relay": 1,
-        "relayService": int(relays),
+        "relayService": int(relays and options.may_relay),
         "relayBufferSize": RELAY_BUFFER_BYTES,
         "tls": 1,
         **limits.flags(),

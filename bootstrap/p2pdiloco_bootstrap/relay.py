@@ -14,10 +14,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import islice
+from typing import Any
 
 from p2pdiloco_bootstrap import addresses as multiaddrs
 from p2pdiloco_bootstrap import protobuf
 from p2pdiloco_bootstrap.control import CONTROL_TIMEOUT_S, Control
+from p2pdiloco_bootstrap.dht import translated
 from p2pdiloco_bootstrap.p2pd import NetworkDaemon, running_p2pd
 
 log = logging.getLogger(__name__)
@@ -80,6 +82,17 @@ def slot_in(answer: bytes) -> Slot:
     )
     addresses = islice((text for text in found if text), ADDRESSES_MAX)
     return Slot(protobuf.number_in(limit, _LIMIT_BYTES_FIELD), tuple(addresses))
+
+
+async def stop_relaying(p2p: Any) -> None:
+    """Ends the service that every p2pd runs, by taking over its protocol and giving it up."""
+
+    async def hang_up(info: Any, reader: Any, writer: asyncio.StreamWriter) -> None:
+        writer.transport.abort()
+
+    async with asyncio.timeout(CONTROL_TIMEOUT_S):
+        await translated(p2p.add_binary_stream_handler(HOP_PROTOCOL, hang_up))
+        await translated(p2p.remove_binary_stream_handler(HOP_PROTOCOL))
 
 
 @asynccontextmanager

@@ -18,6 +18,8 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from p2pdiloco.protocol.uplink import Uplink
+from p2pdiloco_bootstrap.throttle import Throttle
+from p2pdiloco_bootstrap.throttled_stream import ThrottledStream
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +76,8 @@ class Traffic:
     """The number of invalid messages from peers."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock, compare=False, repr=False)
     """Bodies that yield to others line up here for each write."""
+    throttle: Throttle = field(default_factory=Throttle, compare=False, repr=False)
+    """The person's upload cap, and the count of all bytes on the wire."""
 
 
 def sender() -> str:
@@ -129,6 +133,7 @@ async def send_body(
         if response.status == 206:
             response.headers["Content-Range"] = f"bytes {start}-{stop - 1}/{source.num_bytes}"
         await response.prepare(request)
+        _mark_bulk(request, kind in BULK_KINDS and source.num_bytes > SMALL_BYTES)
         while start < stop:
             yields = source.num_bytes > SMALL_BYTES and traffic.uplink.must_yield(
                 kind in BULK_KINDS
@@ -145,6 +150,7 @@ async def send_body(
         if request.transport is not None:
             request.transport.abort()
     finally:
+        _mark_bulk(request, False)
         source.close()
     return response
 
@@ -159,6 +165,11 @@ async def serving_on_tcp(app: web.Application, address: str = "127.0.0.1") -> As
         yield f"http://{address}:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()
+
+
+def _mark_bulk(request: web.Request, is_bulk: bool) -> None:
+    if isinstance(request.transport, ThrottledStream):
+        request.transport.is_bulk = is_bulk
 
 
 async def _wait_for_uplink(traffic: Traffic, most: int, yields: bool) -> int:

@@ -15,6 +15,8 @@ from yarl import URL
 
 from p2pdiloco_bootstrap.control import Stream
 from p2pdiloco_bootstrap.identity import base58_decode, base58_encode
+from p2pdiloco_bootstrap.throttle import Throttle
+from p2pdiloco_bootstrap.throttled_stream import ThrottledStream
 
 OPEN_TIMEOUT_S = 10.0
 """The timeout for opening a stream if the request sets no `sock_connect`. A direct dial takes two
@@ -79,20 +81,23 @@ class AttachedStream(asyncio.Protocol):
             self._inner.connection_lost(exc)
 
 
-def attach(inner: asyncio.Protocol, stream: Stream) -> AttachedStream:
+def attach(
+    inner: asyncio.Protocol, stream: Stream, throttle: Throttle | None = None
+) -> AttachedStream:
     """Hands an open stream over to `inner`, with what asyncio had already read from it."""
     reader, writer = stream
     transport: Any = writer.transport
+    if throttle:
+        inner = ThrottledStream(inner, throttle)
     attached = AttachedStream(inner, writer)
     transport.set_protocol(attached)
+    transport.resume_reading()  # the reader pauses it when it is full
     inner.connection_made(transport)
     if already_read := bytes(reader._buffer):  # type: ignore[attr-defined]
         attached.data_received(already_read)
     if transport.is_closing() or reader.at_eof():
         transport.abort()
         attached.connection_lost(None)
-    elif not transport.is_reading():  # the reader had paused it, being full
-        transport.resume_reading()
     return attached
 
 
@@ -104,13 +109,17 @@ class StreamConnector(aiohttp.BaseConnector):
     """
 
     def __init__(
-        self, open_stream: Callable[[str], Awaitable[Stream]], on_silence: Callable[[str], object]
+        self,
+        open_stream: Callable[[str], Awaitable[Stream]],
+        on_silence: Callable[[str], object],
+        throttle: Throttle | None = None,
     ) -> None:
         super().__init__(
             keepalive_timeout=_KEEP_ALIVE_S, limit=0, limit_per_host=MAX_CONNECTIONS_PER_PEER
         )
         self._open_stream = open_stream
         self._on_silence = on_silence
+        self._throttle = throttle
 
     async def _create_connection(
         self,
@@ -127,7 +136,7 @@ class StreamConnector(aiohttp.BaseConnector):
         except OSError as error:
             raise aiohttp.ClientConnectionError(str(error)) from error
         handler = ResponseHandler(self._loop)
-        attached = attach(handler, stream)
+        attached = attach(handler, stream, self._throttle)
         attached.ended.add_done_callback(lambda _: attached.heard or self._on_silence(peer))
         return handler
 
@@ -135,10 +144,11 @@ class StreamConnector(aiohttp.BaseConnector):
 def new_session(
     open_stream: Callable[[str], Awaitable[Stream]],
     on_silence: Callable[[str], object] = lambda peer: None,
+    throttle: Throttle | None = None,
 ) -> aiohttp.ClientSession:
     """A client of peers, reached at `peer_url(peer, path)`; whoever made it closes it."""
     return aiohttp.ClientSession(
-        connector=StreamConnector(open_stream, on_silence),
+        connector=StreamConnector(open_stream, on_silence, throttle),
         cookie_jar=aiohttp.DummyCookieJar(),  # peers leave nothing with us
         auto_decompress=False,  # nor do they choose how big an answer grows
     )

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from itertools import islice
+from math import inf
 from pathlib import Path
 
 from p2pdiloco.protocol import events
@@ -147,12 +148,13 @@ async def report_uplink_capacity(
 
 
 async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
-    """Keeps the node's uplink figure at the recent peak of what it sent."""
+    """Keeps the node's uplink figure at the recent peak of what it sent, within its cap."""
     state, sent_before = shell.node.state, traffic.up.total()
     while True:
         await asyncio.sleep(USAGE_PERIOD_S)
         sent = traffic.up.total()
         rate_mb_s = (sent - sent_before) / USAGE_PERIOD_S / 1e6
         carried_mb_s = (traffic.uplink.carried or 0.0) / 1e6
-        state.uplink_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * state.uplink_mb_s)
+        peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * state.uplink_mb_s)
+        state.uplink_mb_s = min(peak_mb_s, (traffic.uplink.allowed or inf) / 1e6)
         sent_before = sent

@@ -2,20 +2,25 @@
 
 Training continues meanwhile. To its peers the node looks partitioned for a few seconds, and the
 protocol repeats what matters. `app.py` supplies the `work` that runs on each host.
+
+p2pd can neither cap what it relays nor stop relaying, so it is also replaced when a limit begins
+or ends.
 """
 
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from p2pdiloco.errors import NetworkError, UserError
+from p2pdiloco.protocol.upload_cap import UPLOAD_CAP_MIN, body_rate
 from p2pdiloco_bootstrap.addresses import is_relayed
 from p2pdiloco_bootstrap.control import Stream
 from p2pdiloco_bootstrap.gate import Gate
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_bootstrap.streams import new_session
 
 HEALTHY_S = 60.0
@@ -72,10 +77,11 @@ class _HostSession:
 
     host: Host
     tasks: asyncio.TaskGroup
-    ended: asyncio.Future[str] = field(
+    may_relay: bool
+    ended: asyncio.Future[str | None] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )
-    """Why it is over."""
+    """Why it is over; None if it only makes room for a host with other settings."""
     working: asyncio.Task[None] | None = None
 
     def run(self, call: Awaitable[object], name: str) -> asyncio.Task[None]:
@@ -94,8 +100,12 @@ class _HostSession:
 class Network:
     """Made by `running_network`; `session` is good over all hosts."""
 
-    def __init__(self, options: Callable[[], HostOptions]) -> None:
-        self.session = new_session(self._open_stream, self._on_silence)
+    def __init__(self, options: Callable[[], HostOptions], traffic: Traffic | None = None) -> None:
+        """Without `traffic`, nothing is counted and nothing can be capped."""
+        self._traffic = traffic
+        self._throttle = traffic.throttle if traffic else None
+        self._is_traffic_limited = False
+        self.session = new_session(self._open_stream, self._on_silence, self._throttle)
         self.restarts = 0
         self.problem: str | None = None
         """Why there is no host just now."""
@@ -110,6 +120,29 @@ class Network:
     def host(self) -> Host | None:
         """None while p2pd is started again."""
         return self._current.host if self._current else None
+
+    @property
+    def may_relay(self) -> bool:
+        return not (self._is_traffic_limited or (self._throttle and self._throttle.cap))
+
+    def cap_upload(self, bytes_per_s: float | None) -> None:
+        """Caps all that the node sends, from now on; None lifts the cap."""
+        assert self._traffic, "this network was made without a Traffic"
+        if bytes_per_s is not None and not bytes_per_s >= UPLOAD_CAP_MIN:
+            raise ValueError(f"a cap is at least {UPLOAD_CAP_MIN:.0f} bytes/s, got {bytes_per_s}")
+        self._traffic.throttle.set_cap(bytes_per_s)
+        self._traffic.uplink.allow(bytes_per_s and body_rate(bytes_per_s))
+        self._replace_unfit_host()
+
+    def set_traffic_limited(self, is_limited: bool) -> None:
+        """A node with a traffic limit does not relay: others would decide what it uses up."""
+        self._is_traffic_limited = is_limited
+        self._replace_unfit_host()
+
+    def total_bytes(self) -> int:
+        """Returns all bytes sent and received since the start, as on the wire. It never falls."""
+        assert self._throttle, "this network was made without a Traffic"
+        return self._throttle.sent_bytes + self._throttle.received_bytes
 
     def loneliness(self) -> str | None:
         """Why we are refused, or no bootstrap peer is connected; None if neither is so."""
@@ -162,7 +195,8 @@ class Network:
         deaths, loop = Deaths(), asyncio.get_running_loop()
         while True:
             started = loop.time()
-            reason = await self._live()
+            if (reason := await self._live()) is None:
+                continue
             delay_s = deaths.one_more(reason, loop.time() - started)
             self.restarts += 1
             self.last_error = reason
@@ -170,21 +204,28 @@ class Network:
             logger.warning("%s in %.0f s; training goes on", self.problem, delay_s)
             await asyncio.sleep(delay_s)
 
-    async def _live(self) -> str:
+    def _replace_unfit_host(self) -> None:
+        current = self._current
+        if current and current.may_relay != self.may_relay and not current.ended.done():
+            change = "may relay for others again" if self.may_relay else "stops relaying for others"
+            logger.info("this node %s, so its network process is started anew", change)
+            current.ended.set_result(None)
+
+    async def _live(self) -> str | None:
         """One host, from start to end; returns why it ended."""
         try:
-            options = self._options()
+            options = replace(self._options(), throttle=self._throttle, may_relay=self.may_relay)
             self._gate = options.gate
             async with open_host(options) as host:
-                return await self._serve(host)
+                return await self._serve(host, options.may_relay)
         except (UserError, OSError) as error:
             if not self._opened.is_set():
                 raise first_start_failed(error) from error
             return reason_of(error)
 
-    async def _serve(self, host: Host) -> str:
+    async def _serve(self, host: Host, may_relay: bool) -> str | None:
         async with asyncio.TaskGroup() as tasks:
-            self._current = current = _HostSession(host, tasks)
+            self._current = current = _HostSession(host, tasks, may_relay)
             watching = current.run(host.watch(), "p2pd")
             if self._work:
                 self._start_work(current)
@@ -192,6 +233,7 @@ class Network:
                 logger.info("the network is there again")
             self.problem = None
             self._opened.set()
+            self._replace_unfit_host()  # a limit may have changed while it started
             try:
                 return await current.ended
             finally:
@@ -216,12 +258,19 @@ class Network:
 
 @asynccontextmanager
 async def running_network(
-    options: Callable[[], HostOptions], on_end: Callable[[], object]
+    options: Callable[[], HostOptions],
+    on_end: Callable[[], object],
+    traffic: Traffic | None = None,
+    upload_cap: float | None = None,
+    is_traffic_limited: bool = False,
 ) -> AsyncIterator[Network]:
     """A network that is up. If it ends for good, `on_end` is called, and the reason is raised when
-    the context is left.
+    the context is left. The limits hold from the first byte on.
     """
-    network = Network(options)
+    network = Network(options, traffic)
+    if upload_cap is not None:
+        network.cap_upload(upload_cap)
+    network.set_traffic_limited(is_traffic_limited)
     keeping = asyncio.create_task(network.keep(), name="network")
     opening = asyncio.create_task(network._opened.wait(), name="network opens")
     try:

@@ -87,6 +87,8 @@ class Uplink:
     """When a message was answered, and how much later than the best one to that peer."""
     capacity: float | None = None
     """The measured capacity in bytes per second, in runs that measure it."""
+    allowed: float | None = None
+    """What a person's upload cap leaves for bodies. `upload_cap.py` enforces it."""
     _prompt_at: float = -inf
     """When a message was last answered without delay."""
     _drained_at: float = -inf
@@ -113,6 +115,12 @@ class Uplink:
             self.carried = capacity
             self.rate = max(RATE_MIN, BULK_SHARE * capacity) if capacity < CAPACITY_MAX else None
 
+    def allow(self, allowed: float | None) -> None:
+        """Takes a new upload cap, and forgets what was measured under the old one."""
+        if allowed != self.allowed:
+            self.allowed = allowed
+            self.rate = self.carried = self.capacity = None
+
     # ---------------------------------------------------------------- bodies that yield
 
     def must_yield(self, is_bulk: bool) -> bool:
@@ -138,9 +146,7 @@ class Uplink:
 
     def write_bytes(self, most: int) -> int:
         """How much to write at once."""
-        if self.rate is None:
-            return most
-        return min(most, int(self.rate * WRITE_S))
+        return int(min(most, min(self.rate or inf, self.allowed or inf) * WRITE_S))
 
     def wait_s(self, num_bytes: int, now: float) -> float:
         """Takes so many bytes out of the bucket; they may leave after as many seconds."""

@@ -14,7 +14,7 @@ import pytest
 from aiohttp import ClientError, web
 
 from benchmarks import lab
-from p2pdiloco_bootstrap import connection_pruning
+from p2pdiloco_bootstrap import connection_pruning, tcp_meter
 from p2pdiloco_bootstrap import host as host_module
 from p2pdiloco_bootstrap import p2pd as p2pd_module
 from p2pdiloco_bootstrap.discovery import Discovery
@@ -44,7 +44,14 @@ def put_p2pd_into_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(p2pd_module, "_spawn", spawn_there)
     look = connection_pruning.local_addresses
     monkeypatch.setattr(connection_pruning, "local_addresses", lambda: _machine.get().call(look))
+    ask = tcp_meter._open_netlink
+    monkeypatch.setattr(tcp_meter, "_open_netlink", lambda: _machine.get().call(ask))
     monkeypatch.setattr(host_module, "_check_port_is_free", lambda host, port: None)
+
+
+def run_on(machine: lab.Host) -> None:
+    """Hosts that this task opens from now on are on `machine`."""
+    _machine.set(machine)
 
 
 @asynccontextmanager
@@ -55,7 +62,7 @@ async def opened(
     reachability: Literal["auto", "public"] = "auto",
 ) -> AsyncIterator[Host]:
     """A host that says "hello", announces itself, and looks others up; `first` is its bootstrap."""
-    _machine.set(machine)
+    run_on(machine)
     options = HostOptions(
         identity_path=directory / f"{machine.name}.key",
         listen=("0.0.0.0", PORT),

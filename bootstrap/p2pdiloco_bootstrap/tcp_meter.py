@@ -1,0 +1,134 @@
+"""Asks Linux what the TCP connections of one process have put on the wire, as `ss -ti` does.
+
+This needs no privilege. See sock_diag(7), and `struct tcp_info` in linux/tcp.h.
+"""
+
+import os
+import socket
+import struct
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+HEADER_BYTES = {socket.AF_INET: 66, socket.AF_INET6: 86}
+"""Ethernet, IP and TCP with timestamps, for each segment."""
+
+ANSWER_TIMEOUT_S = 2.0
+"""The kernel answers within milliseconds."""
+
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST = 4, 20, 0x301
+_ERROR, _DONE, _INET_DIAG_INFO = 2, 3, 2
+_STATES = 0xFFF & ~(1 << 3 | 1 << 6 | 1 << 10)
+"""All but SYN_RECV, TIME_WAIT and LISTEN, which have no counters."""
+_HEADER = struct.Struct("=IHHII")
+_REQUEST = struct.Struct("=BBBxI48x")
+_SOCKET = struct.Struct("=44xQ16xI")
+"""Of `inet_diag_msg`: cookie and inode."""
+_ATTRIBUTE = struct.Struct("=HH")
+_TCP_INFO = struct.Struct("=128xQIII52xQ")
+"""bytes_received, segs_out, segs_in, notsent_bytes and bytes_sent, which came with Linux 4.19."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """Bytes with their headers since the reading before, retransmissions included."""
+
+    sent_bytes: int
+    received_bytes: int
+    backlog_bytes: int
+    """Written, and not sent yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Counters:
+    received_bytes: int = 0
+    segments_out: int = 0
+    segments_in: int = 0
+    unsent_bytes: int = 0
+    sent_bytes: int = 0
+
+
+class TcpMeter:
+    """What a connection carries between the last reading and its end is missed."""
+
+    def __init__(self, pid: int) -> None:
+        self._descriptors = Path(f"/proc/{pid}/fd")
+        self._ours: dict[int, _Counters] = {}
+        self._foreign: set[int] = set()
+
+    def read(self) -> Reading:
+        """This blocks. Raises OSError where the system does not tell."""
+        found = list(_connections())
+        self._foreign &= {cookie for cookie, *_ in found}
+        self._sort({c: inode for c, inode, *_ in found if inode and c not in self._foreign})
+        before, self._ours = self._ours, {}
+        sent = received = 0
+        for cookie, _, header, new in found:
+            if old := before.get(cookie):
+                self._ours[cookie] = new
+                sent += new.sent_bytes - old.sent_bytes
+                sent += header * ((new.segments_out - old.segments_out) % 2**32)
+                received += new.received_bytes - old.received_bytes
+                received += header * ((new.segments_in - old.segments_in) % 2**32)
+        return Reading(sent, received, sum(each.unsent_bytes for each in self._ours.values()))
+
+    def _sort(self, inodes: dict[int, int]) -> None:
+        """Finds out which of the new connections belong to the process."""
+        new = inodes.keys() - self._ours.keys()
+        held = set()
+        for descriptor in self._descriptors.iterdir() if new else ():
+            with suppress(FileNotFoundError):  # closed meanwhile
+                held.add(str(descriptor.readlink()))
+        for cookie in new:
+            if f"socket:[{inodes[cookie]}]" in held:
+                self._ours[cookie] = _Counters()
+            else:
+                self._foreign.add(cookie)
+
+
+def _connections() -> Iterator[tuple[int, int, int, _Counters]]:
+    """Yields cookie, inode, header size and counters of each connection of this network."""
+    with _open_netlink() as netlink:
+        netlink.settimeout(ANSWER_TIMEOUT_S)
+        for family, header_bytes in HEADER_BYTES.items():
+            for message in _dump(netlink, family):
+                cookie, inode = _SOCKET.unpack_from(message)
+                yield cookie, inode, header_bytes, _counters_in(message[_SOCKET.size :])
+
+
+def _open_netlink() -> socket.socket:
+    if sys.platform != "linux":
+        raise OSError("only Linux counts the bytes of another process's connections")
+    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+
+
+def _dump(netlink: socket.socket, family: int) -> Iterator[memoryview]:
+    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _INET_DIAG_INFO - 1, _STATES)
+    size = _HEADER.size + len(request)
+    netlink.send(_HEADER.pack(size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 0, 0) + request)
+    while True:
+        rest = memoryview(netlink.recv(1 << 16))
+        while rest:
+            size, kind, *_ = _HEADER.unpack_from(rest)
+            body, rest = rest[_HEADER.size : size], rest[_aligned(size) :]
+            if kind not in (_DONE, _ERROR):
+                yield body
+            elif code := -int.from_bytes(body[:4], sys.byteorder, signed=True):
+                raise OSError(code, os.strerror(code))
+            else:
+                return
+
+
+def _counters_in(attributes: memoryview) -> _Counters:
+    while attributes:
+        size, kind = _ATTRIBUTE.unpack_from(attributes)
+        if kind == _INET_DIAG_INFO and size >= _ATTRIBUTE.size + _TCP_INFO.size:
+            return _Counters(*_TCP_INFO.unpack_from(attributes, _ATTRIBUTE.size))
+        attributes = attributes[_aligned(size) :]
+    raise OSError("this kernel does not count the bytes of a connection")
+
+
+def _aligned(size: int) -> int:
+    return max(4, (size + 3) & ~3)

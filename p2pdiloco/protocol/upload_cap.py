@@ -1,0 +1,177 @@
+"""Shares a person's upload cap among all that makes the node's interface send.
+
+One token bucket counts bytes as they are on the wire. Those who wait for it stand in four lanes,
+which are served by start-time fair queueing (Goyal et al., 1996). Costs are estimates. Where the
+system counts what really left, the bucket also pays for the rest: retransmissions, and what p2pd
+sends by itself.
+
+`uplink.py` keeps bodies below what the link carries; this keeps everything below what the person
+allows. The caller owns clock and sockets. Rates are in bytes per second.
+"""
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Generic, TypeVar
+
+UPLOAD_CAP_MIN = 500e3 / 8
+"""Heartbeats to eight members and their answers take a quarter of this. With less, they would
+crowd out the merges."""
+WINDOW_S = 10.0
+"""The cap holds for the mean over any period this long."""
+SHARE = 0.85
+"""The bucket fills at this share of the cap. The rest is for what cannot be held back, such as the
+acknowledgements of the first window of a download."""
+BURST_S = 0.2
+"""The bucket holds what leaves in so much time, so that a late timer loses nothing."""
+TURN_S = 0.02
+"""A turn takes this much of the cap, so each of 100 bulk bodies moves within a peer's 10 s."""
+MESSAGE_SHARE = 0.25
+"""Messages get this share of the rate even while the bucket is in debt."""
+DEBT_MAX_S = 5.0
+"""Bodies stop for no longer than this, which is half of a peer's patience."""
+RATE_SHARE_MIN = 0.25
+"""However much is stuck on the way to a dead peer, the others get this share of the rate."""
+
+FRAMING = 1.06
+"""TCP, IPv6 and Ethernet add 86 bytes to a segment of 1,428."""
+WRITE_BYTES = 150
+"""A write may need a packet of its own, with a frame of yamux and a record of TLS."""
+ACKNOWLEDGEMENTS = 0.05
+"""At worst each segment that arrives is acknowledged by a packet of 66 bytes."""
+READ_BYTES = 90
+
+Ticket = TypeVar("Ticket", bound=Hashable)
+
+
+class Lane(Enum):
+    """What waits for the bucket."""
+
+    MESSAGE = "message"
+    ROUND = "round"
+    """A body that a round or a rollout waits for."""
+    BULK = "bulk"
+    READING = "reading"
+    """A download, which pays for its acknowledgements."""
+
+
+WEIGHTS = {Lane.MESSAGE: 8, Lane.ROUND: 4, Lane.READING: 4, Lane.BULK: 1}
+"""Busy lanes share the rate in these proportions."""
+
+
+def cost_of_writing(num_bytes: int) -> float:
+    """Estimates the bytes on the wire of one write."""
+    return FRAMING * num_bytes + WRITE_BYTES
+
+
+def cost_of_reading(num_bytes: int) -> float:
+    """Estimates the bytes that the interface sends because so many have arrived."""
+    return ACKNOWLEDGEMENTS * num_bytes + READ_BYTES
+
+
+def body_rate(cap: float) -> float:
+    """Returns what the cap leaves for bodies, at most."""
+    return SHARE * cap / FRAMING
+
+
+@dataclass
+class UploadCap(Generic[Ticket]):
+    """Tickets wait with a cost, and `take_due` lets them pass."""
+
+    cap: float
+    _filled_at: float
+    _tokens: float = 0.0
+    _message_tokens: float = 0.0
+    _unconfirmed: float = 0.0
+    """What was paid for, but not yet seen to leave."""
+    _backlog: int = 0
+    _waiting: dict[Lane, dict[Ticket, float]] = field(
+        default_factory=lambda: {lane: {} for lane in Lane}
+    )
+    _starts: dict[Lane, float] = field(default_factory=lambda: dict.fromkeys(Lane, 0.0))
+    """The virtual time at which the next ticket of each lane starts."""
+    _virtual_time: float = 0.0
+
+    @property
+    def turn_bytes(self) -> int:
+        """How much to write in one turn."""
+        return int(self.cap * TURN_S)
+
+    @property
+    def read_bytes(self) -> int:
+        """How much to read in one turn."""
+        return int(self.turn_bytes / ACKNOWLEDGEMENTS / 2)
+
+    @property
+    def deadline(self) -> float | None:
+        """When the next ticket is due; None if none waits."""
+        if not any(self._waiting.values()):
+            return None
+        lacking = -self._tokens
+        if self._waiting[Lane.MESSAGE]:
+            lacking = min(lacking, -self._message_tokens / MESSAGE_SHARE)
+        return self._filled_at + max(0.0, lacking) / self._rate
+
+    def add(self, ticket: Ticket, lane: Lane, cost: float) -> None:
+        if not self._waiting[lane]:
+            self._starts[lane] = max(self._starts[lane], self._virtual_time)
+        self._waiting[lane][ticket] = cost
+
+    def withdraw(self, ticket: Ticket) -> None:
+        for waiting in self._waiting.values():
+            waiting.pop(ticket, None)
+
+    def take_all(self) -> list[Ticket]:
+        """Empties the lanes, when this cap ends."""
+        tickets = [ticket for waiting in self._waiting.values() for ticket in waiting]
+        self._waiting = {lane: {} for lane in Lane}
+        return tickets
+
+    def take_due(self, now: float) -> Ticket | None:
+        """Pays for the next ticket and returns it, if one may pass now."""
+        self._fill(now)
+        busy = [lane for lane in Lane if self._waiting[lane]]
+        if busy and self._tokens > -1:
+            lane = min(busy, key=self._starts.__getitem__)
+            self._virtual_time = self._starts[lane]
+        elif Lane.MESSAGE in busy and self._message_tokens > -1:
+            lane = Lane.MESSAGE
+        else:
+            return None
+        ticket = next(iter(self._waiting[lane]))
+        cost = self._waiting[lane].pop(ticket)
+        self._starts[lane] += cost / WEIGHTS[lane]
+        if self._tokens <= -1:
+            self._message_tokens -= cost
+        self.spend(cost, now)
+        return ticket
+
+    def spend(self, cost: float, now: float) -> None:
+        """Pays for what has left without waiting."""
+        self._fill(now)
+        self._tokens = max(self._tokens - cost, -SHARE * self.cap * DEBT_MAX_S)
+        self._unconfirmed += cost
+
+    def confirm(self, cost: float) -> None:
+        """This much was paid for bytes that no measurement will see."""
+        self._unconfirmed = max(0.0, self._unconfirmed - cost)
+
+    def measured(self, sent_bytes: int, backlog_bytes: int, now: float) -> None:
+        """The interface has sent so much since the last call. The backlog lies in the system's
+        buffers and may leave at any moment, so the window keeps room for it."""
+        self.spend(max(0.0, sent_bytes - self._unconfirmed), now)
+        self._unconfirmed = min(self._unconfirmed - sent_bytes, self._rate * BURST_S)
+        self._backlog = backlog_bytes
+
+    @property
+    def _rate(self) -> float:
+        rate = SHARE * self.cap
+        return max(RATE_SHARE_MIN * rate, rate - FRAMING * self._backlog / WINDOW_S)
+
+    def _fill(self, now: float) -> None:
+        gained, most = self._rate * (now - self._filled_at), self._rate * BURST_S
+        self._tokens = min(self._tokens + gained, most)
+        self._message_tokens = min(
+            self._message_tokens + MESSAGE_SHARE * gained, MESSAGE_SHARE * most
+        )
+        self._filled_at = now

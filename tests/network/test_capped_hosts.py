@@ -1,0 +1,200 @@
+"""A capped node's interface stays below the cap, whatever it is asked to send or fetch.
+
+Real p2pd in network namespaces; no training.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from lab_hosts import PATIENCE_S, PORT, opened, put_p2pd_into_namespaces, run_on, until
+from required_lab import required_lab
+
+from benchmarks.harness.interface_watch import watching_interface
+from benchmarks.lab import Host as Machine
+from benchmarks.lab import Lab
+from p2pdiloco.protocol.upload_cap import UPLOAD_CAP_MIN, WINDOW_S
+from p2pdiloco_bootstrap import throttle
+from p2pdiloco_bootstrap.host import Host, HostOptions
+from p2pdiloco_bootstrap.relay import reserve
+from p2pdiloco_bootstrap.serving import Traffic, new_application, send_body
+from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_daemon.network import Network, running_network
+
+pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+CAP = 2e6 / 8
+BODY = bytes(range(256)) * 4096
+MESSAGE = bytes(1000)
+IDLE_S = 60.0
+"""Generous, since the machine may be slow and busy."""
+
+
+@pytest.fixture
+def lab(monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
+    put_p2pd_into_namespaces(monkeypatch)
+    with required_lab() as lab:
+        yield lab
+
+
+@dataclass
+class Peer:
+    """Serves `BODY` as a state and as a merge, and takes messages."""
+
+    network: Network
+    traffic: Traffic
+
+    @property
+    def host(self) -> Host:
+        assert self.network.host
+        return self.network.host
+
+    @property
+    def exchange(self) -> Exchange:
+        return Exchange(self.network.session, self.traffic)
+
+    async def serve(self, host: Host) -> None:
+        app = new_application(len(MESSAGE))
+        app.router.add_get("/v1/{kind}", self._give)
+        app.router.add_post("/v1/message", self._take)
+        async with host.serving(app):
+            await asyncio.Event().wait()
+
+    async def keep_fetching(self, peer: str, kind: str) -> None:
+        while True:
+            assert await self.exchange.get(peer, f"/v1/{kind}", len(BODY), IDLE_S) == BODY
+
+    async def _give(self, request: web.Request) -> web.StreamResponse:
+        return await send_body(request, BODY, request.match_info["kind"], self.traffic)
+
+    async def _take(self, request: web.Request) -> web.StreamResponse:
+        assert await request.read() == MESSAGE
+        return web.Response(status=204)
+
+
+@asynccontextmanager
+async def peer_on(
+    machine: Machine, directory: Path, first: Host | None = None, cap: float | None = None
+) -> AsyncIterator[Peer]:
+    run_on(machine)
+    machine.send_single_packets()
+    options = HostOptions(
+        identity_path=directory / f"{machine.name}.key",
+        listen=("0.0.0.0", PORT),
+        bootstraps=tuple(await first.addresses()) if first else (),
+    )
+    traffic = Traffic()
+    async with running_network(lambda: options, lambda: None, traffic, cap) as network:
+        peer = Peer(network, traffic)
+        async with network.working(peer.serve):
+            yield peer
+
+
+@asynccontextmanager
+async def under_load(capped: Peer, other: Peer) -> AsyncIterator[None]:
+    """Each fetches from the other as fast as it can, over many streams."""
+    async with asyncio.TaskGroup() as tasks:
+        us, them = capped.host.peer_id, other.host.peer_id
+        fetches = [other.keep_fetching(us, kind) for kind in ["merge"] * 2 + ["state"] * 4]
+        fetches += [capped.keep_fetching(them, "state") for _ in range(4)]
+        running = [tasks.create_task(fetch) for fetch in fetches]
+        yield
+        for task in running:
+            task.cancel()
+
+
+async def exchange_messages(capped: Peer, other: Peer, for_s: float) -> None:
+    """A message that is not answered within 8 s fails. Bodies in front of it would take 25 s."""
+    ends_at = time.monotonic() + for_s
+    while time.monotonic() < ends_at:
+        await capped.exchange.send(other.host.peer_id, MESSAGE)
+        await other.exchange.send(capped.host.peer_id, MESSAGE)
+        await asyncio.sleep(0.5)
+
+
+@pytest.mark.parametrize(
+    ("cap", "trouble"),
+    [
+        (CAP, "none"),
+        pytest.param(CAP, "loss", marks=pytest.mark.exhaustive),
+        pytest.param(CAP, "no counters", marks=pytest.mark.exhaustive),
+        pytest.param(UPLOAD_CAP_MIN, "none", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_the_interface_stays_below_the_cap_while_messages_and_bodies_move(
+    lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cap: float, trouble: str
+) -> None:
+    home, town = lab.public("home"), lab.public("town")
+    if trouble == "loss":
+        lab.impair(round_trip_s=0.04, loss=0.05)
+    if trouble == "no counters":
+        monkeypatch.setattr(throttle.TcpMeter, "read", refuse)
+
+    async def main() -> None:
+        async with (
+            peer_on(town, tmp_path) as other,
+            peer_on(home, tmp_path, other.host, cap) as capped,
+        ):
+            await exchange_messages(capped, other, 0.1)
+            async with under_load(capped, other):
+                await exchange_messages(capped, other, (1.1 if trouble == "none" else 3) * WINDOW_S)
+                on_the_wire = sum(watch.samples[-1][2:])
+                assert capped.network.total_bytes() == pytest.approx(on_the_wire, rel=0.15)
+                assert other.traffic.down["merge"] > other.traffic.down["state"] > 0
+                assert capped.traffic.down["state"] > cap * WINDOW_S
+
+    with watching_interface(home) as watch:
+        asyncio.run(main())
+    assert 0.3 * cap < watch.peak_bytes_per_s(WINDOW_S) <= cap
+
+
+def refuse(meter: object) -> None:
+    raise OSError("as on macOS")
+
+
+@pytest.mark.exhaustive
+def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted(
+    lab: Lab, tmp_path: Path
+) -> None:
+    town, home, hidden = lab.public("town"), lab.public("home"), lab.behind_nat("hidden")
+
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            first = await stack.enter_async_context(opened(town, tmp_path, reachability="public"))
+            member = await stack.enter_async_context(peer_on(home, tmp_path, first))
+            guest = await stack.enter_async_context(opened(hidden, tmp_path, first))
+            network, relay = member.network, member.host.peer_id
+            addresses = await member.host.addresses()
+
+            async def ask_for_slot() -> bool:
+                await guest.connect(relay, addresses)
+                return (await reserve(guest._control, relay)).is_good
+
+            async def until_it_relays() -> None:
+                async with asyncio.timeout(PATIENCE_S):
+                    while not await ask_for_slot():  # noqa: ASYNC110 (p2pd tells nobody)
+                        await asyncio.sleep(1.0)
+
+            await until_it_relays()
+            for limit in (
+                lambda: network.cap_upload(CAP),
+                lambda: network.set_traffic_limited(True),
+            ):
+                old = member.host
+                limit()
+                await until(lambda old=old: network.host not in (None, old))
+                with pytest.raises(ConnectionError, match="not supported"):
+                    await ask_for_slot()
+                old = member.host
+                network.cap_upload(None)
+                network.set_traffic_limited(False)
+                await until(lambda old=old: network.host not in (None, old))
+            await until_it_relays()
+            assert network.restarts == 0
+
+    asyncio.run(main())
