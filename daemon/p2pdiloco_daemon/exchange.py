@@ -157,6 +157,7 @@ class Exchange:
     ) -> None:
         self._session = session
         self._traffic = traffic
+        self.throttle = traffic.throttle
         self._url = url
         self._slots = asyncio.Semaphore(CHUNKS_IN_FLIGHT_MAX)
         self.arriving: dict[str, Gathering] = {}
