@@ -1,0 +1,90 @@
+"""Sizes and rates as people type them, and as texts that read back to the same number.
+
+k, M, G and T are powers of 1000; Ki, Mi, Gi and Ti are powers of 1024.
+"""
+
+import re
+from decimal import Decimal
+
+from p2pdiloco.errors import UserError
+
+NUMBER = r"(?:[0-9]{1,16}(?:[.,][0-9]{1,15})?|\.[0-9]{1,15})"
+AMOUNT_MAX = 10**15
+
+_AMOUNT = re.compile(rf"({NUMBER}) ?((?:[kmgt]i?|kilo|mega|giga|tera)?) ?([a-z/ ]*)", re.I | re.A)
+_PER_SECOND = re.compile(r" ?(?:/ ?|per )s(?:ec(?:ond)?)?$", re.I)
+_DECIMAL = {"T": 10**12, "G": 10**9, "M": 10**6, "k": 10**3}
+_BINARY = {"Ti": 1 << 40, "Gi": 1 << 30, "Mi": 1 << 20}
+
+
+def read_number(digits: str) -> Decimal:
+    """Reads a match of `NUMBER`, with a decimal point or comma."""
+    if re.fullmatch(r"[1-9][0-9]{0,2},[0-9]{3}", digits):
+        raise UserError(
+            f"{digits} can mean {digits.replace(',', '')} or {digits.replace(',', '.')}; "
+            "write one of those"
+        )
+    return Decimal(digits.replace(",", "."))
+
+
+def read_share(text: str) -> Decimal | None:
+    """The share of 1 that a percentage names; None for any other text."""
+    if not (found := re.fullmatch(rf"({NUMBER}) ?%", text)):
+        return None
+    if not 0 < (percent := read_number(found[1])) <= 100:
+        raise UserError(f"expected more than 0% and at most 100%, got {text}")
+    return percent / 100
+
+
+def read_bytes(text: str) -> int:
+    """Nobody counts memory or data volume in bits, so 8gb and 8Gb are 8 GB."""
+    found = _AMOUNT.fullmatch(text)
+    if not found or found[3].lower() not in ("", "b", "byte", "bytes"):
+        raise UserError(f"expected a size such as 8GB, 8GiB or 500MB, got {text!r}")
+    if not found[2] and not found[3]:
+        raise UserError(f"{text} has no unit; write {text}GB or {text}MB")
+    return _scaled(found)
+
+
+def read_bits_per_s(text: str) -> int:
+    """Mbit, Mbps and Mb are bits; MB and MBps are bytes. Other spellings could be either."""
+    found = _AMOUNT.fullmatch(_PER_SECOND.sub("", text))
+    unknown = UserError(f"expected a rate such as 5mbit or 600kB/s, got {text!r}")
+    if not found:
+        raise unknown
+    number, prefix, unit = found.groups()
+    if unit.lower() in ("bit", "bits") or unit == "bps" or (unit == "b" and prefix[:1].isupper()):
+        return _scaled(found)
+    if unit.lower() in ("byte", "bytes") or unit in ("B", "Bps"):
+        return _scaled(found, 8)
+    if unit.lower() not in ("", "b", "bps"):
+        raise unknown
+    stem = number + (prefix.upper().replace("K", "k").replace("I", "i") or "M")
+    raise UserError(f"{text} can mean bits or bytes; write {stem}bit or {stem}B/s")
+
+
+def bytes_text(num_bytes: int) -> str:
+    texts = (_in_units(num_bytes, _DECIMAL), *_whole_units(num_bytes, _BINARY))
+    return f"{min(texts, key=len)}B"
+
+
+def rate_text(bits_per_s: int) -> str:
+    return f"{_in_units(bits_per_s, _DECIMAL)}bit/s"
+
+
+def _scaled(found: re.Match[str], factor: int = 1) -> int:
+    prefix = found[2].lower()
+    base = 1024 if prefix[1:] == "i" else 1000
+    amount = read_number(found[1]) * factor * base ** (" kmgt".index(prefix[:1] or " "))
+    if amount > AMOUNT_MAX:
+        raise UserError(f"{found[0]} is more than any machine has; to lift the limit, write none")
+    return int(amount)
+
+
+def _in_units(amount: int, units: dict[str, int]) -> str:
+    prefix, scale = next((each for each in units.items() if amount >= each[1]), ("", 1))
+    return f"{(Decimal(amount) / scale).normalize():f}{prefix}"
+
+
+def _whole_units(amount: int, units: dict[str, int]) -> list[str]:
+    return [f"{amount // scale}{prefix}" for prefix, scale in units.items() if amount % scale == 0]

@@ -1,0 +1,166 @@
+"""Whether a node runs or pauses now, why and until when; and what `pause` and `resume` change."""
+
+from dataclasses import dataclass, field, replace
+from datetime import date, datetime, time, tzinfo
+from typing import Literal
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.amounts import bytes_text
+from p2pdiloco.limits.settings import Limits
+from p2pdiloco.limits.times import instant_text
+from p2pdiloco.limits.traffic import Usage, period_around, used_bytes
+
+Cause = Literal["asked", "memory", "traffic", "hours", "battery"]
+"""In the order of precedence."""
+
+UNPLUGGED_S = 5.0
+PLUGGED_S = 30.0
+"""How long a change of power must last to count. A start costs more than a stop."""
+NEED_STEP_BYTES = 100_000_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """What holds beside the limits, until it is taken back or runs out."""
+
+    is_paused: bool = False
+    paused_until: float | None = None
+    early_for: float | None = None
+    """The start of the hours that the person did not want to wait for."""
+    ignores_battery: bool = False
+    """Until the machine is next plugged in."""
+    needed_bytes: int = 0
+    """The memory that the node has found it needs, when it had less."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    now: float
+    """Unix seconds."""
+    zone: tzinfo | None = None
+    """None is the machine's own."""
+    is_on_battery: bool = False
+    usage: Usage = field(default_factory=dict)
+
+    @property
+    def today(self) -> date:
+        return datetime.fromtimestamp(self.now, self.zone).date()
+
+    def words(self, instant: float) -> str:
+        return instant_text(instant, self.now, self.zone)
+
+
+@dataclass(frozen=True, slots=True)
+class Pause:
+    cause: Cause
+    until: float | None
+    """When this cause ends, if that is known. Another may hold then."""
+    sentence: str
+
+
+@dataclass(frozen=True, slots=True)
+class Power:
+    """Where the power comes from. Short changes, as from a loose plug, do not count."""
+
+    is_on_battery: bool
+    differs_since: float | None = None
+
+    def after(self, is_on_battery: bool, now: float) -> "Power":
+        """Takes a reading; `now` is monotonic."""
+        since = now if self.differs_since is None else self.differs_since
+        has_lasted = now - since >= (UNPLUGGED_S if is_on_battery else PLUGGED_S)
+        if is_on_battery == self.is_on_battery or has_lasted:
+            return Power(is_on_battery)
+        return Power(self.is_on_battery, since)
+
+
+def decide(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+    """None if the node may run."""
+    return (
+        _asked(limits, standing, situation)
+        or _memory(limits, standing)
+        or _traffic(limits, situation)
+        or _hours(limits, standing, situation)
+        or _battery(limits, standing, situation)
+    )
+
+
+def paused(standing: Standing, until: float | None) -> Standing:
+    """It also takes back the exceptions that `resumed` has made."""
+    return Standing(is_paused=True, paused_until=until, needed_bytes=standing.needed_bytes)
+
+
+def resumed(limits: Limits, standing: Standing, situation: Situation) -> Standing:
+    """Ends the pause that is shown. UserError for used-up traffic, as more may cost money."""
+    match decide(limits, standing, situation):
+        case Pause(cause="asked"):
+            return replace(standing, is_paused=False, paused_until=None)
+        case Pause(cause="memory"):
+            return replace(standing, needed_bytes=0)
+        case Pause(cause="hours", until=start):
+            return replace(standing, early_for=start)
+        case Pause(cause="battery"):
+            return replace(standing, ignores_battery=True)
+        case Pause(cause="traffic"):
+            raise UserError(
+                f"the traffic limit of {limits.traffic} is used up; raise or lift it to go on"
+            )
+    return standing
+
+
+def lapsed(standing: Standing, situation: Situation) -> Standing:
+    """Forgets what has run out, so that a clock that is set back does not revive it."""
+    if standing.paused_until is not None and situation.now >= standing.paused_until:
+        standing = replace(standing, is_paused=False, paused_until=None)
+    if standing.early_for is not None and situation.now >= standing.early_for:
+        standing = replace(standing, early_for=None)
+    return replace(standing, ignores_battery=standing.ignores_battery and situation.is_on_battery)
+
+
+def _asked(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+    until = standing.paused_until
+    if not standing.is_paused or (until is not None and situation.now >= until):
+        return None
+    if until is None:
+        return Pause("asked", None, "Paused until you resume.")
+    goes_on = decide(limits, standing, replace(situation, now=until, is_on_battery=False))
+    more = f", and then by its limit on {goes_on.cause}" if goes_on else ""
+    return Pause("asked", until, f"Paused until {situation.words(until)}{more}.")
+
+
+def _memory(limits: Limits, standing: Standing) -> Pause | None:
+    if limits.memory_bytes is None or standing.needed_bytes <= limits.memory_bytes:
+        return None
+    needed = bytes_text(-(-standing.needed_bytes // NEED_STEP_BYTES) * NEED_STEP_BYTES)
+    return Pause(
+        "memory",
+        None,
+        f"Paused: this run needs about {needed} of memory, and the limit is "
+        f"{bytes_text(limits.memory_bytes)}. Raise the limit to go on.",
+    )
+
+
+def _traffic(limits: Limits, situation: Situation) -> Pause | None:
+    allowed, today = limits.traffic, situation.today
+    if allowed is None or used_bytes(situation.usage, today, allowed.period) < allowed.num_bytes:
+        return None
+    _, next_first = period_around(today, allowed.period)
+    until = datetime.combine(next_first, time(), situation.zone).timestamp()
+    why = f"the traffic limit of {allowed} is used up"
+    return Pause("traffic", until, f"Paused until {situation.words(until)}: {why}.")
+
+
+def _hours(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+    hours = limits.hours
+    if hours is None or hours.include(situation.now, situation.zone):
+        return None
+    start = hours.next_start(situation.now, situation.zone)
+    if start == standing.early_for:
+        return None
+    return Pause("hours", start, f"Paused until {situation.words(start)}: its hours are {hours}.")
+
+
+def _battery(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+    if limits.runs_on_battery or standing.ignores_battery or not situation.is_on_battery:
+        return None
+    return Pause("battery", None, "Paused until this machine is plugged in.")

@@ -1,0 +1,136 @@
+"""The limits of a node. Commands, requests and its file all give them as texts under `NAMES`."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.amounts import bytes_text, rate_text, read_bits_per_s, read_bytes, read_share
+from p2pdiloco.limits.times import Hours, read_hours
+from p2pdiloco.limits.traffic import Allowance, read_allowance
+
+NAMES = ("upload", "memory", "threads", "hours", "traffic", "on_battery")
+
+UPLOAD_BITS_PER_S_MIN = 100_000
+"""Less is probably a wrong unit, and leaves no room beside heartbeats and the DHT."""
+SIZE_BYTES_MIN = 1_000_000
+"""Less is a wrong unit."""
+THREADS_MAX = 4096
+TEXT_CHARS_MAX = 200
+
+_NO_LIMIT = ("none", "unlimited", "off")
+_YES_OR_NO = {
+    **dict.fromkeys(("yes", "y", "true", "on", "none"), True),
+    **dict.fromkeys(("no", "n", "false", "off", "never"), False),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """What a percentage is taken of."""
+
+    memory_bytes: int
+    num_cores: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """None is no limit."""
+
+    upload_bits_per_s: int | None = None
+    memory_bytes: int | None = None
+    threads: int | None = None
+    hours: Hours | None = None
+    traffic: Allowance | None = None
+    runs_on_battery: bool = True
+
+    def texts(self) -> dict[str, str | None]:
+        """The inverse of `changed`."""
+        return {
+            "upload": rate_text(self.upload_bits_per_s) if self.upload_bits_per_s else None,
+            "memory": bytes_text(self.memory_bytes) if self.memory_bytes else None,
+            "threads": str(self.threads) if self.threads else None,
+            "hours": str(self.hours) if self.hours else None,
+            "traffic": str(self.traffic) if self.traffic else None,
+            "on_battery": None if self.runs_on_battery else "no",
+        }
+
+    def changed(self, texts: Mapping[str, object], machine: Machine | None = None) -> "Limits":
+        """None or "none" lifts a limit. A UserError starts with the name of the wrong one."""
+        limits = self
+        for name, value in texts.items():
+            if name not in NAMES:
+                raise UserError(f"{name!r:.40} is not a limit; expected {', '.join(NAMES)}")
+            try:
+                limits = _with_limit(limits, name, _text_of(value), machine)
+            except UserError as error:
+                raise UserError(f"{name}: {error}") from None
+        return limits
+
+
+def spare_threads(num_cores: int) -> int:
+    """Leaves the person and the daemon a quarter of the cores, and at least one."""
+    return max(1, num_cores - max(1, num_cores // 4))
+
+
+def _text_of(value: object) -> str:
+    text = "none" if value is None else " ".join(str(value).split())
+    if not isinstance(value, str | int | None) or not 0 < len(text) <= TEXT_CHARS_MAX:
+        raise UserError(f"expected a short text, or none to lift the limit, got {value!r:.40}")
+    return text
+
+
+def _with_limit(limits: Limits, name: str, text: str, machine: Machine | None) -> Limits:
+    lifts = text.lower() in _NO_LIMIT
+    match name:
+        case "upload":
+            return replace(limits, upload_bits_per_s=None if lifts else _read_upload(text))
+        case "memory":
+            return replace(limits, memory_bytes=None if lifts else _read_memory(text, machine))
+        case "threads":
+            return replace(limits, threads=None if lifts else _read_threads(text, machine))
+        case "hours":
+            return replace(limits, hours=None if lifts else read_hours(text))
+        case "traffic":
+            return replace(limits, traffic=None if lifts else _read_traffic(text))
+    if text.lower() not in _YES_OR_NO:
+        raise UserError(f"expected yes or no, got {text!r}")
+    return replace(limits, runs_on_battery=_YES_OR_NO[text.lower()])
+
+
+def _read_upload(text: str) -> int:
+    if (rate := read_bits_per_s(text)) < UPLOAD_BITS_PER_S_MIN:
+        raise UserError(
+            f"a node needs at least {rate_text(UPLOAD_BITS_PER_S_MIN)}, got {rate_text(rate)}; "
+            "to send nothing, pause it"
+        )
+    return rate
+
+
+def _read_memory(text: str, machine: Machine | None) -> int:
+    if machine and (share := read_share(text)):
+        return max(1, int(share * machine.memory_bytes) // SIZE_BYTES_MIN) * SIZE_BYTES_MIN
+    return _plausible(read_bytes(text), text)
+
+
+def _read_traffic(text: str) -> Allowance:
+    allowance = read_allowance(text)
+    _plausible(allowance.num_bytes, text)
+    return allowance
+
+
+def _plausible(num_bytes: int, text: str) -> int:
+    if num_bytes < SIZE_BYTES_MIN:
+        raise UserError(f"expected at least {bytes_text(SIZE_BYTES_MIN)}, got {text!r}")
+    return num_bytes
+
+
+def _read_threads(text: str, machine: Machine | None) -> int | None:
+    if text.lower() == "auto":
+        return None
+    if machine and (share := read_share(text)):
+        return max(1, int(share * machine.num_cores))
+    if not text.isdecimal() or int(text) < 1:
+        raise UserError(f"expected a number of threads from 1, got {text!r}")
+    if int(text) > THREADS_MAX:
+        raise UserError(f"expected at most {THREADS_MAX} threads, got {text!r}")
+    return int(text)

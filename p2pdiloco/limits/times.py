@@ -1,0 +1,132 @@
+"""Times of day, daily hours and lengths of a pause, as people type them.
+
+An instant is in unix seconds. A `zone` of None is the machine's own, as in `datetime`.
+"""
+
+import re
+from dataclasses import dataclass
+from datetime import datetime, time, timedelta, tzinfo
+from itertools import count
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.amounts import NUMBER, read_number
+
+DAY_MINUTES = 24 * 60
+PAUSE_DAYS_MAX = 366
+"""A longer pause is a slip of the finger, or one without an end."""
+
+_CLOCK = re.compile(r"([0-9]{1,2})(?:[:.]([0-9]{2}))? ?(?:([ap])\.?m\.?)?")
+_NAMED = {"midnight": 0, "noon": 12 * 60}
+_LENGTH = re.compile(rf"({NUMBER}) ?([a-z]+)(?:,? and |,? )?")
+_UNIT_S = {
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86400),
+    **dict.fromkeys(("w", "week", "weeks"), 7 * 86400),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Hours:
+    """The times of each day at which a node may run, by the clock on the wall."""
+
+    spans: tuple[tuple[int, int], ...]
+    """Start and end in minutes after midnight. They differ, and the end is excluded."""
+
+    def __str__(self) -> str:
+        return ",".join(f"{_clock_text(start)}-{_clock_text(end)}" for start, end in self.spans)
+
+    def include(self, now: float, zone: tzinfo | None) -> bool:
+        local = datetime.fromtimestamp(now, zone)
+        minute = 60 * local.hour + local.minute
+        return any((minute - a) % DAY_MINUTES < (b - a) % DAY_MINUTES for a, b in self.spans)
+
+    def next_start(self, now: float, zone: tzinfo | None) -> float:
+        """Tries each minute, because summer time skips some times of day and repeats others."""
+        return next(t for t in count(now // 60 * 60 + 60, 60) if self.include(t, zone))
+
+
+def read_hours(text: str) -> Hours:
+    return Hours(tuple(_read_span(part.strip()) for part in text.lower().split(",")))
+
+
+def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
+    """Reads a length such as "1h30m", or a time such as "until 6pm", which means the next one."""
+    words = " ".join(text.lower().split())
+    rest = re.sub(r"^(?:until|till|for) ", "", words)
+    if re.fullmatch(NUMBER, rest) and not words.startswith(("until ", "till ")):
+        raise UserError(f"{rest} has no unit; write {rest}h or {rest}min, or until 18:00")
+    if re.fullmatch(r"[1-9]|1[0-2]", rest):
+        raise UserError(f"until {rest} can mean {rest}am or {rest}pm; write one of those")
+    if (minute := _read_clock(rest)) is not None:
+        return _next_time(minute, now, zone)
+    length_s = _read_length_s(rest)
+    if length_s is None:
+        raise UserError(
+            "expected a length such as 2h, 90min or 1h30m, or a time such as until 18:00 or "
+            f"until 6pm, got {text!r:.60}"
+        )
+    if not 1 <= length_s <= PAUSE_DAYS_MAX * 86400:
+        raise UserError(
+            f"a pause lasts from a second to {PAUSE_DAYS_MAX} days, got {text!r:.60}; "
+            "without a length it lasts until you resume"
+        )
+    return now + length_s
+
+
+def instant_text(instant: float, now: float, zone: tzinfo | None) -> str:
+    """Names the day unless it is today."""
+    then, today = datetime.fromtimestamp(instant, zone), datetime.fromtimestamp(now, zone).date()
+    day = {0: "", 1: " tomorrow"}.get((then.date() - today).days, f" on {then:%Y-%m-%d}")
+    return f"{then:%H:%M}{day}"
+
+
+def _read_span(text: str) -> tuple[int, int]:
+    ends = re.split(r" ?[-\u2013\u2014] ?| to | until ", text.removeprefix("from "))
+    start, end = map(_read_clock, ends) if len(ends) == 2 else (None, None)
+    if start is None or end is None:
+        raise UserError(f"expected hours such as 22:00-07:00 or 10pm-7am, got {text!r}")
+    if start == end:
+        raise UserError(f"{text} starts when it ends; to run all day, write none")
+    is_open = [bool(re.fullmatch(r"(?:[1-9]|1[0-2])(?:[:.][0-9]{2})?", each)) for each in ends]
+    has_half = any(each.rstrip(".").endswith("m") for each in ends)
+    if (all(is_open) and end < start) or (any(is_open) and has_half):
+        raise UserError(
+            f"{text} can mean morning or evening; add am or pm to both times, or write them as "
+            "in 09:00-17:00"
+        )
+    return start, end
+
+
+def _read_clock(text: str) -> int | None:
+    """Minutes after midnight; None if the text does not look like a time of day."""
+    if not (found := _CLOCK.fullmatch(text)):
+        return _NAMED.get(text)
+    hour, minute, half = int(found[1]), int(found[2] or 0), found[3]
+    if minute > 59 or 60 * hour + minute > DAY_MINUTES or (half and not 1 <= hour <= 12):
+        raise UserError(f"{text} is not a time of day")
+    if half:
+        hour = hour % 12 + 12 * (half == "p")
+    return (60 * hour + minute) % DAY_MINUTES
+
+
+def _read_length_s(text: str) -> float | None:
+    text = re.sub(r"(?<=[0-9]h)[0-5][0-9]$", r"\g<0>m", text)  # 1h30
+    parts = _LENGTH.findall(text)
+    if not parts or _LENGTH.sub("", text) or any(unit not in _UNIT_S for _, unit in parts):
+        return None
+    return float(sum(read_number(number) * _UNIT_S[unit] for number, unit in parts))
+
+
+def _next_time(minute: int, now: float, zone: tzinfo | None) -> float:
+    """A time that summer time skips comes an hour later. One that it repeats comes twice."""
+    today, instants = datetime.fromtimestamp(now, zone).date(), []
+    for days in range(3):
+        local = datetime.combine(today + timedelta(days), time(*divmod(minute, 60)), zone)
+        instants += [local.timestamp(), max(local.timestamp(), local.replace(fold=1).timestamp())]
+    return min(each for each in instants if each > now)
+
+
+def _clock_text(minute: int) -> str:
+    return f"{minute // 60:02}:{minute % 60:02}"

@@ -1,0 +1,61 @@
+"""The traffic that a node may cause in a period of the calendar, and what it has used of it."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import date, timedelta
+from typing import Literal
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.amounts import bytes_text, read_bytes
+
+Period = Literal["day", "week", "month"]
+Usage = Mapping[date, int]
+"""Bytes sent and received on each local day, the day that was counted last at the end."""
+
+DAYS_KEPT = 62
+"""A month, and as many days again for a clock that was wrong."""
+
+_ALLOWANCE = re.compile(r"(.+?)(?: ?/ ?| per | a | each | )([a-z]+)")
+_PERIODS: dict[str, Period] = {
+    **dict.fromkeys(("d", "day", "daily"), "day"),
+    **dict.fromkeys(("w", "wk", "week", "weekly"), "week"),
+    **dict.fromkeys(("mo", "month", "monthly"), "month"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Allowance:
+    num_bytes: int
+    period: Period
+
+    def __str__(self) -> str:
+        return f"{bytes_text(self.num_bytes)}/{self.period}"
+
+
+def read_allowance(text: str) -> Allowance:
+    found = _ALLOWANCE.fullmatch(text.lower())
+    if not found or found[2] not in _PERIODS:
+        raise UserError(f"expected a size per day, week or month, such as 20GB/day, got {text!r}")
+    return Allowance(read_bytes(found[1]), _PERIODS[found[2]])
+
+
+def period_around(day: date, period: Period) -> tuple[date, date]:
+    """Its first day, and that of the next. A week starts on Monday."""
+    if period == "month":
+        first = day.replace(day=1)
+        return first, (first + timedelta(31)).replace(day=1)
+    if period == "week":
+        first = day - timedelta(day.weekday())
+        return first, first + timedelta(7)
+    return day, day + timedelta(1)
+
+
+def used_bytes(usage: Usage, today: date, period: Period) -> int:
+    first, after = period_around(today, period)
+    return sum(num_bytes for day, num_bytes in usage.items() if first <= day < after)
+
+
+def with_traffic(usage: Usage, today: date, num_bytes: int) -> Usage:
+    others = [(day, used) for day, used in usage.items() if day != today]
+    return dict([*others, (today, usage.get(today, 0) + num_bytes)][-DAYS_KEPT:])
