@@ -26,6 +26,7 @@ from typing import NoReturn
 from setproctitle import setproctitle
 
 from p2pdiloco_daemon.children.bound import bind_to
+from p2pdiloco_daemon.children.pidfd import has_pidfds, pidfd_open
 
 FORK_S = 120.0
 """How long a fork may take, with the imports before it, on a busy machine."""
@@ -57,7 +58,7 @@ class ForkedProcess:
         self.stdout: asyncio.StreamReader | None = None
         self.stderr: asyncio.StreamReader | None = None
         self.returncode: int | None = None
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = pidfd_open(pid)
         self._ended = asyncio.Event()
         asyncio.get_running_loop().add_reader(self._pidfd, self._on_end)
 
@@ -125,7 +126,7 @@ def order(orders: socket.socket, module: str, fds: Sequence[int]) -> None:
 @contextmanager
 def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkserver | None]:
     """Yields a forkserver, or None if there can be none. Children inherit files already open."""
-    if sys.platform != "linux":
+    if not has_pidfds():
         yield None
         return
     adopt_orphans()
@@ -225,7 +226,7 @@ def _run_child(
 
 def _until_ended(pid: int) -> None:
     with suppress(ProcessLookupError):
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
         select.select([pidfd], [], [])
         os.close(pidfd)
 

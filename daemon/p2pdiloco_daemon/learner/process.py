@@ -27,7 +27,7 @@ from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco_daemon.children.allocator import unmap_large_blocks
 from p2pdiloco_daemon.children.background import work_in_background
 from p2pdiloco_daemon.children.channel import ChannelError
-from p2pdiloco_daemon.children.shared_memory import SharedTensors
+from p2pdiloco_daemon.children.shared_memory import SharedTensors, open_memory_file
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.fitting import choose_fit
@@ -92,7 +92,7 @@ def _run_alone(start: Start, control: Control, memory_fd: int) -> None:
 def _run_group(start: Start, control: Control, memory_fd: int) -> None:
     """This process is rank 0."""
     devices = [start.device, *start.more_devices.split(",")]
-    store_fd = os.memfd_create("ranks")
+    store_fd = open_memory_file(0)
 
     def join(rank: int) -> tuple[_Rank, Group]:
         own = replace(start, device=devices[rank])
