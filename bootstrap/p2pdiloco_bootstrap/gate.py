@@ -32,6 +32,7 @@ from p2pdiloco_bootstrap.certificate import (
     unpack_certificate,
 )
 from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.visits import Visits
 
 HELLO_BYTES_MAX = CERTIFICATE_BYTES_MAX + 128
 ORDERS_BYTES_MAX = 128 * 1024
@@ -101,6 +102,7 @@ class Gate:
         """Why a member refused us in the last handshake, if it did."""
         self.on_orders: Callable[[Sequence[Order]], None] = self._add_orders
         """Takes unverified orders. Whoever else changes the log replaces it."""
+        self.visits = Visits(self._judge_visitor, clock)
         self._identity, self._owner, self._orders, self._clock = identity, owner, orders, clock
         self._verified = lru_cache(CERTIFICATES_KEPT)(self._verify)
 
@@ -177,6 +179,12 @@ class Gate:
             offered = self.certificate.extended(verdict.countersignature, self.certificates[peer])
             with suppress(CertificateError):
                 self.certificate = self._verified(self._identity.peer_id, offered.pack())
+
+    def _judge_visitor(self, peer: str, packed: bytes) -> Refusal | None:
+        try:
+            return self.refusal_of(self._verified(peer, packed))
+        except CertificateError as error:
+            return error.refusal
 
     def _verify(self, peer: str, packed: bytes) -> Certificate:
         certificate = unpack_certificate(packed)

@@ -161,7 +161,8 @@ class Handshakes:
             await asyncio.sleep(SWEEP_S)
             try:
                 connected = await self._control.connections()
-                since = {p: since.get(p, now()) for p in connected if not self.gate.admits(p)}
+                strangers = (p for p in connected if not self.gate.admits(p))
+                since = {p: since.get(p, now()) for p in strangers if p not in self.gate.visits}
                 for peer, first_seen in list(since.items()):
                     if now() < first_seen + GRACE_S:
                         self._start(peer)

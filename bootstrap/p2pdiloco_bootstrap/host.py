@@ -39,6 +39,7 @@ from p2pdiloco_bootstrap.serving import MAX_REQUESTS, MAX_REQUESTS_PER_PEER, cou
 from p2pdiloco_bootstrap.streams import attach, new_session
 from p2pdiloco_bootstrap.tcp_meter import TcpMeter
 from p2pdiloco_bootstrap.throttle import Throttle
+from p2pdiloco_bootstrap.visits import VISIT_HEADER
 
 log = logging.getLogger(__name__)
 
@@ -377,6 +378,8 @@ def _members_only(handshakes: Handshakes) -> Middleware:
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if VISIT_HEADER in request.headers:
+            return await handshakes.gate.visits.serve(current_sender.get(), request, handler)
         if refusal := await handshakes.check(current_sender.get()):
             response = web.Response(status=403, text=f"members only; refused: {refusal.value}")
             response.force_close()

@@ -8,6 +8,7 @@ from aiohttp import web
 
 from p2pdiloco.protocol.capacity import PROBES_MAX, UPLOAD_BYTES_MAX
 from p2pdiloco_bootstrap.serving import Traffic, sender
+from p2pdiloco_bootstrap.visits import is_visit
 
 PROBE_PATH = "/v1/probe"
 
@@ -38,7 +39,7 @@ class _Receiver:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         size = request.content_length
-        if not self.is_member(sender()):
+        if not (self.is_member(sender()) or is_visit(request)):
             raise web.HTTPForbidden(text="only members of the run may probe")
         if size is None or "Content-Encoding" in request.headers:
             raise web.HTTPLengthRequired(text="expected an uncompressed body of a known length")
