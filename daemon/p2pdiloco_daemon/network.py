@@ -153,6 +153,10 @@ class Network:
             return None
         return "; ".join(status.sentence() for status in bootstraps)
 
+    def refusal(self) -> str | None:
+        """Why a member refused this node in the last handshake, if one did."""
+        return self._gate.complaint if self._gate else None
+
     def reach(self) -> str | None:
         """How other nodes reach this one, in a sentence; None where there is nothing to say."""
         return self._current.host.reach() if self._current else None

@@ -38,6 +38,8 @@ class StepsDone:
     tokens: int
     step_s: float
     loss: float | None = None
+    tokens_per_s: float | None = None
+    """The speed to announce, where the time of the steps says nothing about it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,6 +68,8 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
         node.step_s = event.step_s
     node.stepped_at = node.now
     node.tokens_per_s = event.tokens / (event.steps * event.step_s) if event.step_s else 0.0
+    if event.tokens_per_s is not None:
+        node.tokens_per_s = event.tokens_per_s
     if event.loss is not None and isfinite(event.loss):
         before = event.loss if node.loss is None else node.loss
         node.loss = before + LOSS_SMOOTHING * (event.loss - before)
