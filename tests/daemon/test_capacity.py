@@ -54,6 +54,27 @@ def test_the_measured_capacity_is_announced_and_paces_bodies() -> None:
     asyncio.run(main())
 
 
+def test_a_cap_is_announced_at_once_and_the_link_is_measured_anew_when_it_is_lifted() -> None:
+    uplink, announced = Uplink(), asyncio.Queue[float]()
+
+    async def direct() -> set[str]:
+        return set()
+
+    async def main() -> None:
+        uplink.allow(50e3)
+        async with client_of(receiver()) as exchange, asyncio.TaskGroup() as tasks:
+            measuring = tasks.create_task(
+                measure_capacity(exchange, uplink, lambda: ["ann"], direct, announced.put_nowait)
+            )
+            assert await announced.get() == 0.05 and uplink.capacity is None
+            assert await announced.get() <= 0.05
+            uplink.allow(None)
+            assert await announced.get() > 0.05
+            measuring.cancel()
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize(
     ("is_member", "sizes", "status"),
     [(False, [0], "403"), (True, [UPLOAD_BYTES_MAX + 1], "413"), (True, [600, 600], "429")],

@@ -12,6 +12,7 @@ from virtual_clock import run_virtual
 from p2pdiloco.errors import NetworkError, UserError
 from p2pdiloco_bootstrap.host import Host, HostOptions
 from p2pdiloco_bootstrap.p2pd import DaemonEnded
+from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon import network as networks
 from p2pdiloco_daemon.network import DEATHS_MAX, HEALTHY_S, Network, running_network
 
@@ -35,6 +36,7 @@ class FakeHosts:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.opened: list[FakeHost] = []
+        self.options: list[HostOptions] = []
         self.refusal: Exception | None = None
         monkeypatch.setattr(networks, "open_host", self._open)
 
@@ -44,6 +46,7 @@ class FakeHosts:
             raise self.refusal
         host = FakeHost()
         self.opened.append(host)
+        self.options.append(options)
         try:
             yield cast(Host, host)
         finally:
@@ -187,5 +190,24 @@ def test_the_options_are_asked_anew_for_each_host(hosts: FakeHosts) -> None:
         async with running_network(options, lambda: None) as network:
             await hosts.kill_newest()
             assert isinstance(network, Network) and len(asked) == 2
+
+    run_virtual(main())
+
+
+def test_a_limited_node_never_relays_and_changing_a_limit_is_no_death(hosts: FakeHosts) -> None:
+    async def main() -> None:
+        async with running_network(lambda: OPTIONS, lambda: None, Traffic(), 1e6) as network:
+            network.cap_upload(2e6)
+            network.set_traffic_limited(True)
+            network.cap_upload(None)
+            await asyncio.sleep(1)
+            assert [each.may_relay for each in hosts.options] == [False]
+            for is_limited in [False, True] * DEATHS_MAX:
+                network.set_traffic_limited(is_limited)
+                await asyncio.sleep(1)
+                assert network.host and hosts.options[-1].may_relay != is_limited
+            assert (network.restarts, network.last_error) == (0, None)
+            with pytest.raises(ValueError, match="at least"):
+                network.cap_upload(1000.0)
 
     run_virtual(main())

@@ -6,7 +6,7 @@ Real p2pd in network namespaces; no training.
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -143,10 +143,13 @@ def test_the_interface_stays_below_the_cap_while_messages_and_bodies_move(
             await exchange_messages(capped, other, 0.1)
             async with under_load(capped, other):
                 await exchange_messages(capped, other, (1.1 if trouble == "none" else 3) * WINDOW_S)
-                on_the_wire = sum(watch.samples[-1][2:])
-                assert capped.network.total_bytes() == pytest.approx(on_the_wire, rel=0.15)
                 assert other.traffic.down["merge"] > other.traffic.down["state"] > 0
                 assert capped.traffic.down["state"] > cap * WINDOW_S
+            if trouble != "no counters":  # an estimate misses what p2pd had fetched ahead
+                await until(
+                    lambda: capped.network.total_bytes() > 0.97 * sum(watch.samples[-1][2:])
+                )
+            assert 0.5 < capped.network.total_bytes() / sum(watch.samples[-1][2:]) < 1.1
 
     with watching_interface(home) as watch:
         asyncio.run(main())
@@ -164,7 +167,7 @@ def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted
     town, home, hidden = lab.public("town"), lab.public("home"), lab.behind_nat("hidden")
 
     async def main() -> None:
-        async with AsyncExitStack() as stack:
+        async with asyncio.timeout(PATIENCE_S), AsyncExitStack() as stack:
             first = await stack.enter_async_context(opened(town, tmp_path, reachability="public"))
             member = await stack.enter_async_context(peer_on(home, tmp_path, first))
             guest = await stack.enter_async_context(opened(hidden, tmp_path, first))
@@ -172,13 +175,15 @@ def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted
             addresses = await member.host.addresses()
 
             async def ask_for_slot() -> bool:
-                await guest.connect(relay, addresses)
+                while relay not in await guest.connections():
+                    with suppress(ConnectionError):  # p2pd backs off after a dial during a restart
+                        await guest.connect(relay, addresses)
+                    await asyncio.sleep(1.0)
                 return (await reserve(guest._control, relay)).is_good
 
             async def until_it_relays() -> None:
-                async with asyncio.timeout(PATIENCE_S):
-                    while not await ask_for_slot():  # noqa: ASYNC110 (p2pd tells nobody)
-                        await asyncio.sleep(1.0)
+                while not await ask_for_slot():  # noqa: ASYNC110 (p2pd tells nobody)
+                    await asyncio.sleep(1.0)
 
             await until_it_relays()
             for limit in (

@@ -44,11 +44,11 @@ class Run:
         assert got == code, said
         return said.err if code else said.out
 
-    def admit(self, invite: str) -> str:
+    def admit(self, invite: str, name: str = "") -> str:
         """Adds a member to what the first peer knows."""
         known, grant = read_members(self.files.directory), read_invite(invite).grant
         assert known and grant
-        entry = MemberEntry(peer=Identity.generate().peer_id, invite=grant.invite)
+        entry = MemberEntry(peer=Identity.generate().peer_id, invite=grant.invite, name=name)
         members = (*known.members, entry)
         write_members(self.files.directory, known.model_copy(update={"members": members}))
         return entry.peer
@@ -88,6 +88,16 @@ def test_an_invite_is_alone_on_stdout_and_does_not_tell_its_name(run: Run) -> No
     assert invite.grant and invite.bootstraps == (ADDRESS,)
     assert invite.expires_at == pytest.approx(time.time() + 7200, abs=600)
     assert "Zo" not in repr(invite) and "[bold]Zoë" in run.say("members")
+
+
+def test_what_a_node_calls_itself_stands_apart_and_names_nobody_to_revoke(run: Run) -> None:
+    invite = run.say("invite", "--name", "Ann")
+    honest, hostile = run.admit(invite, "kitchen"), run.admit(invite, "\u202eenilno")
+    rows = {cells[0]: cells for line in run.say("members").splitlines() if (cells := line.split())}
+    assert rows["member"][-2:] == ["calls", "itself"]
+    assert (rows[honest[-8:]][1], rows[honest[-8:]][-1]) == ("Ann", "kitchen")
+    assert rows[hostile[-8:]][-1] == "-"
+    assert "is no member or invite" in run.say("revoke", "kitchen", code=2)
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("30m", 1800), ("7D", 604800), ("1.5 hours", 5400)])
