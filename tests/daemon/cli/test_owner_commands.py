@@ -91,11 +91,12 @@ def test_an_invite_is_alone_on_stdout_and_does_not_tell_its_name(run: Run) -> No
 
 
 def test_what_a_node_calls_itself_stands_apart_and_names_nobody_to_revoke(run: Run) -> None:
-    invite = run.say("invite", "--name", "Ann")
+    invite = run.say("invite")
+    key = run.files.read().invites[0].key[:8]
     honest, hostile = run.admit(invite, "kitchen"), run.admit(invite, "\u202eenilno")
     rows = {cells[0]: cells for line in run.say("members").splitlines() if (cells := line.split())}
     assert rows["member"][-2:] == ["calls", "itself"]
-    assert (rows[honest[-8:]][1], rows[honest[-8:]][-1]) == ("Ann", "kitchen")
+    assert (rows[honest[-8:]][1], rows[honest[-8:]][-1]) == (key, "kitchen")
     assert rows[hostile[-8:]][-1] == "-"
     assert "is no member or invite" in run.say("revoke", "kitchen", code=2)
 
