@@ -1,8 +1,14 @@
 """The project is not on PyPI, so its name would install nothing or a stranger's package."""
 
 import re
+import sys
 import tomllib
 from pathlib import Path
+
+import pytest
+
+from p2pdiloco import install_hints
+from p2pdiloco.install_hints import install_command
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("p2pdiloco", "daemon", "bootstrap", "benchmarks", "docs")
@@ -26,3 +32,17 @@ def test_hints_name_the_extras_and_version_ranges_of_the_project() -> None:
     text = "\n".join(path.read_text() for path in FILES)
     assert set(re.findall(r"pip install -e '\.\[(\w+)\]'", text)) <= set(extras)
     assert set(re.findall(r"pip install '([\w-]+[<>=][\d.,<>=]+)'", text)) <= required
+    assert set(re.findall(r"install_command\(.([\w-]+[<>=][\d.,<>=]+).\)", text)) <= required
+
+
+def test_the_hint_is_for_the_tool_that_made_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    monkeypatch.setattr(sys, "executable", "/my env/python")
+    monkeypatch.setattr(install_hints, "find_spec", lambda name: object())
+    assert install_command("a>=1") == "'/my env/python' -m pip install 'a>=1'"
+    monkeypatch.setattr(install_hints, "find_spec", lambda name: None)
+    assert install_command("a>=1") == "uv pip install --python '/my env/python' 'a>=1'"
+    (tmp_path / "pipx_metadata.json").touch()
+    assert install_command("a>=1") == f"pipx inject {tmp_path.name} 'a>=1'"

@@ -1,0 +1,57 @@
+"""A wheel that is built from the sdist holds all that an installed p2pdiloco needs."""
+
+import re
+import sys
+import tarfile
+import tomllib
+import zipfile
+from importlib.metadata import packages_distributions
+from pathlib import Path
+
+import pytest
+from hatchling.builders.sdist import SdistBuilder
+from hatchling.builders.wheel import WheelBuilder
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parent.parent
+PACKAGES = ("p2pdiloco", "daemon/p2pdiloco_daemon", "bootstrap/p2pdiloco_bootstrap")
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+IMPORT = re.compile(r"^(?:from (\w+)[\w.]* import |import (\w+))", re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
+    folder = tmp_path_factory.mktemp("dist")
+    with tarfile.open(next(SdistBuilder(str(ROOT)).build(directory=str(folder)))) as sdist:
+        sdist.extractall(folder / "source", filter="data")
+    builder = WheelBuilder(str(next((folder / "source").iterdir())))
+    with zipfile.ZipFile(next(builder.build(directory=str(folder), versions=["standard"]))) as file:
+        return {name: file.read(name) for name in file.namelist()}
+
+
+def test_the_wheel_holds_every_file_of_the_packages_and_no_other(wheel: dict[str, bytes]) -> None:
+    sources = {
+        str(path.relative_to((ROOT / package).parent))
+        for package in PACKAGES
+        for path in (ROOT / package).rglob("[!.]*")
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+    assert "p2pdiloco_daemon/status/static/page.html" in sources
+    assert {name for name in wheel if ".dist-info/" not in name} == sources
+
+
+def test_the_wheel_has_the_command_and_the_licence(wheel: dict[str, bytes]) -> None:
+    info = f"p2pdiloco-{PROJECT['version']}.dist-info"
+    assert b"p2pdiloco = p2pdiloco_daemon.cli.main:main" in wheel[f"{info}/entry_points.txt"]
+    assert f"{info}/licenses/LICENSE" in wheel
+
+
+def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes]) -> None:
+    texts = (text.decode() for name, text in wheel.items() if name.endswith(".py"))
+    imported = {first or second for text in texts for first, second in IMPORT.findall(text)}
+    foreign = imported - sys.stdlib_module_names - {Path(package).name for package in PACKAGES}
+    declared = {canonicalize_name(Requirement(line).name) for line in PROJECT["dependencies"]}
+    givers = packages_distributions()
+    missing = {n for n in foreign if declared.isdisjoint(map(canonicalize_name, givers.get(n, ())))}
+    assert "torch" in foreign and not missing
