@@ -5,6 +5,7 @@ P2PDilocoError
 │   └── DirectoryInUseError   another daemon has locked the directory
 ├── StoreError     the disk or a checkpoint on it
 ├── NetworkError   the node's own network process is gone
+├── ServiceError   systemd or launchd did not do what it was asked
 └── PeerError      what a peer sent is wrong: refuse it, count it, go on
     ├── UnsupportedRunError   an authentic spec that this installation cannot run
     └── PayloadError          tensor bytes that do not decode to what was announced
@@ -31,6 +32,10 @@ class StoreError(P2PDilocoError):
 
 class NetworkError(P2PDilocoError):
     """The process that carries this node's connections has ended; nobody can be reached."""
+
+
+class ServiceError(P2PDilocoError):
+    """The machine's service manager has failed or refused."""
 
 
 class PeerError(P2PDilocoError):

@@ -1,0 +1,1 @@
+"""Runs a node at login, through systemd or launchd (docs/service.md)."""

@@ -1,0 +1,138 @@
+"""What a service manager is told to run, and what is asked of a service manager."""
+
+import json
+import os
+import subprocess
+import unicodedata
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from p2pdiloco.errors import ServiceError, UserError
+
+MARKER = "Written by `p2pdiloco service install`, which replaces it without asking."
+"""In a comment of each service file. A file without it is somebody else's."""
+
+NICE = 10
+"""The person's own programs get about nine tenths of a core for which both compete."""
+
+STOP_TIMEOUT_S = 60
+"""A node leaves within ten seconds, but it runs at a low priority and saves its state first."""
+
+_TOOL_TIMEOUT_S = STOP_TIMEOUT_S + 30
+"""`systemctl` and `launchctl` may wait for the node to stop."""
+
+_MODULE = ("-P", "-m", "p2pdiloco_daemon.service.supervisor")
+"""Installed service files name it, so it must not move."""
+
+_PATH_VARIABLES = ("XDG_DATA_HOME", "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "SSL_CERT_FILE")
+_OTHER_VARIABLES = ("HF_HUB_OFFLINE", "CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
+"""A service does not inherit the shell's variables. Tokens and proxies may hold secrets."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """All paths are absolute."""
+
+    python: Path
+    notes: Path
+    """The folder of the service's log and of its last note."""
+    directory: Path
+    """The node's."""
+    options: tuple[str, ...]
+    """Of `join`."""
+
+    @property
+    def command(self) -> list[str]:
+        return [str(self.python), *_MODULE, str(self.notes), str(self.directory), *self.options]
+
+    @staticmethod
+    def of_command(command: object) -> "Job | None":
+        if isinstance(command, list) and all(isinstance(word, str) for word in command):
+            match command:
+                case [python, a, b, c, notes, directory, *options] if (a, b, c) == _MODULE:
+                    return Job(Path(python), Path(notes), Path(directory), tuple(options))
+        return None
+
+
+class ServiceManager(Protocol):
+    """The methods that ask the manager raise UserError where there is none, else ServiceError."""
+
+    @property
+    def path(self) -> Path:
+        """Of the service's file."""
+
+    def render(self, job: Job, environment: Mapping[str, str]) -> bytes: ...
+
+    def parse(self, content: bytes) -> Job | None:
+        """None unless `render` made it."""
+
+    def require_usable(self) -> None: ...
+
+    def start(self) -> None:
+        """Now, and at each login."""
+
+    def stop(self) -> None:
+        """Now, and for later logins. The file stays."""
+
+    def forget(self) -> None:
+        """After the file was removed."""
+
+    def is_running(self) -> bool: ...
+
+    def starts(self) -> str:
+        """When the service starts and stops, as words for the person."""
+
+
+def kept_environment(environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables that say where a node's files are and which GPUs it may use."""
+    paths = {
+        name: os.path.abspath(os.path.expanduser(value))
+        for name in _PATH_VARIABLES
+        if (value := environment.get(name))
+        and (os.path.isabs(value) or not name.startswith("XDG_"))  # else it counts as unset
+    }
+    return paths | {name: environment[name] for name in _OTHER_VARIABLES if name in environment}
+
+
+def require_plain_text(words: Sequence[str]) -> None:
+    """Neither kind of service file can hold control characters, or bytes that are not UTF-8."""
+    for word in words:
+        if any(unicodedata.category(character) in ("Cc", "Cs") for character in word):
+            raise UserError(
+                f"{json.dumps(word)} has a control character or is not UTF-8, so a service file "
+                "cannot name it; rename it"
+            )
+
+
+def run_tool(*command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    """With `check`, an exit code other than 0 raises ServiceError."""
+    shown = " ".join(command)
+    try:
+        result = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=_TOOL_TIMEOUT_S,
+        )
+    except subprocess.TimeoutExpired:
+        raise ServiceError(f"`{shown}` did not end in {_TOOL_TIMEOUT_S} s; try again") from None
+    except OSError as error:
+        raise ServiceError(f"`{shown}` cannot be run: {error.strerror}") from error
+    if check and result.returncode:
+        raise ServiceError(f"`{shown}` failed: {complaint_of(result)}")
+    return result
+
+
+def complaint_of(result: subprocess.CompletedProcess[str]) -> str:
+    return " ".join(result.stderr.split())[:300] or f"exit code {result.returncode}"
+
+
+def home() -> Path:
+    try:
+        return Path.home()
+    except RuntimeError:
+        raise UserError("this user has no home directory; set HOME") from None

@@ -1,0 +1,44 @@
+"""What the supervisor leaves for `service status`: a log, and a note of what happened last."""
+
+import logging
+import sys
+import time
+from contextlib import suppress
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+
+LOG_FILE = "service.log"
+_NOTE_FILE = "last-note.txt"
+
+LOG_BYTES_MAX = 2 << 20
+"""Some ten thousand lines. One older file of this size is kept."""
+
+logger = logging.getLogger(__name__)
+
+
+def open_log(folder: Path) -> None:
+    """Logs to a file, because launchd keeps no output, and to stderr, which systemd keeps."""
+    logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stderr)
+    logging.raiseExceptions = False  # a full disk would print a traceback for each line
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        file = RotatingFileHandler(folder / LOG_FILE, "a", LOG_BYTES_MAX, 1, "utf-8")
+    except OSError as error:
+        logger.warning("%s cannot be written: %s", folder / LOG_FILE, error.strerror)
+    else:
+        logging.getLogger().addHandler(file)
+
+
+def leave_note(folder: Path, sentence: str) -> None:
+    note = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {sentence}"
+    logger.info("%s", note)
+    try:
+        (folder / _NOTE_FILE).write_text(note, "utf-8", "replace")
+    except OSError as error:
+        logger.warning("%s cannot be written: %s", folder / _NOTE_FILE, error.strerror)
+
+
+def last_note(folder: Path) -> str | None:
+    with suppress(OSError):
+        return (folder / _NOTE_FILE).read_text("utf-8", "replace") or None
+    return None

@@ -1,0 +1,119 @@
+"""The process that systemd or launchd starts. It runs `join`, and again after each crash.
+
+    python -P -m p2pdiloco_daemon.service.supervisor NOTES DIRECTORY [OPTION...]
+
+The managers cannot do this themselves: launchd cannot tell a usage error from a crash, and neither
+launchd nor systemd before 254 backs off. It imports little, since it lives as long as the node.
+"""
+
+import logging
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import IO
+
+from p2pdiloco_daemon.service.lock import is_in_use
+from p2pdiloco_daemon.service.notes import leave_note, open_log
+from p2pdiloco_daemon.signals import interruptible
+
+USAGE_ERROR = 2
+"""The exit code of a problem that the person must mend."""
+
+_LINE_BYTES_MAX = 4096
+"""Longer lines are logged in pieces."""
+
+_DRAIN_S = 5.0
+"""The children of a killed node may hold its output open."""
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Waits:
+    first_s: float = 10.0
+    longest_s: float = 1800.0
+    """A node that cannot start then takes about one per cent of a core for its attempts."""
+    healthy_s: float = 600.0
+    """A crash after so long a run counts as the first."""
+    lock_s: float = 5.0
+    """Between two looks at a directory that another node uses."""
+
+
+def supervise(command: Sequence[str], directory: Path, notes: Path, waits: Waits) -> int:
+    """Returns 0 once the node has ended as it should, and USAGE_ERROR if it refuses to run."""
+    note, wait_s = partial(leave_note, notes), 0.0
+    while True:
+        if is_in_use(directory):
+            note("waiting: this node already runs elsewhere, such as in a terminal")
+            while is_in_use(directory):
+                time.sleep(waits.lock_s)
+        note("started the node")
+        started = time.monotonic()
+        code, last_words = _run_node(command)
+        if code == 0:
+            note(f"the node has ended: {last_words}")
+            return 0
+        if code == USAGE_ERROR and not is_in_use(directory):
+            note(f"the node cannot run, and is not tried again before the next login: {last_words}")
+            return USAGE_ERROR
+        is_first = not wait_s or time.monotonic() - started > waits.healthy_s
+        wait_s = waits.first_s if is_first else min(2 * wait_s, waits.longest_s)
+        cause = f"was killed by signal {-code}" if code < 0 else f"failed ({last_words})"
+        note(f"the node {cause}; next try in {wait_s:g} s")
+        time.sleep(wait_s)
+
+
+def _run_node(command: Sequence[str]) -> tuple[int, str]:
+    """Returns the exit code and the last line. The node ends with this process, however it ends."""
+    theirs, ours = os.pipe()
+    last_line = deque(["it said nothing"], maxlen=1)
+    with open(theirs, "rb"), open(ours, "wb"):
+        node = subprocess.Popen(
+            [*command, f"--supervisor-fd={theirs}"],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            pass_fds=[theirs],
+        )
+        reader = threading.Thread(target=_copy, args=(node.stdout, last_line), daemon=True)
+        reader.start()
+        try:
+            node.wait()
+        except KeyboardInterrupt:
+            node.terminate()
+            node.wait()  # the service manager kills both when its time is up
+            raise
+        finally:
+            reader.join(_DRAIN_S)
+    return node.returncode, last_line[0].removeprefix("p2pdiloco: ")
+
+
+def _copy(output: IO[bytes], last_line: deque[str]) -> None:
+    with output:
+        while raw := output.readline(_LINE_BYTES_MAX):
+            if line := raw.decode(errors="replace").rstrip():
+                logger.info("%s", line)
+                last_line.append(line)
+
+
+def main(arguments: Sequence[str]) -> int:
+    notes, directory, options = Path(arguments[0]), Path(arguments[1]), arguments[2:]
+    join = [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", "join", "--unless-ended"]
+    open_log(notes)
+    try:
+        with interruptible():
+            return supervise([*join, f"--dir={directory}", *options], directory, notes, Waits())
+    except KeyboardInterrupt:
+        leave_note(notes, "the service was stopped")
+        return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

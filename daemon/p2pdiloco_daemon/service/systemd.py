@@ -1,0 +1,158 @@
+"""The service as a user unit of systemd. See systemd.service(5) and systemd.syntax(7)."""
+
+import json
+import os
+import platform
+import shutil
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.service.job import (
+    MARKER,
+    NICE,
+    STOP_TIMEOUT_S,
+    Job,
+    complaint_of,
+    home,
+    run_tool,
+)
+
+UNIT = "p2pdiloco.service"
+
+_BOOTED = Path("/run/systemd/system")
+"""Exists if systemd is the init system; see sd_booted(3)."""
+
+_HEAD = f"# {MARKER}\n# Command: "
+
+_LAUNCHER = ("/bin/sh", "-c", 'exec "$@"', "sh")
+"""systemd refuses a program whose path has a quote or a backslash, but takes any argument."""
+
+_SETTINGS = f"""\
+# The supervisor restarts the node, with backoff. This restarts the supervisor if it is killed.
+Restart=on-failure
+RestartSec=60
+RestartPreventExitStatus=2
+# The node stops its own children, and replaces a learner that ran out of memory.
+KillMode=mixed
+OOMPolicy=continue
+TimeoutStopSec={STOP_TIMEOUT_S}
+Nice={NICE}
+CPUWeight=10
+IOSchedulingClass=best-effort
+IOSchedulingPriority=7
+SyslogIdentifier=p2pdiloco
+
+[Install]
+WantedBy=default.target
+"""
+
+
+class Systemd:
+    """A `ServiceManager`."""
+
+    @property
+    def path(self) -> Path:
+        config = os.environ.get("XDG_CONFIG_HOME", "")
+        base = Path(config) if os.path.isabs(config) else home() / ".config"
+        return base / "systemd" / "user" / UNIT
+
+    def render(self, job: Job, environment: Mapping[str, str]) -> bytes:
+        words = (_quoted(word.replace("$", "$$")) for word in (*_LAUNCHER, *job.command))
+        lines = [
+            _HEAD + json.dumps(job.command),
+            "",
+            "[Unit]",
+            "Description=p2pdiloco node",
+            "# An uninstalled p2pdiloco is not tried over and over.",
+            f"ConditionPathExists={str(job.python).replace('%', '%%')}",
+            "",
+            "[Service]",
+            f"ExecStart={' '.join(words)}",
+            *(f"Environment={_quoted(f'{name}={value}')}" for name, value in environment.items()),
+            _SETTINGS,
+        ]
+        return "\n".join(lines).encode()
+
+    def parse(self, content: bytes) -> Job | None:
+        if content.startswith(head := _HEAD.encode()):
+            with suppress(ValueError, RecursionError):
+                return Job.of_command(json.loads(content.removeprefix(head).partition(b"\n")[0]))
+        return None
+
+    def require_usable(self) -> None:
+        if shutil.which("systemctl") is None:
+            raise UserError(_without_systemd())
+        answer = run_tool("systemctl", "--user", *_show("FragmentPath"), check=False)
+        if answer.returncode and not _BOOTED.is_dir():
+            raise UserError(_without_systemd())
+        if answer.returncode:
+            raise UserError(
+                f"systemd has no session of this user ({complaint_of(answer)}), as after `su` or "
+                f"`sudo`; log in as the user, or run `loginctl enable-linger {os.getuid()}` and "
+                f"`export XDG_RUNTIME_DIR=/run/user/{os.getuid()}`"
+            )
+        loaded = answer.stdout.rstrip("\n")
+        if os.path.exists(loaded) and os.path.realpath(loaded) != os.path.realpath(self.path):
+            raise UserError(
+                f"systemd has its {UNIT} from {loaded}, not from {self.path}; remove or rename "
+                "that unit, or set XDG_CONFIG_HOME as it was when the service was installed"
+            )
+
+    def start(self) -> None:
+        # By its path: the manager may have another XDG_CONFIG_HOME than this shell, and links it.
+        _systemctl("enable", str(self.path))
+        _systemctl("restart", UNIT)
+
+    def stop(self) -> None:
+        if _property("LoadState") != "not-found":
+            _systemctl("stop", UNIT)
+            _systemctl("disable", UNIT)
+
+    def forget(self) -> None:
+        _systemctl("daemon-reload")
+        run_tool("systemctl", "--user", "reset-failed", UNIT, check=False)  # fails unless it failed
+
+    def is_running(self) -> bool:
+        return _property("ActiveState") == "active"
+
+    def starts(self) -> str:
+        if _property("UnitFileState") != "enabled":
+            return "not by itself, because it is disabled; `p2pdiloco service install` enables it"
+        user = ("show-user", str(os.getuid()), "--property=Linger", "--value")
+        if shutil.which("loginctl") and run_tool("loginctl", *user, check=False).stdout == "yes\n":
+            return "at boot, and keeps running when you log out"
+        return (
+            "at login, and stops when you log out; `loginctl enable-linger` starts it at boot "
+            "and keeps it running"
+        )
+
+
+def _quoted(word: str) -> str:
+    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{escaped}"'
+
+
+def _systemctl(*arguments: str) -> str:
+    return run_tool("systemctl", "--user", *arguments).stdout
+
+
+def _show(name: str) -> tuple[str, ...]:
+    return "show", UNIT, f"--property={name}", "--value"
+
+
+def _property(name: str) -> str:
+    return _systemctl(*_show(name)).strip()
+
+
+def _without_systemd() -> str:
+    if "microsoft" in platform.release().lower():
+        return (
+            "this WSL runs without systemd; add the lines `[boot]` and `systemd=true` to "
+            "/etc/wsl.conf, run `wsl --shutdown` in Windows, and try again"
+        )
+    return (
+        "systemd does not run on this machine, as in most containers; make `p2pdiloco join "
+        "--unless-ended` the container's command, or have this machine's init system start it"
+    )
