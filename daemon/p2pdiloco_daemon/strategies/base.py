@@ -1,5 +1,6 @@
 """What the daemon needs of a strategy: handlers for its actions and for the learner's events."""
 
+import asyncio
 from abc import ABC, abstractmethod
 
 from p2pdiloco.protocol import actions, events
@@ -7,6 +8,7 @@ from p2pdiloco_bootstrap.peer_api import (
     GossipSource,
 )
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner.rollout_speed import RolloutSpeed
 from p2pdiloco_daemon.shell import Shell
 from p2pdiloco_daemon.status import view
 
@@ -20,6 +22,8 @@ class StrategyHandlers(ABC):
         self._storage = shell.storage
         self._offered: dict[int, learners.Snapshot] = {}
         """By fragment, the newest snapshot that a merge may contain. Later work can be kept."""
+        self._speed: RolloutSpeed | None = None
+        """Only for a learner that has waited for rollouts."""
 
     @abstractmethod
     def carry_out(self, action: actions.Action) -> None:
@@ -49,7 +53,10 @@ class StrategyHandlers(ABC):
                 post(events.LearnerStarted())
             case learners.StepsDone():
                 step_s = event.step_s / event.steps
-                post(events.StepsDone(event.steps, event.tokens, step_s, event.loss))
+                speed = self._speed.after(event.tokens, _now()) if self._speed else None
+                post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed))
+            case learners.Idle() | learners.ShareQueued():
+                self._speed = self._speed or RolloutSpeed(_now())
             case learners.Installed(fragment, version, _, tokens, kept_steps, kept_tokens):
                 post(events.FragmentInstalled(fragment, version, tokens, kept_steps, kept_tokens))
             case learners.RoundLeft():
@@ -65,3 +72,7 @@ class StrategyHandlers(ABC):
     def disagreement(self) -> view.Disagreement | None:
         """None where replicas are identical."""
         return None
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
