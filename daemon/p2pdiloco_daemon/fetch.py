@@ -62,6 +62,8 @@ class Gathering:
         self.slots: asyncio.Semaphore | None = None
         """Slots of its own kind, for a long download that others must not queue behind."""
         self.donors: dict[int, str] = {}
+        self.begun: dict[int, int] = {}
+        """The most bytes that any donor has sent of each chunk that is not here yet."""
         self.on_chunk: Callable[[int], None] = lambda chunk: None
         """Told of each chunk that has arrived; its bytes do not change any more."""
 
@@ -83,6 +85,11 @@ class Gathering:
     @property
     def num_bytes_here(self) -> int:
         return sum(span.stop - span.start for span in map(self.span, self.donors))
+
+    @property
+    def num_bytes_received(self) -> int:
+        """For a progress bar: on a slow link, whole chunks are a minute apart."""
+        return self.num_bytes_here + sum(self.begun.values())
 
 
 class NotGathered(Exception):
@@ -205,8 +212,10 @@ class _Download:
         under_way = self._under_way.setdefault(chunk, _UnderWay(started_at, started_at))
         under_way.donors.append(donor)
 
-        def progress() -> None:
+        def progress(num_bytes: int = 0) -> None:
             under_way.progress_at = self._now()
+            if chunk not in self._body.donors:
+                self._body.begun[chunk] = max(num_bytes, self._body.begun.get(chunk, 0))
 
         span = self._body.span(chunk)
         received = bytearray(span.stop - span.start)  # its own: two donors may be at the same chunk
@@ -221,6 +230,7 @@ class _Download:
         if chunk not in self._body.donors:
             self._body.data[span] = received
             self._body.donors[chunk] = donor
+            self._body.begun.pop(chunk, None)
             del self._under_way[chunk]
             self._changed.set()
             self._body.on_chunk(chunk)

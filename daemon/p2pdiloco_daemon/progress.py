@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
+from math import inf
 
 from rich import progress as bars
 from rich.console import Console
@@ -19,6 +20,12 @@ LINE_EVERY_S = 10.0
 SPEED_SAMPLES = 30
 """The speed is measured over this many samples, which are at least a second apart."""
 
+STALLED_S = 10.0
+"""Work that has not moved for this long has no speed, so its time left does not run away."""
+
+LEFT_MAX_S = 30 * 86400.0
+"""A longer estimate comes from a trickle, and is not shown."""
+
 
 class Meter:
     """How far one piece of work is, and how fast it goes."""
@@ -28,12 +35,15 @@ class Meter:
         self.done_bytes = 0
         self.total_bytes: int | None = None
         self._now = now
+        self._moved_at = now()
         self._samples: deque[tuple[float, int]] = deque(maxlen=SPEED_SAMPLES)
 
     def update(self, done_bytes: int, total_bytes: int | None) -> None:
         """The first call sets the starting point, so that resumed work does not look fast."""
         if done_bytes < self.done_bytes:
             self._samples.clear()
+        if done_bytes != self.done_bytes:
+            self._moved_at = self._now()
         self.done_bytes, self.total_bytes = done_bytes, total_bytes
         if not self._samples or self._now() >= self._samples[-1][0] + 1:
             self._samples.append((self._now(), done_bytes))
@@ -46,12 +56,19 @@ class Meter:
     def bytes_per_s(self) -> float | None:
         if not self._samples or (elapsed_s := self._now() - self._samples[0][0]) < 1:
             return None
+        if self._still_s >= STALLED_S:
+            return 0.0
         return (self.done_bytes - self._samples[0][1]) / elapsed_s
 
     @property
     def left_s(self) -> float | None:
         speed, total = self.bytes_per_s, self.total_bytes
-        return max(0, total - self.done_bytes) / speed if speed and total else None
+        left_s = max(0, total - self.done_bytes) / speed if speed and total else inf
+        return left_s if left_s <= LEFT_MAX_S else None
+
+    @property
+    def _still_s(self) -> float:
+        return self._now() - self._moved_at
 
     def __str__(self) -> str:
         """For example "42 % of 269.1 MB, 601.2 kB/s, 4 min left"."""
@@ -62,6 +79,8 @@ class Meter:
             parts.append(f"{decimal(round(speed))}/s")
         if left_s := self.left_s:
             parts.append(f"{_duration(left_s)} left")
+        if self._still_s >= STALLED_S and self.percent != 100:
+            parts.append(f"no progress for {_duration(self._still_s)}")
         return ", ".join(parts)
 
 
@@ -129,5 +148,5 @@ def _display() -> bars.Progress:
 
 def _duration(seconds: float) -> str:
     if seconds < 90:
-        return f"{seconds:.0f} s"
+        return f"{max(1, seconds):.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"
