@@ -7,8 +7,9 @@ from importlib.metadata import version
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.provision.report import ProvisionReport
-from p2pdiloco_daemon.report import Reporter, traffic_status
+from p2pdiloco_daemon.report import NetworkReport, Reporter, traffic_status, with_network
 from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 
@@ -31,28 +32,46 @@ class StatusBoard:
         self.peer_id = peer_id
         self.page_url: str | None = None
         self.reporter: Reporter | None = None
+        self.network: NetworkReport | None = None
+        self.no_spec: str | None = None
+        """Why no peer has given the run's spec."""
         self.run_name = ""
+        self.node_name = peer_id[-8:]
         self.provision = ProvisionReport()
 
     def read(self) -> view.Status:
-        status = self.reporter.status() if self.reporter else self._starting()
-        return replace(status, files=self.provision.files, progress=self.provision.progress())
+        provision = self.provision
+        facts = Facts(
+            directory=str(self._node_dir.directory.absolute()),
+            starting=self.sentence,
+            no_spec=self.no_spec,
+            stage=provision.stage,
+            file_problem=provision.files.problem,
+            is_receiving=provision.is_receiving,
+        )
+        return replace(
+            self.reporter.status(facts) if self.reporter else self._starting(facts),
+            directory=facts.directory,
+            files=provision.files,
+            progress=provision.progress(),
+        )
 
     def doing(self) -> str:
-        """The page's sentence, with what is being fetched or is in the way."""
+        """The page's sentence, with how far the work is."""
         status = self.read()
-        bars = (f"{bar.words}." for bar in status.progress)
-        return " ".join(filter(None, [status.sentence, self.provision.files.problem, *bars]))
+        return " ".join([status.sentence, *(f"{bar.words}." for bar in status.progress)])
 
-    def _starting(self) -> view.Status:
+    def _starting(self, facts: Facts) -> view.Status:
+        diagnosis = diagnose(with_network(facts, self.network) if self.network else facts)
         return view.Status(
             protocol_version=PROTOCOL_VERSION,
             app_version=version("p2pdiloco"),
             peer_id=self.peer_id,
-            node_name=self.peer_id[-8:],
+            node_name=self.node_name,
             run=view.Run(id=self._node_dir.run_id, name=self.run_name),
-            state=view.NodeState.STARTING,
-            sentence=self.sentence,
+            state=diagnosis.state,
+            sentence=diagnosis.sentence,
+            findings=diagnosis.findings,
             uptime_s=asyncio.get_running_loop().time() - self.started,
             page_url=self.page_url,
             overview=whole_run.Overview() if self._is_observer else None,

@@ -21,8 +21,11 @@ from p2pdiloco_daemon.node import NodeShell
 from p2pdiloco_daemon.rollouts.recent_episodes import RecentEpisodes
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.counters import Counters
+from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 DIGEST_SHOWN = 12
@@ -39,6 +42,7 @@ class NetworkReport(Protocol):
     last_error: str | None
 
     def loneliness(self) -> str | None: ...
+    def refusal(self) -> str | None: ...
     def reach(self) -> str | None: ...
 
 
@@ -72,6 +76,10 @@ class Reporter:
     """Only the first peer has this and `evaluation`."""
     episodes: RecentEpisodes = field(default_factory=RecentEpisodes)
     _rate: MergeRate = field(default_factory=MergeRate, init=False)
+    _counters: Counters = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._counters = Counters(ledger_totals(self._ledger()))
 
     async def keep_measuring(self) -> None:
         """Samples the run's progress, so that the first reader already sees the time left."""
@@ -83,11 +91,17 @@ class Reporter:
             self._rate.add(self.now(), self.node.strategy.tokens_merged if is_current else None)
             await asyncio.sleep(MEASURE_EVERY_S)
 
-    def status(self) -> view.Status:
-        status, state, learner = self._common_status(), self.node.state, self.learner
+    def status(self, known: Facts | None = None) -> view.Status:
+        """`known` are the facts that do not come from the node's core and children."""
+        status = self._whole_status(known or Facts())
+        steps = replace(status.learner, step=self.learner.steps_taken if self.learner else 0)
+        totals = totals_of(replace(status, learner=steps))
+        return replace(status, counters=self._counters.take(totals))
+
+    def _whole_status(self, known: Facts) -> view.Status:
+        status, state, learner = self._common_status(known), self.node.state, self.learner
         if learner is None:
             return replace(status, overview=self._overview(status.members))
-        unit = f"{status.run.unit}-fragments"
         return replace(
             status,
             learner=self._learner(learner),
@@ -98,13 +112,14 @@ class Reporter:
             experts=learner.experts,
             reward_curve=learner.shares.rewards.points(),
             recent_episodes=tuple(self.episodes.newest_first),
-            tokens=view.snapshot(view.TokenLedger, state.ledger.totals(), unit=unit),
+            tokens=self._ledger(),
             learning=learner.shares.status() if self.spec.rl else None,
             plan=view.Plan.of(state.plan, state.step_s) if state.plan else None,
             pacing=self._pacing() if state.config.times.slack_steps else None,
         )
 
-    def _common_status(self) -> view.Status:
+    def _common_status(self, known: Facts) -> view.Status:
+        diagnosis = diagnose(self._facts(known))
         state, task, unit = self.node.state, self.spec.task_name, run_report.unit_of(self.spec)
         is_script = task == "script" or bool(self.learner and self.learner.is_script)
         synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
@@ -114,8 +129,9 @@ class Reporter:
             peer_id=state.me,
             node_name=state.config.name,
             run=view.Run(id=self.run_id, name=self.spec.name, task=task, unit=unit),
-            state=self._state(),
-            sentence=self._sentence(),
+            state=diagnosis.state,
+            sentence=diagnosis.sentence,
+            findings=diagnosis.findings,
             uptime_s=self.now() - self.started,
             page_url=self.page_url,
             completion=run_report.completion(
@@ -165,56 +181,46 @@ class Reporter:
             ],
         )
 
-    # ---------------------------------------------------------------- state and sentence
+    # ---------------------------------------------------------------- what the state rests on
 
-    def _state(self) -> view.NodeState:
-        if self.node.ending.is_finished:  # also while leaving: a page keeps what it heard last
-            return view.NodeState.FINISHED
-        if self.stopping:
-            return view.NodeState.STOPPING
-        if self.node.is_settled and not self.node.state.is_ending:
-            return view.NodeState.SETTLED
-        by_condition = {
-            Condition.FETCHING: view.NodeState.FETCHING,
-            Condition.TRAINING: view.NodeState.TRAINING,
-            Condition.ISOLATED: view.NodeState.ISOLATED,
-            Condition.SETTLED: view.NodeState.TRAINING,
-            Condition.FOLLOWING: view.NodeState.FOLLOWING,
-            Condition.FINISHING: view.NodeState.FINISHING,
-            Condition.FINISHED: view.NodeState.FINISHED,
-            Condition.LEFT: view.NodeState.STOPPING,
-        }
-        return by_condition[self.node.condition]
+    def _facts(self, known: Facts) -> Facts:
+        state, learner = self.node.state, self.learner
+        members = state.membership.members.values()
+        others = [m for m in members if not m.left and not self._observes(m)]
+        num_alive = sum(m.alive(state.now) for m in others)
+        num_ready = len(state.membership.ready(state.now))
+        facts = replace(
+            with_network(known, self.network),
+            is_stopping=self.stopping,
+            # also while leaving: a page keeps what it heard last
+            condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
+            is_settled=self.node.is_settled and not state.is_ending,
+            ending=self.node.ending.explanation if state.is_ending else "",
+            num_fragments_held=sum(r.chain is not None for r in state.registers),
+            num_fragments=len(state.registers),
+            activity=self._training(learner, num_ready) if learner else self._following(),
+            activity_alone=self.node.strategy.describe_alone(),
+            is_faulty=state.me in state.named,
+            rollouts_death=self.rollouts.death if self.rollouts else None,
+            disk_error=self.storage.disk.error or (learner.save_error if learner else None),
+            hears_anybody=any(m.alive(state.now) and m.heartbeat for m in members),
+            num_ready=num_ready,
+            num_unready=sum(m.alive(state.now) and not m.ready for m in others),
+            num_silent=len(others) - num_alive,
+        )
+        return self._with_learner(facts, learner) if learner else facts
 
-    def _sentence(self) -> str:
-        what = self._activity()
-        cut_off = self._state() in (view.NodeState.FETCHING, view.NodeState.ISOLATED)
-        problem = self.network.problem or (self.network.loneliness() if cut_off else None)
-        if problem:
-            what += f" {problem[0].upper()}{problem[1:]}."
-        if self.storage.disk.error:
-            but = "The" if self.node.state.is_ending else "Training goes on, but the"
-            what += f" {but} checkpoint cannot be written: {self.storage.disk.error}"
-        if self.rollouts and self.rollouts.state is view.RolloutState.RESTARTING:
-            what += " The rollout worker ended and is started again."
-        return what
-
-    def _activity(self) -> str:
-        state = self.node.state
-        held = sum(r.chain is not None for r in state.registers)
-        match self._state():
-            case view.NodeState.STOPPING:
-                return "Leaving: saving and saying goodbye."
-            case view.NodeState.SETTLED:
-                return "Training has stopped, as asked; everything that was merged has arrived."
-            case view.NodeState.FETCHING:
-                return f"Fetching the model: {held} of {len(state.registers)} fragments are here."
-            case view.NodeState.FINISHING:
-                return f"The run is ending: {self.node.ending.explanation}."
-            case view.NodeState.FINISHED:
-                return f"The run is finished; {self.node.ending.explanation}."
-            case _:
-                return self._training(self.learner) if self.learner else self._following()
+    def _with_learner(self, facts: Facts, learner: LearnerReport) -> Facts:
+        works = learner.state in (view.LearnerState.TRAINING, view.LearnerState.IDLE)
+        is_detached = learner.state is view.LearnerState.DETACHED
+        return replace(
+            facts,
+            learner_death=learner.death,
+            learner_still_s=STILL_S if self._stands_still(learner) else None,
+            is_learner_starting=not (works and self.node.state.learner_alive),
+            is_script=learner.is_script,
+            why_detached=learner.why_detached if is_detached else None,
+        )
 
     def _following(self) -> str:
         state = self.node.state
@@ -228,49 +234,9 @@ class Reporter:
             return f"{words}; {quorum} are needed for a merge."
         return f"{words}."
 
-    def _training(self, learner: LearnerReport) -> str:
-        state = self.node.state
-        others, idle = len(state.membership.ready(state.now)), self._why_idle(learner)
-        swarm = plural(others, "other node")
-        if learner.state is view.LearnerState.DETACHED and not state.settling:
-            return _waiting_for_script(learner.why_detached, others)
-        if self._state() is view.NodeState.ISOLATED:
-            if idle:
-                return f"No other node can be reached; {idle}."
-            return (
-                "No other node can be reached: training locally, "
-                f"{self.node.strategy.describe_alone()}, and looking for the others."
-            )
-        if state.settling:
-            return "Training has stopped, as asked; what was merged last is still on its way."
-        if idle:
-            go_on = "goes on" if others == 1 else "go on"
-            return f"{idle[0].upper()}{idle[1:]}; {swarm} {go_on} meanwhile."
-        if state.me in state.named:
-            return "Training, but the other members leave this node's work out."
-        waits = learner.state is view.LearnerState.IDLE
-        return self.node.strategy.describe(swarm, "waits for rollouts" if waits else "learns")
-
-    def _why_idle(self, learner: LearnerReport) -> str | None:
-        """What keeps the learner from training, in words; None while it trains."""
-        if learner.state is view.LearnerState.RESTARTING:
-            return "the learner process ended and is started again"
-        if not self.node.state.learner_alive or learner.state not in (
-            view.LearnerState.TRAINING,
-            view.LearnerState.IDLE,
-        ):
-            return f"waiting for the {'script' if learner.is_script else 'learner'} to start"
-        if self._stands_still(learner) and learner.is_script:
-            return (
-                f"the script has taken no step for more than {STILL_S:.0f} s, as when it evaluates "
-                "or sleeps"
-            )
-        if self._stands_still(learner):
-            return (
-                f"the learner has taken no step for more than {STILL_S:.0f} s: its process hangs, "
-                "was stopped, or waits for the machine"
-            )
-        return None
+    def _training(self, learner: LearnerReport, num_others: int) -> str:
+        activity = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
+        return self.node.strategy.describe(plural(num_others, "other node"), activity)
 
     def _stands_still(self, learner: LearnerReport) -> bool:
         return learner.stands_still(self.now(), self.node.state.step_s)
@@ -287,10 +253,14 @@ class Reporter:
             num_accounts=len(accounts),
         )
 
+    def _ledger(self) -> view.TokenLedger:
+        unit = f"{run_report.unit_of(self.spec)}-fragments"
+        return view.snapshot(view.TokenLedger, self.node.state.ledger.totals(), unit=unit)
+
     def _label(self, peer: PeerId) -> str:
         """The id comes first, because a member can take the name of another."""
         member, invite = self.node.state.membership.members.get(peer), self.invite_name_of(peer)
-        name = member.heartbeat.name if member and member.heartbeat else peer[-8:]
+        name = member.name if member else peer[-8:]
         names = [] if name == peer[-8:] else [repr(name)]
         names += [f"invite {invite!r}"] if invite else []
         return f"{peer[-8:]} ({', '.join(names)})" if names else peer[-8:]
@@ -412,7 +382,7 @@ class Reporter:
             behind = sum(max(0, r.newest_seen - head.version) for r, head in heads)
         return view.Member(
             peer=member.peer,
-            name=heartbeat.name if heartbeat else "",
+            name=member.name if heartbeat else "",
             alive=member.alive(state.now),
             ready=bool(heartbeat and heartbeat.ready),
             versions_behind=behind,
@@ -432,6 +402,7 @@ def traffic_status(traffic: Traffic) -> view.Traffic:
         sent_bytes=up.total(),
         received_bytes=down.total(),
         upload_limit_bytes_per_s=traffic.uplink.rate,
+        upload_capacity_bytes_per_s=traffic.uplink.capacity,
         by_kind={
             kind: view.ByteCount(sent_bytes=up[kind], received_bytes=down[kind])
             for kind in sorted(up.keys() | down.keys())
@@ -439,12 +410,13 @@ def traffic_status(traffic: Traffic) -> view.Traffic:
     )
 
 
-def _waiting_for_script(reason: str, num_others: int) -> str:
-    why = f" {reason[0].upper()}{reason[1:].rstrip('.')}." if reason else ""
-    go_on = (
-        f" {plural(num_others, 'other node')} {'goes' if num_others == 1 else 'go'} on meanwhile."
+def with_network(facts: Facts, network: NetworkReport) -> Facts:
+    return replace(
+        facts,
+        network_problem=network.problem,
+        refusal=network.refusal(),
+        loneliness=network.loneliness(),
     )
-    return f"Waiting for a script: call p2pdiloco.attach in it.{why}{go_on if num_others else ''}"
 
 
 def _describe_sync(sync: view.NextSync) -> str:

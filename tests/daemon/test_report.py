@@ -35,6 +35,7 @@ from p2pdiloco_daemon.report import Reporter
 from p2pdiloco_daemon.rollouts import worker as rollouts
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import metrics_text
 
 
@@ -47,6 +48,9 @@ class FakeNetwork:
 
     def __init__(self, loneliness: Callable[[], str | None]) -> None:
         self.loneliness = loneliness
+
+    def refusal(self) -> None:
+        return None
 
     def reach(self) -> str:
         return "other nodes can dial this one"
@@ -182,9 +186,7 @@ def test_a_node_alone_says_what_becomes_of_its_steps(
         swarm.start(A)
         await swarm.train(20)
         sentence = await still(swarm, report_of(swarm.nodes[A]))
-        assert sentence == (
-            f"No other node can be reached: training locally, {words}, and looking for the others."
-        )
+        assert sentence == f"Training locally, {words}. No other node trains in this run just now."
 
     play_swarm(tmp_path, scenario, **changes)
 
@@ -201,22 +203,15 @@ def test_a_node_that_holds_nothing_is_fetching(tmp_path: Path) -> None:
     play_swarm(tmp_path, scenario)
 
 
-@pytest.mark.parametrize(
-    ("learner", "sentence"),
-    [
-        (view.LearnerState.WAITING, "Waiting for the learner to start; 1 other node"),
-        (view.LearnerState.RESTARTING, "The learner process ended and is started again"),
-    ],
-)
-def test_without_a_learner_it_does_not_claim_to_train(
-    tmp_path: Path, learner: view.LearnerState, sentence: str
-) -> None:
+def test_without_a_learner_it_does_not_claim_to_train(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
         await swarm.train(60)
         reporter = report_of(swarm.nodes[A])
-        reporter.learner.state = learner
-        assert (await still(swarm, reporter)).startswith(sentence)
+        reporter.learner.take(learners.Ready(5, "cpu", 0), 0.0)
+        assert (await still(swarm, reporter)).startswith(
+            "Waiting for the learner to start. 1 other"
+        )
 
     play_swarm(tmp_path, scenario)
 
@@ -257,7 +252,7 @@ def test_a_disk_that_refuses_is_in_the_sentence(tmp_path: Path) -> None:
             await living.storage.disk.run(lambda: None)
             await asyncio.sleep(0)
             status = report_of(living).status()
-            assert "the checkpoint cannot be written" in status.sentence
+            assert "The checkpoint cannot be written" in status.sentence
             assert "not JSON serializable" in str(status.checkpoint.error)
 
     run_virtual(main())
@@ -429,32 +424,51 @@ def test_a_rollout_worker_that_is_down_is_told(tmp_path: Path) -> None:
         await swarm.train(20)
         reporter = report_of(swarm.nodes[A])
         reporter.rollouts = RolloutReport()
-        told = "The rollout worker ended and is started again."
+        told = "The rollout worker ended and is started again. Killed by SIGKILL."
         assert told not in reporter.status().sentence
         reporter.rollouts.take(rollouts.Died("killed by SIGKILL", 1.0), reporter.now())
-        assert reporter.status().sentence.endswith(told)
+        assert reporter.status().sentence.startswith(told)
 
     play_swarm(tmp_path, scenario)
 
 
-@pytest.mark.parametrize(
-    ("state", "words"),
-    [
-        (view.LearnerState.TRAINING, "training locally"),
-        (view.LearnerState.STARTING, "; waiting for the learner to start"),
-        (view.LearnerState.RESTARTING, "; the learner process ended and is started again"),
-    ],
-)
-def test_a_node_alone_says_that_it_trains_only_while_it_does(
-    tmp_path: Path, state: view.LearnerState, words: str
-) -> None:
+def test_a_dead_learner_is_named_until_its_successor_steps_even_if_alone(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A)
         await swarm.train(20)
         reporter = report_of(swarm.nodes[A])
-        reporter.learner.state = state
-        sentence = await still(swarm, reporter)
-        assert sentence.startswith("No other node can be reached") and words in sentence
-        assert ("training locally" in sentence) is (state is view.LearnerState.TRAINING)
+        for event in (
+            learners.Died("it ended; a.txt is missing", 1.0),
+            learners.Ready(5, "cpu", 0),
+        ):
+            reporter.learner.take(event, reporter.now())
+            assert reporter.status().state is view.NodeState.ERROR
+            assert "a.txt is missing" in await still(swarm, reporter)
+        reporter.learner.take(STEP, reporter.now())
+        assert reporter.status().state is view.NodeState.ISOLATED
 
     play_swarm(tmp_path, scenario)
+
+
+def test_a_node_whose_partner_has_gone_silent_is_isolated(tmp_path: Path) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(30)
+        state = swarm.nodes[A].node.state
+        state.membership.members[B].alive_until = 0.0
+        assert report_of(swarm.nodes[A]).status().findings[0].cause is Cause.ISOLATED
+        state.membership.members[B].left = True
+        assert report_of(swarm.nodes[A]).status().findings[0].cause is Cause.ALONE
+
+    play_swarm(tmp_path, scenario)
+
+
+def test_a_failed_save_of_the_learner_is_told_until_one_succeeds() -> None:
+    report, failed = LearnerReport(), learners.CheckpointFailed("No space left on device")
+    report.take(failed, 0.0)  # at the start: an old checkpoint could not be read
+    assert report.save_error is None
+    for event in (learners.Saving(True), failed, learners.Saving(False), learners.Saving(True)):
+        report.take(event, 0.0)
+    assert report.save_error == failed.reason
+    report.take(learners.Saving(False), 0.0)
+    assert report.save_error is None

@@ -1,14 +1,10 @@
 """What a member and the first peer say about the whole run."""
 
-import asyncio
 import random
-import shutil
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace as Stub
 from typing import Any
 
-import pytest
 from protocol_builders import (
     BOOT,
     RUN,
@@ -25,7 +21,7 @@ from protocol_builders import (
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderLog, Revocation
-from p2pdiloco.protocol.suspicion import Accusation, Suspicion
+from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.cli.status import summary
@@ -34,7 +30,6 @@ from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.report import Reporter
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
-from tests.daemon.status.test_figures import MARKUP, drawn_page
 from tests.daemon.status.test_merge_rate import measured
 from tests.daemon.status.test_view import samples
 from tests.daemon.test_report import FakeNetwork
@@ -164,20 +159,3 @@ def test_the_first_peer_shows_the_whole_run_and_no_learner() -> None:
 def test_no_text_controls_the_terminal() -> None:
     text = first_peer("\x1b[2J\nFAULTY\u202e\ud800").text()
     assert "\nFAULTY" not in text and text.replace("\n", "").isprintable()
-
-
-@pytest.mark.skipif(not shutil.which("chromium"), reason="needs Chromium")
-def test_a_browser_draws_the_first_peer_and_text_stays_text(tmp_path: Path) -> None:
-    run = first_peer(MARKUP)
-    run.order(Revocation((C,)))
-    run.node.state.named[B] = Accusation(MARKUP, proof="ab" * 32)
-    page = asyncio.run(drawn_page(tmp_path, run.reporter.status()))
-    shown = (
-        "merge record abab",
-        "Revoke member cleo",
-        "--via &lt;b&gt;",
-        "<dt>Best model",
-        "Nothing yet.",
-    )
-    assert all(text in page for text in shown)
-    assert MARKUP not in page and "<dt>Learner</dt>" not in page

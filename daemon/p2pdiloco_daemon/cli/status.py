@@ -10,9 +10,10 @@ from http.client import HTTPException
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
 from p2pdiloco_daemon.status import figures
-from p2pdiloco_daemon.status.view import JsonObject, LearnerState, Status
+from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
 
 _TIMEOUT_S = 5.0
 """A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
@@ -75,15 +76,33 @@ def read_status(port: int) -> JsonObject:
 
 def summary(status: JsonObject) -> list[str]:
     """Returns an overview, then the figures of each card of the page, the headline first."""
-    rows = [*_verdicts(status), *_overview(status), *_whole_run(status), *_accounts(status)]
+    parts = _advice, _verdicts, _control, _overview, _whole_run, _accounts
+    rows = [row for part in parts for row in part(status)]
     lines = [status["sentence"], *(f"{name:<14}{text}" for name, text in rows if text)]
-    cards = figures.render(Status, status)
-    for card in (cards.pop("headline"), *cards.values()):
+    cards = {} if status["state"] == NodeState.PAUSED else figures.render(Status, status)
+    for _, card in sorted(cards.items(), key=lambda each: each[0] != "headline"):
         lines.append("")
         for row in card:
             text = row["text"] or "not known yet"
             lines.append(f"{row['label'].lower():<19} {text:<13} {row['note']}".rstrip())
     return ["".join(c if c.isprintable() else " " for c in line) for line in lines]
+
+
+def _advice(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    problems = (each for each in status.get("findings", ()) if each["tone"] in ("warn", "bad"))
+    yield from (("what to do", each["advice"]) for each in problems)
+    yield from (("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ()))
+
+
+def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    if not (control := status.get("control")):
+        return
+    limits, threads = control["limits"], figures.plural(control["threads"], "thread")
+    flags = (f"--{key.replace('_', '-')} {text}" for key, text in limits.items() if text)
+    period = "in the limit's period" if limits["traffic"] else "today"
+    yield "limits", " ".join(flags) or "none"
+    yield "in use", f"{threads}, {decimal(control['traffic_bytes'])} of traffic {period}"
+    yield "problem", control.get("problem")
 
 
 def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
@@ -110,7 +129,7 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     members = overview["accounts"] if overview else status["members"]
     for member in members[:_MEMBERS_SHOWN]:
         facts = (
-            f"{member['name']} ({member['peer'][-8:]})",
+            name_and_id(member["peer"], member["name"]),
             member.get("invite_name") and f"invite {member['invite_name']}",
             f"{member['tokens_merged']:,} {figures.unit_of(status)}s merged"
             if overview
@@ -124,19 +143,24 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
-    """A node of version 0.1.0 reports no files or progress, and held-out loss only per byte."""
+    """A node of version 0.1.0 reports no files or findings, and held-out loss only per byte."""
     learner, files, traffic = status["learner"] or {}, status.get("files", {}), status["traffic"]
     per_byte = None if learner.get("held_out_loss_per_token") else learner.get("held_out_loss")
     unit = figures.unit_of(status)
     sent, received = decimal(traffic["sent_bytes"]), decimal(traffic["received_bytes"])
-    is_restarting = learner.get("state") == LearnerState.RESTARTING
+    is_unexplained = learner.get("state") == LearnerState.RESTARTING and not status.get("findings")
     ledger = (
         "{processed} processed = {merged} merged + {pending} pending + {rejected_total} rejected "
         "+ {lost_total} lost ({unit})"
     )
-    return [
-        ("run", f"{status['run']['name']} ({status['run']['id']})"),
+    identity = [
+        ("run", f"{status['run']['name']} ({status['run']['id']})".lstrip()),
         ("node", f"{status['node_name']} ({status['peer_id']})"),
+    ]
+    if status["state"] == NodeState.PAUSED:
+        return [*identity, ("state", status["state"]), ("page", status["page_url"])]
+    return [
+        *identity,
         ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
         ("held out", per_byte and unit == "token" and f"{per_byte:.3f} nats per byte"),
         ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
@@ -145,9 +169,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         (f"{unit}s", status["tokens"] and ledger.format_map(status["tokens"])),
         ("traffic", f"{sent} sent, {received} received"),
         *(("data", note) for note in files.get("data_notes", ())),
-        *(("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ())),
-        ("problem", files.get("problem")),
-        ("problem", learner["last_error"] if is_restarting else None),
+        ("problem", learner["last_error"] if is_unexplained else None),
         ("page", status["page_url"]),
     ]
 

@@ -24,6 +24,13 @@ class LearnerReport(view.Learner):
     """Whether its process is writing the inner checkpoint."""
     stepped_at: float | None = None
     """When its process last took a step; None before the first."""
+    steps_taken: int = 0
+    """Since the daemon started, whatever restarts have taken back."""
+    death: str | None = None
+    """Why it died, until a new process has taken a step or waits for rollouts."""
+    save_error: str | None = None
+    """Why its last save failed, until one succeeds."""
+    _has_save_failed: bool = False
     losses: Curve = field(default_factory=Curve)
     held_out: Curve = field(default_factory=Curve)
     held_out_per_token: Curve = field(default_factory=Curve)
@@ -40,7 +47,7 @@ class LearnerReport(view.Learner):
             case learners.StepsDone():
                 self._take_steps(event, now)
             case learners.Idle():
-                self.state = view.LearnerState.IDLE
+                self.state, self.death = view.LearnerState.IDLE, None
             case learners.ShareQueued() if self.state is view.LearnerState.IDLE:
                 self.state, self.stepped_at = view.LearnerState.TRAINING, now
             case learners.Detached():
@@ -48,18 +55,28 @@ class LearnerReport(view.Learner):
                 self.is_script, self.saving = True, False
             case learners.Died():
                 self.state, self.last_error = view.LearnerState.RESTARTING, event.reason
+                self.death = event.reason
                 self.restarts += 1
                 self.saving = False
-            case learners.Saving():
-                self.saving = event.under_way
-            case learners.CheckpointFailed():
-                self.last_error = event.reason
+            case learners.Saving() | learners.CheckpointFailed():
+                self._take_saving(event)
             case _:
                 self._take_result(event)
 
+    def _take_saving(self, event: learners.Saving | learners.CheckpointFailed) -> None:
+        if isinstance(event, learners.Saving):
+            if self.saving and not self._has_save_failed:
+                self.save_error = None
+            self.saving, self._has_save_failed = event.under_way, False
+            return
+        self.last_error = event.reason
+        if self.saving:  # otherwise an old checkpoint could not be read
+            self.save_error, self._has_save_failed = event.reason, True
+
     def _take_steps(self, event: learners.StepsDone, now: float) -> None:
         self.state, self.step, self.stepped_at = view.LearnerState.TRAINING, event.step, now
-        self.learning_rate = event.learning_rate
+        self.learning_rate, self.death = event.learning_rate, None
+        self.steps_taken += event.steps
         self.compute_s += event.step_s
         self.compute_queued_s += event.step_queued_s
         self.stall_s += event.stall_s

@@ -6,15 +6,17 @@ from functools import partial
 from pathlib import Path
 
 from huggingface_hub import constants as hub_settings
+from rich.filesize import decimal
 
 from p2pdiloco.data.records import Progress
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.run_files import listed
 from p2pdiloco.spec import HubSource, RunFile, RunSpec
 from p2pdiloco_daemon.provision.job import Job, JobFailed, run_job
 from p2pdiloco_daemon.provision.peers import PeerFetcher
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
+from p2pdiloco_daemon.status.diagnosis import is_disk_full
 
 HUB_ANSWER_S = 8.0
 """From the name lookup to the first byte, whatever the hub client's own timeouts are."""
@@ -72,13 +74,18 @@ class BaseFetcher:
 
     async def _download(self, hub: HubSource, file: RunFile) -> str | None:
         """Returns why the hub did not give the file, or None if it did."""
+        what = f"Downloading {_name(file)}"
         if file not in self._differs_on_hub:
             while (offset := await self._store.resume_offset(file)) < file.num_bytes:
                 try:
-                    with self._report.working(f"Downloading {_name(file)}") as progress:
+                    with self._report.working(what, is_transfer=True) as progress:
+                        progress(offset, file.num_bytes)
                         job = _job(hub, file, self._store.partial(file))
                         await run_job(job, partial(self._on_bytes, progress))
                 except JobFailed as error:
+                    if is_disk_full(str(error)):
+                        needs = f"it takes {decimal(file.num_bytes)}"
+                        raise StoreError(f"Cannot store {file.name}: {error}; {needs}.") from error
                     if await self._store.resume_offset(file) < offset + HUB_RESUME_BYTES:
                         return f"the hub did not give {hub.repository} ({error})"
             if await self._store.finish(file):

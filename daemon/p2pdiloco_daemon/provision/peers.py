@@ -67,7 +67,7 @@ class PeerFetcher:
         """Completes the partial file, and returns where its bytes came from."""
         offset = await self._store.resume_offset(file)
         sources = {KEPT} if offset else set()
-        with self._report.working(f"Fetching {file.name}") as progress:
+        with self._report.working(f"Fetching {file.name}", is_transfer=True) as progress:
             progress(offset, file.num_bytes)
             for start in range(offset, file.num_bytes, SEGMENT_BYTES):
                 donors = await self._choose_donors(file, sources)
@@ -106,7 +106,7 @@ class PeerFetcher:
                     await self._store.append(file, memoryview(body.data)[body.span(num_written)])
                     self._report.set_problem(None)
                     num_written += 1
-                progress(start + body.num_bytes_here, file.num_bytes)
+                progress(start + body.num_bytes_received, file.num_bytes)
             gathering.result()
         finally:
             gathering.cancel()

@@ -20,9 +20,13 @@ from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.shards import ShardKeeper
 from p2pdiloco_daemon.provision.store import FileStore
 from p2pdiloco_daemon.provision.task_code import require_loadable
+from p2pdiloco_daemon.status.findings import Cause
 
 RETRY_S = (2.0, 30.0)
 """The first and the longest pause after a failure; it doubles."""
+
+FETCHING_FILES = "Fetching the files that the first step needs."
+NEEDS_CONSENT = "This run has code of its own: answer the question in the node's terminal."
 
 
 class Provisioner:
@@ -52,28 +56,34 @@ class Provisioner:
 
     async def prepare(self) -> None:
         """Tries for ever, and says what is in the way. UserError for what waiting cannot mend."""
-        spec, options = self._spec, self._options
+        spec, options, stage = self._spec, self._options, self._report.in_stage
         self._require_tokenizer()
         paths = await self._choose_data()
-        await self.store.scan(f for f in listed(spec) if not (paths and f.name.startswith("data/")))
+        wanted = (f for f in listed(spec) if not (paths and f.name.startswith("data/")))
+        with stage(Cause.STARTING, "Checking the run's files that are on disk."):
+            await self.store.scan(wanted)
         if spec.code_digest:
             await self._prepare_code(spec.code_digest)
         base = BaseFetcher(spec, self.store, self._peers, self._report)
         if options.base:
-            await self._retry(partial(base.take_from, options.base))
-        await self._fetch("tokenizer/")
-        await self._fetch("model/")
+            with stage(Cause.STARTING, f"Checking the base model in {options.base}."):
+                await self._retry(partial(base.take_from, options.base))
+        await self._fetch("tokenizer/", "model/")
         if paths:
-            await tokenize(spec, self._files, paths, self._report, options.forkserver)
-        await self._retry(base.fetch)
+            with stage(Cause.PREPARING_DATA, "Preparing this machine's data."):
+                await tokenize(spec, self._files, paths, self._report, options.forkserver)
+        with stage(Cause.FETCHING_BASE, "Fetching the base model."):
+            await self._retry(base.fetch)
         if self.shards:
             await self._fetch(f"data/{HELD_OUT_SHARD}")
-            await self._retry(self.shards.fetch_first)
+            with stage(Cause.FETCHING_FILES, FETCHING_FILES):
+                await self._retry(self.shards.fetch_first)
 
     async def _prepare_code(self, digest: str) -> None:
         await self._fetch(CODE_FILE)
-        options = self._options
-        await require_consent(options.directory, self._files.code, digest, options.allowed_code)
+        directory, allowed = self._options.directory, self._options.allowed_code
+        with self._report.in_stage(Cause.NEEDS_CONSENT, NEEDS_CONSENT):
+            await require_consent(directory, self._files.code, digest, allowed)
         await asyncio.to_thread(require_loadable, code_of(self._spec, self._files))
         await self._fetch("task/")
 
@@ -94,9 +104,10 @@ class Provisioner:
             self._report.set_data_source("carried by the run, fetched from peers as needed")
         return []
 
-    async def _fetch(self, prefix: str) -> None:
-        for file in listed(self._spec, prefix):
-            await self._retry(partial(self._peers.fetch, file))
+    async def _fetch(self, *prefixes: str) -> None:
+        with self._report.in_stage(Cause.FETCHING_FILES, FETCHING_FILES):
+            for file in (file for prefix in prefixes for file in listed(self._spec, prefix)):
+                await self._retry(partial(self._peers.fetch, file))
 
     async def _retry(self, step: Callable[[], Awaitable[None]]) -> None:
         pause_s, longest_s = RETRY_S

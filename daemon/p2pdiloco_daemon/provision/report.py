@@ -8,6 +8,7 @@ from dataclasses import replace
 from p2pdiloco.data.records import Progress
 from p2pdiloco_daemon.progress import Meter, showing
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.findings import Cause
 
 logger = logging.getLogger(__name__)
 
@@ -17,18 +18,33 @@ class ProvisionReport:
 
     def __init__(self) -> None:
         self.files = view.Files()
-        self._meters: list[Meter] = []
+        self.stage: tuple[Cause, str] | None = None
+        """What is being done to get the files of the first step."""
+        self._meters: dict[Meter, bool] = {}
+        """The work under way, and whether its bytes come over the network."""
+
+    @property
+    def is_receiving(self) -> bool:
+        return any(is_transfer and m.bytes_per_s for m, is_transfer in self._meters.items())
 
     @contextmanager
-    def working(self, what: str) -> Iterator[Progress]:
+    def in_stage(self, cause: Cause, headline: str) -> Iterator[None]:
+        self.stage = cause, headline
+        try:
+            yield
+        finally:
+            self.stage = None
+
+    @contextmanager
+    def working(self, what: str, is_transfer: bool = False) -> Iterator[Progress]:
         """Shows a progress bar in the terminal and on the page, as long as the block lasts."""
         meter = Meter(what)
-        self._meters.append(meter)
+        self._meters[meter] = is_transfer
         try:
             with showing(meter) as progress:
                 yield progress
         finally:
-            self._meters.remove(meter)
+            del self._meters[meter]
 
     def progress(self) -> list[view.Progress]:
         return [view.snapshot(view.Progress, meter, words=str(meter)) for meter in self._meters]

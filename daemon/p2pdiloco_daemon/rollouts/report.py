@@ -28,6 +28,8 @@ class RolloutReport(view.Rollouts):
         default_factory=lambda: deque(maxlen=INSTALLS_KEPT)
     )
     """From when to when new weights were installed, until pacing takes note."""
+    death: str | None = None
+    """Why the worker died, until a new one serves."""
     _totals: Counter[str] = field(default_factory=Counter)
     _before_restart: Counter[str] = field(default_factory=Counter)
     """The totals when the worker last died; its own counts start from zero again."""
@@ -39,7 +41,7 @@ class RolloutReport(view.Rollouts):
             case Ready():
                 self.state = view.RolloutState.WAITING
             case Installed():
-                self.state = view.RolloutState.SERVING
+                self.state, self.death = view.RolloutState.SERVING, None
                 self.policy_version = event.version
                 self.installs.append((now - event.seconds, now))
             case Asked():
@@ -57,6 +59,7 @@ class RolloutReport(view.Rollouts):
                 self._take_load(event, now)
             case Died():
                 self.state, self.last_error = view.RolloutState.RESTARTING, event.reason
+                self.death = event.reason
                 self.restarts += 1
                 self.policy_version, self.running, self.waiting = None, 0, 0
                 self._before_restart = self._totals

@@ -1,7 +1,7 @@
 """The status as Prometheus metrics, in base units. A value that is unknown has no sample."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Hashable, Iterator
+from dataclasses import asdict, dataclass
 from functools import reduce
 from typing import Any
 
@@ -9,8 +9,17 @@ from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from p2pdiloco_daemon.status.counters import Totals
 from p2pdiloco_daemon.status.figures import Metric, declared
-from p2pdiloco_daemon.status.view import LEARNER_SECTIONS, Fragment, FragmentSync, NodeState, Status
+from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.view import (
+    LEARNER_SECTIONS,
+    Fragment,
+    FragmentSync,
+    NodeState,
+    Status,
+    TokenLedger,
+)
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -19,19 +28,43 @@ def metrics_text(status: Status) -> str:
     return generate_latest(_StatusCollector(status)).decode()
 
 
+def totals_of(status: Status) -> Totals:
+    """The values that are exported as counters, as the status has them."""
+    return {metric.name: series for metric, series in _series(status) if _is_counter(metric)}
+
+
+def ledger_totals(ledger: TokenLedger) -> Totals:
+    """The part of `totals_of` that comes from the ledger."""
+    return {
+        metric.name: getattr(ledger, name) if metric.by else {(): getattr(ledger, name)}
+        for (name,), metric in declared(TokenLedger, Metric)
+        if _is_counter(metric)
+    }
+
+
 @dataclass
 class _StatusCollector(Collector):
     status: Status
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
-        for metric, value in (*_fields(self.status), *_labelled(self.status), *_sums(self.status)):
-            kind = CounterMetricFamily if metric.name.endswith("_total") else GaugeMetricFamily
+        for metric, series in _series(self.status):
+            kind = CounterMetricFamily if _is_counter(metric) else GaugeMetricFamily
             family = kind(f"p2pdiloco_{metric.name}", metric.help, labels=metric.by)
-            for key, number in sorted((value or {}).items()) if metric.by else [((), value)]:
-                if number is not None:
-                    family.add_metric(_label_values(key), number)
+            for key, number in self.status.counters.get(metric.name, series).items():
+                family.add_metric(_label_values(key), number)
             if family.samples:
                 yield family
+
+
+def _is_counter(metric: Metric) -> bool:
+    return metric.name.endswith("_total")
+
+
+def _series(status: Status) -> Iterator[tuple[Metric, dict[Hashable, float]]]:
+    """Yields each metric with its known values, by their labels."""
+    for metric, value in (*_fields(status), *_labelled(status), *_sums(status), *_control(status)):
+        values = sorted((value or {}).items()) if metric.by else [((), value)]
+        yield metric, {key: number for key, number in values if number is not None}
 
 
 def _label_values(key: object) -> list[str]:
@@ -63,6 +96,9 @@ def _labelled(status: Status) -> Iterator[tuple[Metric, Any]]:
     yield Metric("info", "Who this node is; always 1.", [*identity]), {(*identity.values(),): 1}
     states = {state: state is status.state for state in NodeState}
     yield Metric("state", "1 for the state the node is in, 0 for the others.", ["state"]), states
+    found = {finding.cause for finding in status.findings}
+    causes = {cause.value: cause in found for cause in Cause}
+    yield Metric("cause", "1 for what the node finds about itself, else 0.", ["cause"]), causes
     if fit := status.learner.fit:
         yield Metric("precision_info", "Precision; always 1.", ["precision"]), {fit.precision: 1}
     in_sync = {f.index: f.state is FragmentSync.IN_SYNC for f in status.fragments}
@@ -102,3 +138,15 @@ def _sums(status: Status) -> Iterator[tuple[Metric, float]]:
         yield Metric("turns_dispatched_total", "Turns delivered."), sum(w.turns for w in workers)
         yield Metric("turn_failures_total", "Turns that failed."), sum(w.failures for w in workers)
         yield Metric("turn_lies_total", "Turns found invalid."), sum(w.lies for w in workers)
+
+
+def _control(status: Status) -> Iterator[tuple[Metric, Any]]:
+    if (control := status.control) is None:
+        return
+    pause = control.pause
+    yield Metric("paused", "1 while the node is paused."), pause is not None
+    if pause:
+        yield Metric("pause_info", "Why it is paused; always 1.", ["cause"]), {pause.cause: 1}
+        yield Metric("pause_end_timestamp_seconds", "When the pause ends."), pause.until
+    limits = {(name, text): 1 for name, text in asdict(control.limits).items() if text}
+    yield Metric("limit_info", "A limit in force; always 1.", ["limit", "value"]), limits

@@ -4,19 +4,20 @@ from enum import StrEnum
 
 
 class NodeState(StrEnum):
-    """What the node as a whole is doing; the page shows it as the colour of its sentence."""
+    """What the node as a whole is doing; `findings.Cause` says why."""
 
     STARTING = "starting"
     FETCHING = "fetching"
-    """Taking the current state of the fragments from donors."""
+    """Getting the run's files, its base model, or the state of the fragments."""
     TRAINING = "training"
     ISOLATED = "isolated"
-    """Training locally: no other node can be reached."""
+    """Training locally, without another node to merge with."""
     PAUSED = "paused"
     SETTLED = "settled"
     """Asked to stop training; everything merged that can be, anchors at rest."""
     STOPPING = "stopping"
     ERROR = "error"
+    """The learner is dead or stuck."""
     FOLLOWING = "following"
     """Applying and serving the merges without training, as the first peer does."""
     FINISHING = "finishing"

@@ -1,6 +1,6 @@
 """The status of a node: the one declaration behind JSON, metrics, command and page.
 
-Every field is a key of `GET /api/status`; `Metric` exports it and `Figure` shows it to people.
+The fields are the keys of `GET /api/status`; `Metric` exports it and `Figure` shows it to people.
 Fields may be added, but none is renamed or changes its unit. Durations are monotonic seconds (`_s`)
 and `None` means "not known yet". The sections that are not frozen are base classes of reports.
 """
@@ -13,10 +13,13 @@ from enum import Enum
 from typing import Annotated, Any, TypeAlias, TypeVar
 
 from p2pdiloco_daemon.status import whole_run
+from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.status.counters import Totals
 from p2pdiloco_daemon.status.episodes import Episode as Episode
 from p2pdiloco_daemon.status.experts import Experts as Experts
 from p2pdiloco_daemon.status.figures import Figure, Metric
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
+from p2pdiloco_daemon.status.findings import Finding
 from p2pdiloco_daemon.status.plan import Plan as Plan
 from p2pdiloco_daemon.status.states import LearnerState as LearnerState
 from p2pdiloco_daemon.status.states import NodeState as NodeState
@@ -30,6 +33,11 @@ from p2pdiloco_daemon.status.tables import NextSync as NextSync
 from p2pdiloco_daemon.status.tables import Pacing as Pacing
 from p2pdiloco_daemon.status.tables import Role as Role
 from p2pdiloco_daemon.status.tables import Round as Round
+from p2pdiloco_daemon.status.workers import Dispatching as Dispatching
+from p2pdiloco_daemon.status.workers import Fit as Fit
+from p2pdiloco_daemon.status.workers import Learner as Learner
+from p2pdiloco_daemon.status.workers import Learning as Learning
+from p2pdiloco_daemon.status.workers import Rollouts as Rollouts
 
 CURVE_POINTS_MAX = 500
 """Points sent per curve: more than a screen has columns for, and still only 10 KB of JSON."""
@@ -53,17 +61,6 @@ class Run:
     task: str | None = None
     unit: str = "token"
     """What the fields and metrics that speak of tokens count: "token" or "image"."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Fit:
-    """How the learner computes on this machine."""
-
-    precision: str
-    micro_batch_size: Annotated[int, Metric("micro_batch_size", "Examples computed at once.")]
-    gradient_checkpointing: Annotated[bool, Metric("gradient_checkpointing", "1 if it is on.")]
-    reason: str
-    words: Annotated[str, Figure("Computes in", "text", "setup", "({reason})")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,166 +97,6 @@ class Files:
     """Why a required file is currently unavailable."""
 
 
-@dataclass(kw_only=True)
-class Learner:
-    state: Annotated[LearnerState, Figure("Learner", "text", note="on {device}")] = (
-        LearnerState.STARTING
-    )
-    step: Annotated[int, Metric("inner_steps_total", "Inner steps of the learner.")] = 0
-    held_out_loss_per_token: Annotated[
-        float | None,
-        Metric("held_out_loss_per_token", "Held-out loss, nats per token."),
-        Figure(
-            "Held-out loss",
-            ".3f",
-            "headline",
-            note="nats per token, at step {held_out_per_token_curve:last_step}",
-            fallback="nats per token",
-            unless="learning",
-            optional="for scripts",
-        ),
-    ] = None
-    held_out_accuracy: Annotated[
-        float | None,
-        Metric("held_out_accuracy_ratio", "Share of held-out examples classified correctly."),
-        Figure(
-            "Held-out accuracy",
-            "percent",
-            "headline",
-            note="at step {held_out_accuracy_curve:last_step}",
-            optional=True,
-        ),
-    ] = None
-    tokens_per_s: Annotated[
-        float | None,
-        Metric("tokens_per_second", "Tokens trained on per second."),
-        Figure("Tokens per second", "count", "headline", "{step_s:duration} per step"),
-    ] = None
-    step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
-    loss: Annotated[
-        float | None,
-        Metric("training_loss", "Nats per token."),
-        Figure("Training loss", ".3f", optional="for scripts"),
-    ] = None
-    held_out_loss: Annotated[float | None, Metric("held_out_loss", "Nats per byte.")] = None
-    learning_rate: Annotated[
-        float | None, Metric("step_learning_rate", "AdamW's rate in the last inner step.")
-    ] = None
-    fit: Fit | None = None
-    device: str | None = None
-    is_script: bool = False
-    """Whether the steps are taken by an attached script."""
-    num_parameters: Annotated[int | None, Figure("Parameters")] = None
-    stall_share: Annotated[
-        float,
-        Metric(
-            "stall_ratio", "Stall over stall plus compute time, both without their queued parts."
-        ),
-        Figure("Time stalled", "percent", warn_above=0.01),
-    ] = 0.0
-    compute_s: Annotated[float, Metric("compute_seconds_total", "Time in inner steps.")] = 0.0
-    compute_queued_s: Annotated[
-        float,
-        Metric("compute_queued_seconds_total", "Compute time waiting for a CPU (Linux only)."),
-    ] = 0.0
-    stall_s: Annotated[float, Metric("stall_seconds_total", "Time between inner steps.")] = 0.0
-    """Covers installs, snapshots, messages and checkpoints, but not evaluations."""
-    stall_queued_s: Annotated[
-        float, Metric("stall_queued_seconds_total", "Stall time waiting for a CPU (Linux only).")
-    ] = 0.0
-    evaluation_s: Annotated[
-        float, Metric("learner_evaluation_seconds_total", "Time spent on the held-out loss.")
-    ] = 0.0
-    """Outside of `compute_s`, `stall_s` and `evaluation_s`, the learner was waiting."""
-    restarts: Annotated[
-        int, Metric("learner_restarts_total", "Restarts of a dead learner."), Figure("Restarts")
-    ] = 0
-    last_error: Annotated[str | None, Figure("Last error", "text")] = None
-
-
-@dataclass(kw_only=True)
-class Learning:
-    """Results of training on rollouts; present only in an rl run."""
-
-    step: int | None = None
-    """The step of the last processed share."""
-    reward: Annotated[
-        float | None,
-        Metric("reward", "Mean reward of the last processed share."),
-        Figure("Reward", ".3f", "headline", "step {step:count}", "no rollouts yet"),
-    ] = None
-    drift: Annotated[
-        float | None,
-        Metric("policy_drift", "Estimated divergence from the rollout policy, nats per token."),
-        Figure("Policy drift", ".4f", "dispatching", "nats per token"),
-    ] = None
-    episodes: Annotated[int, Metric("episodes_total", "Episodes in all shares.")] = 0
-    learnt_from: Annotated[
-        int,
-        Metric("episodes_learnt_total", "Episodes with an advantage: rewards vary in their group."),
-        Figure("Episodes used", "count", "dispatching", "of {episodes:,}, {dropped:,} too old"),
-    ] = 0
-    dropped: Annotated[int, Metric("episodes_dropped_total", "Episodes that were too old.")] = 0
-    failed: Annotated[
-        int,
-        Metric("episodes_failed_total", "Episodes whose environment gave no result."),
-        Figure("Episodes failed", "count", "dispatching", "without a reward", warn_above=0),
-    ] = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Dispatching:
-    """The step whose rollouts this node dispatches; present only in an rl run."""
-
-    step: int | None = None
-    """None while another node dispatches."""
-    phase: str = "waiting"
-    """"waiting", "rolling out" or "sharing"."""
-    trajectories: Mapping[str, int] = field(default_factory=dict)
-    """How many trajectories are "waiting", "generating", "acting", "ended", "given up"."""
-    groups_waiting: int = 0
-    """Groups that no learner has taken yet."""
-    workers: Sequence[DispatchedWorker] = ()
-    """Sorted by contribution, largest first."""
-
-
-@dataclass(kw_only=True)
-class Rollouts:
-    """What this node generates for others; None in the status of a node that does not."""
-
-    state: RolloutState = RolloutState.STARTING
-    served: Annotated[
-        int,
-        Metric("rollouts_served_total", "Completed answers, including turns of trajectories."),
-        Figure("Answers given", "count", "rollouts", "{refused:count} refused"),
-    ] = 0
-    refused: Annotated[int, Metric("rollouts_refused_total", "Requests refused.")] = 0
-    tokens: Annotated[int, Metric("rollout_tokens_total", "Tokens generated.")] = 0
-    tokens_per_s: Annotated[
-        float,
-        Metric("rollout_tokens_per_second", "Tokens generated per second, over ten seconds."),
-        Figure("Tokens per second", "count", "rollouts", "{tokens:count} generated"),
-    ] = 0.0
-    draft_acceptance: Annotated[
-        float | None,
-        Metric("rollout_draft_acceptance_ratio", "Share of drafted tokens that were confirmed."),
-        Figure("Drafts confirmed", "percent", "rollouts", "of the drafted tokens"),
-    ] = None
-    running: Annotated[
-        int,
-        Metric("rollouts_running", "Requests being answered."),
-        Figure("Active requests", "count", "rollouts", "{waiting:count} waiting"),
-    ] = 0
-    waiting: Annotated[int, Metric("rollouts_waiting", "Requests that wait.")] = 0
-    policy_version: Annotated[
-        int | None,
-        Metric("rollout_policy_version", "Merges in the policy."),
-        Figure("Policy version", "count", "rollouts", "merges in its weights"),
-    ] = None
-    restarts: Annotated[int, Metric("rollout_restarts_total", "Restarts of a dead worker.")] = 0
-    last_error: str | None = None
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenLedger:
     """Where every token this node processed has gone.
@@ -268,14 +105,22 @@ class TokenLedger:
     one fragment. `processed = merged + pending + rejected + lost`, exactly.
     """
 
-    processed: Annotated[int, Metric("tokens_processed_total", "Token-fragments trained on.")] = 0
+    processed: Annotated[
+        int,
+        Metric("tokens_processed_total", "Token-fragments trained on."),
+        Metric("ledger_tokens_processed", "Token-fragments trained on, over all restarts."),
+    ] = 0
     merged: Annotated[int, Metric("tokens_merged", "Token-fragments in the current lineage.")] = 0
     pending: Annotated[int, Metric("tokens_pending", "Token-fragments not merged yet.")] = 0
     rejected: Annotated[
-        Mapping[str, int], Metric("tokens_rejected_total", "Offered but not merged.", ["reason"])
+        Mapping[str, int],
+        Metric("tokens_rejected_total", "Offered but not merged.", ["reason"]),
+        Metric("ledger_tokens_rejected", "Not merged, as the ledger now has it.", ["reason"]),
     ] = field(default_factory=dict)
     lost: Annotated[
-        Mapping[str, int], Metric("tokens_lost_total", "Lost with a crash or lineage.", ["reason"])
+        Mapping[str, int],
+        Metric("tokens_lost_total", "Lost with a crash or lineage.", ["reason"]),
+        Metric("ledger_tokens_lost", "Lost, as the ledger now has it.", ["reason"]),
     ] = field(default_factory=dict)
     unit: str = "token-fragments"
 
@@ -315,6 +160,8 @@ class Traffic:
         float | None, Metric("upload_limit_bytes_per_second", "Rate limit for payloads, if any.")
     ] = None
     """Keeps messages from queueing behind payloads; None until the link has been saturated."""
+    upload_capacity_bytes_per_s: float | None = None
+    """What the uplink was measured to carry; only in an adaptive run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -396,7 +243,12 @@ class Status:
     run: Run
     state: NodeState
     sentence: str
-    """What this node is doing, in one sentence that a volunteer understands."""
+    """What this node is doing, and why, in words that a volunteer understands."""
+    findings: Sequence[Finding] = ()
+    """The parts of `sentence`, the foremost first, each with its cause and what to do."""
+    control: Control | None = None
+    """None on the first peer."""
+    directory: str | None = None
     page_url: str | None = None
     progress: Sequence[Progress] = ()
     files: Files = field(default_factory=Files)
@@ -464,6 +316,8 @@ class Status:
     network: Network = field(default_factory=Network)
     events: Sequence[Event] = ()
     """Newest first."""
+    counters: Totals = field(default_factory=dict)
+    """What the metrics export in place of these totals; no key of the document."""
 
     def to_json(self) -> JsonObject:
         """The document of `GET /api/status`: plain types, lists bounded, no NaN or infinity."""
@@ -477,8 +331,10 @@ class Status:
             rounds=self.rounds[:ROUNDS_MAX],
             members=self.members[:MEMBERS_MAX],
             events=self.events[:EVENTS_MAX],
+            counters={},
         )
         document: JsonObject = _plain(bounded)
+        del document["counters"]
         document["num_members"] = len(self.members)
         document["tokens"] |= {
             "rejected_total": self.tokens.rejected_total,

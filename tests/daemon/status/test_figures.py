@@ -1,17 +1,11 @@
 """A figure is declared once, and shows in JSON, metrics, command and page."""
 
 import asyncio
-import json
-import shutil
-import subprocess
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Annotated
 
 import aiohttp
 import pytest
-from aiohttp import web
-from aiohttp.typedefs import Handler
 
 from p2pdiloco_daemon.cli import status as command
 from p2pdiloco_daemon.status import metrics, view, whole_run
@@ -20,10 +14,6 @@ from p2pdiloco_daemon.status.figures import UNITS, Figure, Metric, declared, ren
 from tests.daemon.status.test_app import next_event
 from tests.daemon.status.test_view import OVERVIEW, samples, status
 
-BROWSER = (
-    "chromium --headless --no-sandbox --disable-gpu --disable-quic --no-first-run --dump-dom "
-    "--disable-background-networking --disable-component-update --disable-sync"
-)
 MARKUP = "<b>{step}</b>"
 
 
@@ -60,24 +50,6 @@ async def first_event(shown: view.Status = EXTENDED) -> view.JsonObject:
         return (await next_event(response))[1]
 
 
-async def drawn_page(profile: Path, shown: view.Status = EXTENDED) -> str:
-    """The script draws an event as it loads, so that the browser need not wait for the stream."""
-    event = json.dumps(await first_event(shown))
-
-    @web.middleware
-    async def draw_at_once(request: web.Request, handler: Handler) -> web.StreamResponse:
-        response = await handler(request)
-        if request.path == "/page.js":
-            response.text += f"connection.close(); connection.heard({event});"
-        return response
-
-    app = build_app(lambda: shown)
-    app.middlewares.append(draw_at_once)
-    async with serving_page(app, 0) as url:
-        browser = [*BROWSER.split(), f"--user-data-dir={profile}", url]
-        return await asyncio.to_thread(subprocess.check_output, browser, text=True, timeout=150)
-
-
 def test_a_new_figure_shows_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "Status", Status)
     document, text = EXTENDED.to_json(), metrics.metrics_text(EXTENDED)
@@ -86,17 +58,6 @@ def test_a_new_figure_shows_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "skipped steps       1,234         of 5,000" in command.summary(document)
     row = {"label": "Skipped steps", "text": "1,234", "note": "of 5,000", "tone": ""}
     assert row in asyncio.run(first_event())["figures"]["machine"]
-
-
-@pytest.mark.skipif(not shutil.which("chromium"), reason="needs Chromium")
-def test_a_browser_draws_a_new_figure_and_text_stays_text(tmp_path: Path) -> None:
-    page = asyncio.run(drawn_page(tmp_path))
-    assert "<dt>Skipped steps</dt><dd>1,234" in page
-    assert all(f"<dt>{label}</dt>" in page for label in rows(EXTENDED))
-    assert "<dd>&lt;b&gt;{step}&lt;/b&gt;</dd>" in page and MARKUP not in page
-    assert '<dd class="written">&lt;b&gt;{step}&lt;/b&gt;</dd>' in page and "reward -1.5" in page
-    assert "Load of the experts: 2 layers, 4 experts each; 2 idle." in page
-    assert "Accuracy over inner steps of this node, 2 points." in page
 
 
 def test_a_vision_run_counts_images() -> None:

@@ -9,9 +9,13 @@ import re
 
 import pytest
 
+from p2pdiloco_daemon.cli.status import summary
 from p2pdiloco_daemon.curve import Curve
 from p2pdiloco_daemon.status import metrics, view, whole_run
+from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
+from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.episodes import Turn
+from p2pdiloco_daemon.status.findings import Cause, Finding
 
 HOSTILE = '</script><img src=x onerror=alert(1)>"\\\n\u202ename\ud800'
 
@@ -69,7 +73,11 @@ rollouts.tokens_per_s rollouts.waiting
 rounds[].attempt rounds[].contributors[] rounds[].duration_s rounds[].fragment rounds[].outcome
 rounds[].reason rounds[].seconds_ago rounds[].synchronizer rounds[].term rounds[].version
 run.id run.name run.task run.unit
-sentence state
+sentence state directory traffic.upload_capacity_bytes_per_s
+findings[].advice findings[].cause findings[].detail findings[].headline findings[].label
+findings[].tone control.pause.cause control.pause.sentence control.pause.until control.problem
+control.limits.hours control.limits.memory control.limits.on_battery control.limits.threads
+control.limits.traffic control.limits.upload control.threads control.traffic_bytes
 synchronizer.is_self synchronizer.peer
 term
 tokens.adds_up tokens.lost.crash tokens.lost_total tokens.merged tokens.pending tokens.processed
@@ -120,6 +128,13 @@ def status(name: str = "birch") -> view.Status:
         run=view.Run(id="beef", name=name),
         state=view.NodeState.TRAINING,
         sentence="Training with 1 other node.",
+        findings=[Finding.of(Cause.TRAINING, "Training with 1 other node.", name)],
+        control=Control(
+            pause=Pause(cause="asked", until=1.8e9, sentence="Paused until 18:00."),
+            limits=LimitTexts(upload="5mbit", on_battery="no"),
+            threads=4,
+            traffic_bytes=1500,
+        ),
         uptime_s=61.5,
         recent_episodes=[
             view.Episode(
@@ -398,6 +413,23 @@ def test_metrics_say_what_the_document_says() -> None:
     assert found['state{state="training"}'] == 1
     assert found['state{state="isolated"}'] == 0
     assert found['received_by_kind_bytes_total{kind="merge"}'] == 20
+
+
+def test_metrics_and_the_command_tell_of_the_pause_and_the_limits() -> None:
+    found = samples(metrics.metrics_text(status()))
+    assert found["paused"] == found['pause_info{cause="asked"}'] == 1
+    assert found["pause_end_timestamp_seconds"] == 1.8e9
+    assert found['limit_info{limit="upload",value="5mbit"}'] == 1
+    assert (found['cause{cause="training"}'], found['cause{cause="disk_full"}']) == (1, 0)
+    told = diagnose(Facts(pause=status().control.pause, disk_error="No space left on device"))
+    paused = dataclasses.replace(
+        status(), state=told.state, sentence=told.sentence, findings=told.findings
+    )
+    text = "\n".join(summary(paused.to_json()))
+    assert text.startswith("Paused until 18:00. The disk is full.")
+    assert "what to do    Free some space" in text
+    assert "limits        --upload 5mbit --on-battery no\n" in text
+    assert "4 threads, 1.5 kB of traffic today" in text and "last round" not in text
 
 
 def test_every_metric_has_one_help_one_type_and_counters_end_in_total() -> None:

@@ -1,0 +1,45 @@
+"""Shows the progress of fetching the model's state: the first time, and after falling behind."""
+
+import asyncio
+
+from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_daemon.fetch import Gathering
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.storage.replica import Replica
+
+PROGRESS_S = 0.5
+
+
+async def show_fetches(replica: Replica, exchange: Exchange, report: ProvisionReport) -> None:
+    """Shows a bar while a fragment is missing or its state is being fetched. Runs for ever."""
+    while True:
+        if missing := _missing(replica):
+            await _show("Fetching the model's fragments", missing, replica, exchange, report)
+        elif _arriving(exchange):
+            await _show("Catching up with the run", set(), replica, exchange, report)
+        await asyncio.sleep(PROGRESS_S)
+
+
+async def _show(
+    what: str, missing: set[int], replica: Replica, exchange: Exchange, report: ProvisionReport
+) -> None:
+    """All fragments count if one is missing. Otherwise those count that have been asked for."""
+    counted = range(len(replica.fragments)) if missing else ()
+    sizes = {p: replica.state_bytes(p) for p in counted}
+    done: dict[int, int] = {}
+    with report.working(what, is_transfer=True) as progress:
+        while lacking := _missing(replica) | set(arriving := _arriving(exchange)):
+            for p, body in arriving.items():
+                done[p], sizes[p] = body.num_bytes_received, body.num_bytes_wanted
+            here = sum(done.get(p, 0) if p in lacking else size for p, size in sizes.items())
+            progress(here, sum(sizes.values()))
+            await asyncio.sleep(PROGRESS_S)
+
+
+def _missing(replica: Replica) -> set[int]:
+    return {p for p in range(len(replica.fragments)) if replica.state(p) is None}
+
+
+def _arriving(exchange: Exchange) -> dict[int, Gathering]:
+    bodies = exchange.arriving.items()
+    return {int(path.split("/")[3]): body for path, body in bodies if path.startswith("/v1/state/")}

@@ -1,0 +1,357 @@
+"""Chooses a node's state and its words, from plain facts and in one order of precedence.
+
+`RULES` is that order. Each rule answers with a finding if it applies. The first finding is what the
+node says of itself, and the first that has a state gives the state. docs/status.md lists them.
+"""
+
+import errno
+import os
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.status.control import Pause
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.findings import Cause, Finding
+from p2pdiloco_daemon.status.states import NodeState
+
+REASON_CHARACTERS_MAX = 400
+"""Of a child's last words; `last_error` in the status has all of them."""
+
+_DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """A text that is None means that all is well in that respect."""
+
+    directory: str = "this node's directory"
+    pause: Pause | None = None
+    is_stopping: bool = False
+
+    condition: Condition | None = None
+    """None until the node's core exists."""
+    starting: str = "Starting."
+    no_spec: str | None = None
+    """Why no peer has given the run's spec."""
+    stage: tuple[Cause, str] | None = None
+    """What is being done to get the files of the first step."""
+    file_problem: str | None = None
+    is_receiving: bool = False
+
+    is_settled: bool = False
+    ending: str = ""
+    num_fragments_held: int = 0
+    num_fragments: int = 0
+    activity: str = ""
+    """The strategy's sentence for a node among others, or the first peer's."""
+    activity_alone: str = ""
+    is_faulty: bool = False
+
+    learner_death: str | None = None
+    """Why it died, until its successor works."""
+    learner_still_s: float | None = None
+    """It has taken no step for longer than this."""
+    is_learner_starting: bool = False
+    is_script: bool = False
+    why_detached: str | None = None
+    rollouts_death: str | None = None
+    disk_error: str | None = None
+
+    network_problem: str | None = None
+    refusal: str | None = None
+    loneliness: str | None = None
+    """Why no first peer is connected."""
+    hears_anybody: bool = False
+    num_ready: int = 0
+    num_unready: int = 0
+    num_silent: int = 0
+    """These three count the other nodes that train, and have not left."""
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    state: NodeState
+    findings: Sequence[Finding]
+    """The foremost, then the other problems, then what goes on in spite of them."""
+
+    @property
+    def sentence(self) -> str:
+        words = (text for each in self.findings for text in (each.headline, each.detail))
+        return " ".join(filter(None, words))
+
+
+def diagnose(facts: Facts) -> Diagnosis:
+    found = [finding for rule in RULES if (finding := rule(facts))]
+    foremost = next(each for each in found if each.cause.state)
+    assert foremost.cause.state
+    if foremost.cause in (Cause.PAUSED, Cause.LEAVING, Cause.FINISHED):
+        shown = [foremost, *(each for each in found if each.cause in _OUTLASTING)]
+    else:
+        shown = [each for each in found if each is foremost or each.cause.is_problem]
+    if foremost.cause is Cause.STARTING and len(shown) > 1:
+        shown.remove(foremost)
+    return Diagnosis(foremost.cause.state, shown)
+
+
+def is_disk_full(error: str | None) -> bool:
+    """Errors come as text from other processes and libraries, which all quote the system's."""
+    return any(words in (error or "") for words in _DISK_FULL)
+
+
+_OUTLASTING = (Cause.DISK_FULL, Cause.DISK_ERROR)
+"""The problems that still matter to a node that has stopped working."""
+
+
+# ---------------------------------------------------------------- the node has stopped working
+
+
+def _finished(facts: Facts) -> Finding | None:
+    if facts.condition is not Condition.FINISHED:
+        return None
+    return Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.")
+
+
+def _paused(facts: Facts) -> Finding | None:
+    if facts.pause is None:
+        return None
+    return Finding.of(
+        Cause.PAUSED,
+        facts.pause.sentence,
+        advice="The others go on meanwhile. This node catches up with them when the pause ends.",
+    )
+
+
+def _leaving(facts: Facts) -> Finding | None:
+    if not facts.is_stopping and facts.condition is not Condition.LEFT:
+        return None
+    return Finding.of(Cause.LEAVING, "Leaving: saving and saying goodbye.")
+
+
+# ---------------------------------------------------------------- problems of this machine
+
+
+def _disk(facts: Facts) -> Finding | None:
+    errors = (facts.disk_error, facts.file_problem)
+    meanwhile = "The node goes on in memory, and" if facts.condition else "The node"
+    if error := next(filter(is_disk_full, errors), None):
+        return Finding.of(
+            Cause.DISK_FULL,
+            "The disk is full.",
+            _as_sentence(error),
+            f"Free some space on the disk of {facts.directory}. "
+            f"{meanwhile} writes again by itself as soon as there is room.",
+        )
+    if facts.disk_error is None:
+        return None
+    return Finding.of(
+        Cause.DISK_ERROR,
+        "The checkpoint cannot be written.",
+        _as_sentence(facts.disk_error),
+        f"Check the disk of {facts.directory}. {meanwhile} keeps trying.",
+    )
+
+
+def _learner_dead(facts: Facts) -> Finding | None:
+    if facts.learner_death is None or not _should_train(facts):
+        return None
+    return Finding.of(
+        Cause.LEARNER_DEAD,
+        "The learner process ended and is started again.",
+        _last_words(facts.learner_death),
+        _advice_on_death(facts.learner_death),
+    )
+
+
+def _learner_stuck(facts: Facts) -> Finding | None:
+    if facts.learner_still_s is None or facts.is_script or not _should_train(facts):
+        return None
+    return Finding.of(
+        Cause.LEARNER_STUCK,
+        f"The learner has taken no step for more than {facts.learner_still_s:.0f} s.",
+        "Its process hangs, was stopped, or waits for the machine.",
+        "Check whether this machine is overloaded or swaps. Starting the node again is safe.",
+    )
+
+
+def _rollouts_dead(facts: Facts) -> Finding | None:
+    if facts.rollouts_death is None:
+        return None
+    return Finding.of(
+        Cause.ROLLOUTS_DEAD,
+        "The rollout worker ended and is started again.",
+        _last_words(facts.rollouts_death),
+        _advice_on_death(facts.rollouts_death),
+    )
+
+
+# ---------------------------------------------------------------- problems with the others
+
+
+def _connection(facts: Facts) -> Finding | None:
+    if facts.network_problem:
+        return Finding.of(
+            Cause.NETWORK_DOWN,
+            "This node's network process is down.",
+            f"{facts.network_problem.rstrip('.')}.",
+            "If this keeps happening, see what ends p2pd on this machine.",
+        )
+    if facts.hears_anybody or facts.is_receiving or not facts.refusal:
+        return None
+    return Finding.of(
+        Cause.REFUSED,
+        "The run's members refuse this node.",
+        f"Member {facts.refusal}.",
+        "The connection works. Check this machine's clock, or ask the owner for a new invite.",
+    )
+
+
+def _unavailable(facts: Facts) -> Finding | None:
+    """What the node needs cannot be had. A refusal or a full disk is the better explanation."""
+    if _connection(facts):
+        return None
+    come_in = "A newcomer needs a peer of the invite to be up, or `join --via` another member."
+    if facts.no_spec:
+        detail = _as_sentence(facts.loneliness or facts.no_spec)
+        return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)
+    if facts.file_problem and not is_disk_full(facts.file_problem):
+        return Finding.of(Cause.FILE_UNAVAILABLE, "Waiting for a file.", facts.file_problem)
+    is_cut_off = not (facts.hears_anybody or facts.is_receiving)
+    if facts.condition is Condition.FETCHING and is_cut_off and facts.loneliness:
+        headline = "Nobody who has the model can be reached."
+        return Finding.of(Cause.NO_DONOR, headline, _as_sentence(facts.loneliness), come_in)
+    return None
+
+
+def _faulty(facts: Facts) -> Finding | None:
+    if not facts.is_faulty:
+        return None
+    return Finding.of(Cause.FAULTY, "The other members leave this node's work out.")
+
+
+# ---------------------------------------------------------------- what the node is doing
+
+
+def _starting(facts: Facts) -> Finding | None:
+    if facts.condition:
+        return None
+    return Finding.of(*(facts.stage or (Cause.STARTING, facts.starting)))
+
+
+def _without_training(facts: Facts) -> Finding | None:
+    stopped = "Training has stopped, as asked; "
+    if facts.is_settled:
+        return Finding.of(Cause.SETTLED, f"{stopped}everything that was merged has arrived.")
+    match facts.condition:
+        case Condition.FETCHING:
+            held = f"{facts.num_fragments_held} of {facts.num_fragments} fragments are here"
+            return Finding.of(Cause.FETCHING_MODEL, f"Fetching the model: {held}.")
+        case Condition.FINISHING:
+            return Finding.of(Cause.FINISHING, f"The run is ending: {facts.ending}.")
+        case Condition.FOLLOWING:
+            return Finding.of(Cause.FOLLOWING, facts.activity)
+        case Condition.SETTLED:
+            return Finding.of(Cause.SETTLING, f"{stopped}what was merged last is still on its way.")
+        case _:
+            return None
+
+
+def _waiting_for_learner(facts: Facts) -> Finding | None:
+    go_on = "goes on" if facts.num_ready == 1 else "go on"
+    others = f"{plural(facts.num_ready, 'other node')} {go_on} meanwhile." * bool(facts.num_ready)
+    if facts.why_detached is not None:
+        return Finding.of(
+            Cause.NO_SCRIPT,
+            "Waiting for a script: call p2pdiloco.attach in it.",
+            f"{_as_sentence(facts.why_detached)} {others}".strip(),
+            "This node keeps up with the run, so that a script starts from the newest model.",
+        )
+    if facts.is_learner_starting:
+        return Finding.of(
+            Cause.LEARNER_STARTING,
+            f"Waiting for the {'script' if facts.is_script else 'learner'} to start.",
+            others,
+            "It loads the model and evaluates it once. With a large model that takes minutes.",
+        )
+    if facts.learner_still_s is not None and facts.is_script:
+        still = f"The script has taken no step for more than {facts.learner_still_s:.0f} s"
+        return Finding.of(Cause.SCRIPT_RESTS, f"{still}, as when it evaluates or sleeps.", others)
+    return None
+
+
+def _isolated(facts: Facts) -> Finding | None:
+    if facts.condition is not Condition.ISOLATED or facts.num_unready or _connection(facts):
+        return None
+    trains = not (facts.learner_death or facts.learner_still_s or _waiting_for_learner(facts))
+    if not (facts.loneliness or (facts.num_silent and trains)):
+        return None
+    locally = f": training locally, {facts.activity_alone}, and looking for the others" * trains
+    return Finding.of(
+        Cause.ISOLATED,
+        f"No other node can be reached{locally}.",
+        _as_sentence(facts.loneliness or ""),
+        "Merging resumes as soon as another node answers. "
+        + (
+            "If it stays like this, check this machine's internet connection."
+            if facts.loneliness
+            else "The first peer answers, so the others have probably gone offline."
+        ),
+    )
+
+
+def _training(facts: Facts) -> Finding:
+    if facts.condition is not Condition.ISOLATED:
+        return Finding.of(Cause.TRAINING, facts.activity)
+    locally = f"Training locally, {facts.activity_alone}."
+    if _connection(facts):
+        return Finding.of(Cause.ALONE, locally)
+    why = "No other node trains in this run just now."
+    if facts.num_unready:
+        are = "is" if facts.num_unready == 1 else "are"
+        why = f"{plural(facts.num_unready, 'other node')} {are} here, but not ready to merge."
+    return Finding.of(Cause.ALONE, locally, why, "Nothing is wrong with this machine's connection.")
+
+
+RULES: tuple[Callable[[Facts], Finding | None], ...] = (
+    _finished,
+    _paused,
+    _leaving,
+    _disk,
+    _learner_dead,
+    _learner_stuck,
+    _rollouts_dead,
+    _connection,
+    _unavailable,
+    _faulty,
+    _starting,
+    _without_training,
+    _waiting_for_learner,
+    _isolated,
+    _training,
+)
+
+
+def _should_train(facts: Facts) -> bool:
+    return facts.condition in (Condition.FETCHING, Condition.TRAINING, Condition.ISOLATED)
+
+
+def _last_words(reason: str) -> str:
+    """Of a traceback, only the exception is kept."""
+    how, _, stderr = reason.partition("; ")
+    exceptions = [*re.finditer(r"(?:^|; )([\w.]*(?:Error|Exception)\b.*?)(?=; |$)", stderr)]
+    said = stderr[exceptions[-1].start(1) :] if exceptions else stderr
+    words = f"{said.rstrip('.')} ({how})" if said else _as_sentence(how)
+    if len(words) > REASON_CHARACTERS_MAX:
+        return f"{words[:REASON_CHARACTERS_MAX]}…"
+    return f"{words.rstrip('.')}."
+
+
+def _advice_on_death(reason: str) -> str:
+    if "out of memory" in reason.lower():
+        return "If this keeps happening, close other programs or give the node more memory."
+    return "The cause is on this machine. The node tries again by itself, so mending it is enough."
+
+
+def _as_sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:].rstrip('.')}." if text else ""

@@ -1,0 +1,75 @@
+"""What a node can find about itself: the causes behind its states, and their words for people."""
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import Literal, Self
+
+from p2pdiloco_daemon.status.states import NodeState
+
+Tone = Literal["good", "busy", "idle", "warn", "bad"]
+
+
+class Cause(Enum):
+    """Each has its name in JSON, a label, a tone, and a state unless the node goes on as it was."""
+
+    label: str
+    tone: Tone
+    state: NodeState | None
+
+    FINISHED = "finished", "Finished", "good", NodeState.FINISHED
+    PAUSED = "paused", "Paused", "idle", NodeState.PAUSED
+    LEAVING = "leaving", "Stopping", "idle", NodeState.STOPPING
+    DISK_FULL = "disk_full", "Disk full", "bad", None
+    DISK_ERROR = "disk_error", "Cannot save", "bad", None
+    LEARNER_DEAD = "learner_dead", "Learner down", "bad", NodeState.ERROR
+    LEARNER_STUCK = "learner_stuck", "Learner stuck", "bad", NodeState.ERROR
+    ROLLOUTS_DEAD = "rollouts_dead", "Rollout worker down", "bad", None
+    NETWORK_DOWN = "network_down", "Network process down", "warn", None
+    REFUSED = "refused", "Refused", "bad", None
+    RUN_NOT_FOUND = "run_not_found", "Looking for the run", "warn", NodeState.STARTING
+    FILE_UNAVAILABLE = "file_unavailable", "Waiting for a file", "warn", None
+    NO_DONOR = "no_donor", "Waiting for the model", "warn", NodeState.FETCHING
+    FAULTY = "faulty", "Left out", "bad", None
+    STARTING = "starting", "Starting", "busy", NodeState.STARTING
+    NEEDS_CONSENT = "needs_consent", "Waiting for you", "warn", NodeState.STARTING
+    FETCHING_FILES = "fetching_files", "Fetching", "busy", NodeState.FETCHING
+    FETCHING_BASE = "fetching_base", "Fetching", "busy", NodeState.FETCHING
+    PREPARING_DATA = "preparing_data", "Preparing data", "busy", NodeState.STARTING
+    SETTLED = "settled", "Settled", "idle", NodeState.SETTLED
+    FETCHING_MODEL = "fetching_model", "Fetching", "busy", NodeState.FETCHING
+    FINISHING = "finishing", "Finishing", "busy", NodeState.FINISHING
+    FOLLOWING = "following", "Following", "good", NodeState.FOLLOWING
+    SETTLING = "settling", "Settling", "busy", NodeState.TRAINING
+    NO_SCRIPT = "no_script", "Waiting for a script", "busy", NodeState.FOLLOWING
+    LEARNER_STARTING = "learner_starting", "Starting", "busy", NodeState.STARTING
+    SCRIPT_RESTS = "script_rests", "Waiting for the script", "busy", NodeState.TRAINING
+    ISOLATED = "isolated", "Isolated", "warn", NodeState.ISOLATED
+    ALONE = "alone", "Training alone", "busy", NodeState.ISOLATED
+    TRAINING = "training", "Training", "good", NodeState.TRAINING
+
+    def __new__(cls, value: str, label: str, tone: Tone, state: NodeState | None) -> Self:
+        cause = object.__new__(cls)
+        cause._value_, cause.label, cause.tone, cause.state = value, label, tone, state
+        return cause
+
+    @property
+    def is_problem(self) -> bool:
+        return self.tone in ("warn", "bad")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    cause: Cause
+    label: str
+    tone: Tone
+    headline: str
+    detail: str
+    """It may quote peers and child processes: untrusted text. This and `advice` may be empty."""
+    advice: str
+
+    @classmethod
+    def of(cls, cause: Cause, headline: str, detail: str = "", advice: str = "") -> Self:
+        label, tone = cause.label, cause.tone
+        return cls(
+            cause=cause, label=label, tone=tone, headline=headline, detail=detail, advice=advice
+        )

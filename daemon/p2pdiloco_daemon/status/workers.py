@@ -1,0 +1,184 @@
+"""The parts of the status that tell of the learner and the rollouts. Use them through `view`."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from p2pdiloco_daemon.status.figures import Figure, Metric
+from p2pdiloco_daemon.status.states import LearnerState, RolloutState
+from p2pdiloco_daemon.status.tables import DispatchedWorker
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fit:
+    """How the learner computes on this machine."""
+
+    precision: str
+    micro_batch_size: Annotated[int, Metric("micro_batch_size", "Examples computed at once.")]
+    gradient_checkpointing: Annotated[bool, Metric("gradient_checkpointing", "1 if it is on.")]
+    reason: str
+    words: Annotated[str, Figure("Computes in", "text", "setup", "({reason})")]
+
+
+@dataclass(kw_only=True)
+class Learner:
+    state: Annotated[LearnerState, Figure("Learner", "text", note="on {device}")] = (
+        LearnerState.STARTING
+    )
+    step: Annotated[
+        int,
+        Metric("inner_steps_total", "Inner steps taken."),
+        Metric("inner_step", "The learner's step; a restart takes it back to its last save."),
+    ] = 0
+    held_out_loss_per_token: Annotated[
+        float | None,
+        Metric("held_out_loss_per_token", "Held-out loss, nats per token."),
+        Figure(
+            "Held-out loss",
+            ".3f",
+            "headline",
+            note="nats per token, at step {held_out_per_token_curve:last_step}",
+            fallback="nats per token",
+            unless="learning",
+            optional="for scripts",
+        ),
+    ] = None
+    held_out_accuracy: Annotated[
+        float | None,
+        Metric("held_out_accuracy_ratio", "Share of held-out examples classified correctly."),
+        Figure(
+            "Held-out accuracy",
+            "percent",
+            "headline",
+            note="at step {held_out_accuracy_curve:last_step}",
+            optional=True,
+        ),
+    ] = None
+    tokens_per_s: Annotated[
+        float | None,
+        Metric("tokens_per_second", "Tokens trained on per second."),
+        Figure("Tokens per second", "count", "headline", "{step_s:duration} per step"),
+    ] = None
+    step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
+    loss: Annotated[
+        float | None,
+        Metric("training_loss", "Nats per token."),
+        Figure("Training loss", ".3f", optional="for scripts"),
+    ] = None
+    held_out_loss: Annotated[float | None, Metric("held_out_loss", "Nats per byte.")] = None
+    learning_rate: Annotated[
+        float | None, Metric("step_learning_rate", "AdamW's rate in the last inner step.")
+    ] = None
+    fit: Fit | None = None
+    device: str | None = None
+    is_script: bool = False
+    """Whether the steps are taken by an attached script."""
+    num_parameters: Annotated[int | None, Figure("Parameters")] = None
+    stall_share: Annotated[
+        float,
+        Metric(
+            "stall_ratio", "Stall over stall plus compute time, both without their queued parts."
+        ),
+        Figure("Time stalled", "percent", warn_above=0.01),
+    ] = 0.0
+    compute_s: Annotated[float, Metric("compute_seconds_total", "Time in inner steps.")] = 0.0
+    compute_queued_s: Annotated[
+        float,
+        Metric("compute_queued_seconds_total", "Compute time waiting for a CPU (Linux only)."),
+    ] = 0.0
+    stall_s: Annotated[float, Metric("stall_seconds_total", "Time between inner steps.")] = 0.0
+    """Covers installs, snapshots, messages and checkpoints, but not evaluations."""
+    stall_queued_s: Annotated[
+        float, Metric("stall_queued_seconds_total", "Stall time waiting for a CPU (Linux only).")
+    ] = 0.0
+    evaluation_s: Annotated[
+        float, Metric("learner_evaluation_seconds_total", "Time spent on the held-out loss.")
+    ] = 0.0
+    """Outside of `compute_s`, `stall_s` and `evaluation_s`, the learner was waiting."""
+    restarts: Annotated[
+        int, Metric("learner_restarts_total", "Restarts of a dead learner."), Figure("Restarts")
+    ] = 0
+    last_error: Annotated[str | None, Figure("Last error", "text")] = None
+
+
+@dataclass(kw_only=True)
+class Learning:
+    """Results of training on rollouts; present only in an rl run."""
+
+    step: int | None = None
+    """The step of the last processed share."""
+    reward: Annotated[
+        float | None,
+        Metric("reward", "Mean reward of the last processed share."),
+        Figure("Reward", ".3f", "headline", "step {step:count}", "no rollouts yet"),
+    ] = None
+    drift: Annotated[
+        float | None,
+        Metric("policy_drift", "Estimated divergence from the rollout policy, nats per token."),
+        Figure("Policy drift", ".4f", "dispatching", "nats per token"),
+    ] = None
+    episodes: Annotated[int, Metric("episodes_total", "Episodes in all shares.")] = 0
+    learnt_from: Annotated[
+        int,
+        Metric("episodes_learnt_total", "Episodes with an advantage: rewards vary in their group."),
+        Figure("Episodes used", "count", "dispatching", "of {episodes:,}, {dropped:,} too old"),
+    ] = 0
+    dropped: Annotated[int, Metric("episodes_dropped_total", "Episodes that were too old.")] = 0
+    failed: Annotated[
+        int,
+        Metric("episodes_failed_total", "Episodes whose environment gave no result."),
+        Figure("Episodes failed", "count", "dispatching", "without a reward", warn_above=0),
+    ] = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Dispatching:
+    """The step whose rollouts this node dispatches; present only in an rl run."""
+
+    step: int | None = None
+    """None while another node dispatches."""
+    phase: str = "waiting"
+    """"waiting", "rolling out" or "sharing"."""
+    trajectories: Mapping[str, int] = field(default_factory=dict)
+    """How many trajectories are "waiting", "generating", "acting", "ended", "given up"."""
+    groups_waiting: int = 0
+    """Groups that no learner has taken yet."""
+    workers: Sequence[DispatchedWorker] = ()
+    """Sorted by contribution, largest first."""
+
+
+@dataclass(kw_only=True)
+class Rollouts:
+    """What this node generates for others; None in the status of a node that does not."""
+
+    state: RolloutState = RolloutState.STARTING
+    served: Annotated[
+        int,
+        Metric("rollouts_served_total", "Completed answers, including turns of trajectories."),
+        Figure("Answers given", "count", "rollouts", "{refused:count} refused"),
+    ] = 0
+    refused: Annotated[int, Metric("rollouts_refused_total", "Requests refused.")] = 0
+    tokens: Annotated[int, Metric("rollout_tokens_total", "Tokens generated.")] = 0
+    tokens_per_s: Annotated[
+        float,
+        Metric("rollout_tokens_per_second", "Tokens generated per second, over ten seconds."),
+        Figure("Tokens per second", "count", "rollouts", "{tokens:count} generated"),
+    ] = 0.0
+    draft_acceptance: Annotated[
+        float | None,
+        Metric("rollout_draft_acceptance_ratio", "Share of drafted tokens that were confirmed."),
+        Figure("Drafts confirmed", "percent", "rollouts", "of the drafted tokens"),
+    ] = None
+    running: Annotated[
+        int,
+        Metric("rollouts_running", "Requests being answered."),
+        Figure("Active requests", "count", "rollouts", "{waiting:count} waiting"),
+    ] = 0
+    waiting: Annotated[int, Metric("rollouts_waiting", "Requests that wait.")] = 0
+    policy_version: Annotated[
+        int | None,
+        Metric("rollout_policy_version", "Merges in the policy."),
+        Figure("Policy version", "count", "rollouts", "merges in its weights"),
+    ] = None
+    restarts: Annotated[int, Metric("rollout_restarts_total", "Restarts of a dead worker.")] = 0
+    last_error: str | None = None

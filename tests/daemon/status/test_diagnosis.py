@@ -1,0 +1,177 @@
+"""A node names the real cause of its state, in every phase and when several things are wrong."""
+
+import re
+from dataclasses import replace
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.status.control import Pause
+from p2pdiloco_daemon.status.diagnosis import REASON_CHARACTERS_MAX, Facts, diagnose
+from p2pdiloco_daemon.status.findings import Cause
+
+NO_FILE = (
+    'the learner process ended: exit code 1; File "text.py", line 9, in read; open(path); ^^^^; '
+    "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt'"
+)
+FULL = "Cannot use /node/3.state: No space left on device. What was there before is kept."
+
+AMONG_OTHERS = {"hears_anybody": True, "num_ready": 2, "activity": "Training with 2 other nodes."}
+PHASES: dict[str, dict[str, Any]] = {
+    "start": {},
+    "files": {"stage": (Cause.FETCHING_FILES, "Fetching the files.")},
+    "base": {"stage": (Cause.FETCHING_BASE, "Fetching the base model.")},
+    "data": {"stage": (Cause.PREPARING_DATA, "Preparing data.")},
+    "consent": {"stage": (Cause.NEEDS_CONSENT, "Answer the question.")},
+    "state": {"condition": Condition.FETCHING, "num_fragments": 3, "num_fragments_held": 1},
+    "swarm": {"condition": Condition.TRAINING, **AMONG_OTHERS},
+    "alone": {"condition": Condition.ISOLATED, "activity_alone": "merging only with itself"},
+    "first": {"condition": Condition.FOLLOWING, "activity": "Following the run."},
+    "settling": {"condition": Condition.SETTLED},
+    "settled": {"condition": Condition.SETTLED, "is_settled": True},
+    "ending": {"condition": Condition.FINISHING, "ending": "the last work is merged"},
+    "ended": {"condition": Condition.FINISHED, "ending": "all agree"},
+}
+EVENTS: dict[str, dict[str, Any]] = {
+    "no_spec": {"no_spec": "ab12 does not answer"},
+    "no_file": {"file_problem": "Cannot get base/w: no reachable peer has it."},
+    "no_room_for_file": {"file_problem": FULL},
+    "receiving": {"is_receiving": True},
+    "loading": {"is_learner_starting": True},
+    "dead": {"learner_death": NO_FILE, "is_learner_starting": True},
+    "killed": {"learner_death": "the learner process ended: killed by SIGKILL (out of memory?)"},
+    "still": {"learner_still_s": 60.0},
+    "script": {"is_script": True},
+    "detached": {"why_detached": "the script has ended", "is_learner_starting": True},
+    "no_worker": {"rollouts_death": "the rollout worker ended: exit code 1; no vLLM here"},
+    "full": {"disk_error": FULL},
+    "slow_disk": {"disk_error": "the disk is too slow"},
+    "no_p2pd": {"network_problem": "p2pd ended; it is started again"},
+    "refused": {"refusal": "ab12 refuses this node: its invite has expired"},
+    "offline": {"loneliness": "cannot reach bootstrap peer ab12; trying again"},
+    "silent": {"num_silent": 2},
+    "newcomer": {"num_unready": 1, "hears_anybody": True},
+    "faulty": {"is_faulty": True},
+    "paused": {"pause": Pause(cause="asked", until=None, sentence="Paused until 18:00.")},
+    "stopping": {"is_stopping": True},
+}
+
+TABLE = """
+start                      | starting  | starting                      | Starting.
+start no_spec              | starting  | run_not_found                 | Ab12 does not answer.
+start no_spec offline      | starting  | run_not_found                 | Cannot reach bootstrap
+start no_spec refused      | starting  | refused                       | its invite has expired
+start paused               | paused    | paused                        | Paused until 18:00.
+consent                    | starting  | needs_consent                 | Answer the question.
+files                      | fetching  | fetching_files                | Fetching the files.
+files refused no_file      | fetching  | refused fetching_files        | refuse this node
+base offline receiving     | fetching  | fetching_base                 | Fetching the base model.
+base no_file               | fetching  | file_unavailable fetching_base | no reachable peer has it
+base no_room_for_file      | fetching  | disk_full fetching_base       | /node/3.state
+data                       | starting  | preparing_data                | Preparing data.
+state loading              | fetching  | fetching_model                | 1 of 3 fragments
+state offline receiving    | fetching  | fetching_model                | 1 of 3 fragments
+state silent               | fetching  | fetching_model                | 1 of 3 fragments
+state offline              | fetching  | no_donor                      | Cannot reach bootstrap
+state refused              | fetching  | refused fetching_model        | refuse this node
+state dead                 | error     | learner_dead                  | '/data/a.txt'
+swarm                      | training  | training                      | with 2 other nodes
+swarm offline refused      | training  | training                      | with 2 other nodes
+swarm loading              | starting  | learner_starting              | 2 other nodes go on
+swarm dead                 | error     | learner_dead                  | No such file
+swarm killed               | error     | learner_dead                  | out of memory?
+swarm still                | error     | learner_stuck                 | no step for more than 60 s
+swarm still script         | training  | script_rests                  | evaluates or sleeps
+swarm detached             | following | no_script                     | The script has ended.
+swarm no_worker            | training  | rollouts_dead training        | no vLLM here
+swarm full                 | training  | disk_full training            | The disk is full.
+swarm slow_disk            | training  | disk_error training           | too slow
+swarm full dead            | error     | disk_full learner_dead        | No space left
+swarm no_p2pd              | training  | network_down training         | p2pd ended
+swarm no_file              | training  | file_unavailable training     | Cannot get base/w
+swarm faulty               | training  | faulty training               | leave this node's work out
+swarm stopping dead        | stopping  | leaving                       | Leaving
+swarm stopping paused      | paused    | paused                        | Paused until 18:00.
+swarm paused full          | paused    | paused disk_full              | The disk is full.
+alone                      | isolated  | alone                         | No other node trains
+alone newcomer silent      | isolated  | alone                         | 1 other node is here
+alone silent               | isolated  | isolated                      | reached: training locally
+alone offline              | isolated  | isolated                      | Cannot reach bootstrap
+alone refused silent       | isolated  | refused alone                 | Training locally
+alone no_p2pd silent       | isolated  | network_down alone            | Training locally
+alone loading silent       | starting  | learner_starting              | Waiting for the learner
+alone dead                 | error     | learner_dead                  | No such file
+alone dead silent          | error     | learner_dead                  | No such file
+alone dead offline         | error     | learner_dead isolated         | can be reached. Cannot
+first                      | following | following                     | Following the run.
+first full                 | following | disk_full following           | The disk is full.
+settling                   | training  | settling                      | still on its way
+settled dead               | settled   | settled                       | has arrived
+ending dead                | finishing | finishing                     | the last work is merged
+ended stopping no_p2pd     | finished  | finished                      | all agree
+ended full                 | finished  | finished disk_full            | The disk is full.
+"""
+ROWS = [tuple(map(str.strip, line.split("|"))) for line in TABLE.strip().splitlines()]
+
+
+def facts_of(phase: str, *events: str) -> Facts:
+    facts = Facts(directory="/node", **PHASES[phase])
+    for event in events:
+        facts = replace(facts, **EVENTS[event])
+    return facts
+
+
+@pytest.mark.parametrize(("case", "state", "causes", "words"), ROWS, ids=[row[0] for row in ROWS])
+def test_the_state_the_causes_and_the_words(case: str, state: str, causes: str, words: str) -> None:
+    told = diagnose(facts_of(*case.split()))
+    assert (told.state, [each.cause.value for each in told.findings]) == (state, causes.split())
+    assert words in told.sentence
+
+
+def test_every_cause_is_in_the_table_and_in_the_docs() -> None:
+    causes = [cause.value for cause in Cause]
+    assert {cause for row in ROWS for cause in row[2].split()} == set(causes)
+    page = (Path(__file__).parents[3] / "docs" / "status.md").read_text().split("## Controls")[0]
+    documented = re.findall(r"^\| `(\w+)` \| ([^|]+) \| `?([^|`]+)`? \|", page, re.MULTILINE)
+    assert documented == [(c.value, c.label, c.state or "unchanged") for c in Cause]
+
+
+@pytest.mark.parametrize("phase", PHASES)
+def test_whatever_else_happens_nothing_false_is_said_and_nothing_grave_is_hidden(
+    phase: str,
+) -> None:
+    for events in combinations(EVENTS, 2):
+        told = diagnose(facts_of(phase, *events))
+        causes = [finding.cause for finding in told.findings]
+        is_at_work = not {"paused", "stopping"} & {*events}
+        assert told.sentence.endswith(".") and ".." not in told.sentence, events
+        if "full" in events and "slow_disk" not in events:  # which takes its place in the facts
+            assert Cause.DISK_FULL in causes, events
+        if phase in ("files", "base", "state"):
+            assert told.state != "isolated" and Cause.ISOLATED not in causes, events
+        if "dead" in events and phase in ("state", "swarm", "alone") and is_at_work:
+            assert told.state == "error" and Cause.LEARNER_DEAD in causes, events
+            assert "raining" not in told.sentence, events
+
+
+def test_a_full_disk_says_where_and_what_to_do() -> None:
+    first, _ = diagnose(facts_of("swarm", "full")).findings
+    assert first.advice.startswith("Free some space on the disk of /node.")
+
+
+def test_the_connection_is_blamed_only_if_the_first_peer_is_out_of_reach() -> None:
+    for case, is_blamed in (("offline", True), ("silent", False), ("dead", False)):
+        [finding] = diagnose(facts_of("alone", case)).findings
+        assert ("check this machine's internet" in finding.advice) is is_blamed
+
+
+def test_of_a_traceback_the_exception_is_told_and_last_words_are_bounded() -> None:
+    assert diagnose(facts_of("alone", "dead")).findings[0].detail == (
+        "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt' "
+        "(the learner process ended: exit code 1)."
+    )
+    wordy = replace(facts_of("alone"), learner_death="it ended; " + "x" * 5000)
+    assert len(diagnose(wordy).findings[0].detail) == REASON_CHARACTERS_MAX + 1
