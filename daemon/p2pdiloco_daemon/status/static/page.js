@@ -4,39 +4,17 @@
 // hold text, never as markup: nothing in this file parses a string as HTML.
 
 import { accuracy, apart, chart } from "./chart.js";
+import { Connection } from "./connection.js";
+import { drawControls, startControls } from "./controls.js";
 import { drawEpisodes } from "./episodes.js";
 import { experts } from "./experts.js";
+import { drawHero } from "./hero.js";
 import { trial } from "./trial.js";
 import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
 } from "./text.js";
 
-const LOST_AFTER_MS = 4000;
-const RETRY_MS = 2000;
-
 // ---------------------------------------------------------------------------------------- words
-
-const STATES = {
-  starting: "Starting",
-  fetching: "Catching up",
-  training: "Training",
-  isolated: "Isolated, training locally",
-  detached: "Waiting for a script",
-  paused: "Paused",
-  settled: "Settled",
-  following: "Following",
-  finishing: "Finishing",
-  finished: "Finished",
-  stopping: "Stopping",
-  error: "Needs attention",
-};
-
-const ADVICE = {
-  isolated: "Nothing is lost: this node goes on by itself, and merging resumes as soon as another "
-    + "node answers. If it stays like this, check this machine’s internet connection.",
-  detached: "This node keeps up with the run, so that a script starts from the newest model.",
-  error: "Starting the node again is safe: it continues from its last checkpoint.",
-};
 
 const SYNC = {
   in_sync: { sign: "✓", words: () => "in sync" },
@@ -55,43 +33,7 @@ const FATES = [
 
 // --------------------------------------------------------------------------------------- pieces
 
-function shownState(status) {
-  if (status.state === "training" && isNamed(status, status.peer_id)) return "error";
-  const isWaiting = status.learner?.state === "detached" && ["training", "isolated"].includes(status.state);
-  return isWaiting ? "detached" : status.state;
-}
-
-function drawHero(status) {
-  const state = shownState(status);
-  byId("hero").dataset.state = state;
-  setText("state", STATES[state] || state);
-  setText("sentence", status.sentence);
-  const advice = ADVICE[state === "detached" ? state : status.state];
-  byId("advice").hidden = !advice;
-  setText("advice", advice || "");
-  const command = status.completion?.export_command;
-  byId("export").hidden = !command;
-  setText("export-command", command || "");
-  fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "",
-    el("b", "", member.words), el("div", "", remedy(status, member)))));
-  fill(byId("problems"), problems(status).map((text) => el("li", "", text)));
-  document.title = `${STATES[state] || state} · ${clean(status.run.name)}`;
-}
-
 const isNamed = (status, peer) => Boolean(status.defences?.named.some((member) => member.peer === peer));
-
-function remedy(status, member) {
-  if (member.is_self) return "Check this machine’s data, hardware and installation, and tell the run’s owner.";
-  const isSafeToPaste = /^\w+$/.test(member.peer);
-  return status.overview && status.access.members_only && isSafeToPaste ? `To remove it: p2pdiloco revoke ${member.peer}` : "";
-}
-
-function drawProgress({ progress, completion }) {
-  const run = completion ? [{ ...completion, what: "Progress of the run", hasBar: completion.percent !== null }] : [];
-  fill(byId("progress"), [...run, ...progress].map(({ what, words, percent, hasBar = true }, i) => el("li", "",
-    el("span", "", what), el("span", i < run.length ? "" : "soft", words),
-    hasBar && withAttributes(el("progress", ""), { "max": 100, "aria-label": what, ...(percent === null ? {} : { value: percent }) }))));
-}
 
 /** Draws the figures that the node has formatted for a card, followed by `extra` ones. */
 function drawCard(status, card, extra = []) {
@@ -114,21 +56,6 @@ function drawSetup(status) {
   drawCard(status, "setup");
   byId("data-notes").hidden = !files.data_notes.length;
   fill(byId("data-notes"), files.data_notes.map((note) => el("li", "soft", note)));
-}
-
-function problems(status) {
-  const { learner, checkpoint, tokens, rollouts } = status;
-  const found = [];
-  const learnerIsDown = ["restarting", "stopped"].includes(learner?.state) || status.state === "error";
-  if (learner?.last_error && learnerIsDown) found.push(`Learner: ${learner.last_error}`);
-  if (rollouts && rollouts.last_error && rollouts.state !== "serving") {
-    found.push(`Rollouts: ${rollouts.last_error}`);
-  }
-  if (status.files.problem) found.push(status.files.problem);
-  const goesOn = ["finishing", "finished"].includes(status.state) ? "" : ", training goes on";
-  if (checkpoint.error) found.push(`Checkpoint not saved${goesOn}: ${checkpoint.error}`);
-  if (tokens && !tokens.adds_up) found.push("The token ledger does not add up. Please report this as a bug.");
-  return found;
 }
 
 function drawHeadline(status) {
@@ -396,6 +323,8 @@ function drawEvents(status) {
 
 function drawFrame(status) {
   for (const each of document.querySelectorAll("[data-words]")) fill(each, [new Text(inUnit(each.dataset.words, status.run))]);
+  byId("page").classList.toggle("bare", !status.fragments.length);
+  byId("on").hidden = !status.run.name;
   setText("run-name", clean(status.run.name));
   setText("node-name", clean(status.node_name));
   setText("versions", `p2pdiloco ${status.app_version}, protocol ${status.protocol_version}`);
@@ -403,12 +332,12 @@ function drawFrame(status) {
   setText("run-id", status.run.id.slice(0, 16));
 }
 
-// ----------------------------------------------------------------------------------- connection
+// ---------------------------------------------------------------------------------------- whole
 
 function draw(status) {
   drawFrame(status);
   drawHero(status);
-  drawProgress(status);
+  drawControls(status);
   drawSetup(status);
   drawHeadline(status);
   chart.show(status);
@@ -435,75 +364,11 @@ function draw(status) {
   drawEvents(status);
 }
 
-/** The event stream; hidden tabs give their place up, a lost one is tried again for ever. */
-const connection = {
-  source: null,
-  heardAt: performance.now(),
-  isLive: false,
-  isFinished: false,
-
-  open() {
-    this.close();
-    this.source = new EventSource("/api/events");
-    this.source.addEventListener("message", (event) => this.heard(JSON.parse(event.data)));
-    this.source.addEventListener("bye", () => this.lost("The node has stopped."));
-  },
-
-  close() {
-    if (this.source) this.source.close();
-    this.source = null;
-  },
-
-  heard(status) {
-    this.heardAt = performance.now();
-    this.isLive = true;
-    this.isFinished = status.state === "finished";
-    this.show("live", "");
-    draw(status);
-  },
-
-  lost(why) {
-    this.close();
-    if (this.isFinished) {
-      this.show("stopped", "", "ended");
-      return;
-    }
-    if (!this.isLive && !byId("lost").hidden) return;
-    this.isLive = false;
-    speedSamples.length = 0;
-    const time = new Date().toLocaleTimeString("en-GB");
-    this.show("lost", `${why} This is what it said last, at ${time}. Trying to reach it again.`);
-    document.title = "Connection lost · p2pdiloco";
-  },
-
-  show(word, banner, live = banner ? "no" : "yes") {
-    byId("live").dataset.live = live;
-    byId("live").lastElementChild.textContent = word;
-    byId("page").classList.toggle("stale", Boolean(banner));
-    byId("lost").hidden = !banner;
-    if (byId("lost").textContent !== banner) byId("lost").textContent = banner;
-  },
-
-  watch() {
-    if (document.hidden) return;
-    if (performance.now() - this.heardAt > LOST_AFTER_MS) {
-      this.lost("The connection to the node is lost.");
-    }
-    if (!this.source || this.source.readyState === EventSource.CLOSED) this.open();
-  },
-
-  turn() {
-    this.heardAt = performance.now();
-    if (document.hidden) this.close();
-    else this.open();
-  },
-};
-
 chart.start();
 accuracy.start();
 experts.start();
 apart.start();
 trial.start();
-connection.open();
-setInterval(() => connection.watch(), RETRY_MS);
-document.addEventListener("visibilitychange", () => connection.turn());
+const connection = new Connection(draw);
+startControls(connection);
+connection.start();

@@ -89,7 +89,8 @@ export const inUnit = (text, { unit }) => text.replace(/\btoken/g, unit).replace
 
 export const shortPeer = (peer) => `…${peer.slice(-8)}`;
 
+/** A member can take any name, so its id stands beside it. */
 export function namer(members) {
-  const names = new Map(members.map((m) => [m.peer, clean(m.name)]));
-  return (peer) => names.get(peer) || shortPeer(peer);
+  const names = new Map(members.map((m) => [m.peer, m.name === m.peer.slice(-8) ? "" : clean(m.name)]));
+  return (peer) => (names.get(peer) ? `\u2068${names.get(peer)}\u2069 (${peer.slice(-8)})` : peer.slice(-8));
 }

@@ -1,0 +1,50 @@
+// The top of the page: what the node is doing and why, what is wrong, and how far its work is.
+
+import { byId, clean, el, fill, setText, withAttributes } from "./text.js";
+
+/** Shows a finding of the node, or one of the page's own, as the foremost. */
+export function announce({ cause, label, tone, headline, detail = "", advice = "" }) {
+  Object.assign(byId("hero").dataset, { cause, tone });
+  setText("state", label);
+  setText("sentence", headline);
+  for (const [id, text] of Object.entries({ detail, advice })) {
+    byId(id).hidden = !text;
+    setText(id, text);
+  }
+}
+
+export function drawHero(status) {
+  const plain = { cause: status.state, label: status.state, tone: "idle", headline: status.sentence };
+  const [first = plain, ...others] = status.findings;
+  announce(first);
+  document.title = `${first.label} · ${clean(status.run.name) || "p2pdiloco"}`;
+  const command = status.completion?.export_command;
+  byId("export").hidden = !command;
+  setText("export-command", command || "");
+  fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
+    el("b", "", member.words), el("div", "", remedy(status, member)))));
+  fill(byId("problems"), [...others, ...faults(status)].map(({ tone, headline, detail, advice }) => el("li", tone,
+    el("b", "", headline), detail ? ` ${detail}` : null, advice ? el("div", "", advice) : null)));
+  drawProgress(status);
+}
+
+function remedy(status, member) {
+  if (member.is_self) return "Check this machine’s data, hardware and installation, and tell the run’s owner.";
+  const isSafeToPaste = /^\w+$/.test(member.peer);
+  return status.overview && status.access.members_only && isSafeToPaste ? `To remove it: p2pdiloco revoke ${member.peer}` : "";
+}
+
+function faults({ tokens, control }) {
+  return [
+    control?.problem && { tone: "warn", headline: "Pause and limits may not outlast a restart.", detail: control.problem },
+    tokens && !tokens.adds_up && { tone: "bad", headline: "The token ledger does not add up.", advice: "Please report this as a bug." },
+  ].filter(Boolean);
+}
+
+function drawProgress({ progress, completion, state }) {
+  const isKnown = completion && state !== "fetching";
+  const run = isKnown ? [{ ...completion, what: "Progress of the run", hasBar: completion.percent !== null }] : [];
+  fill(byId("progress"), [...progress, ...run].map(({ what, words, percent, hasBar = true }) => el("li", "",
+    el("span", "", what), el("span", "", words),
+    hasBar && withAttributes(el("progress", ""), { "max": 100, "aria-label": what, ...(percent === null ? {} : { value: percent }) }))));
+}
