@@ -11,7 +11,7 @@ from p2pdiloco.errors import UserError
 NUMBER = r"(?:[0-9]{1,16}(?:[.,][0-9]{1,15})?|\.[0-9]{1,15})"
 AMOUNT_MAX = 10**15
 
-_AMOUNT = re.compile(rf"({NUMBER}) ?((?:[kmgt]i?|kilo|mega|giga|tera)?) ?([a-z/ ]*)", re.I | re.A)
+_AMOUNT = re.compile(rf"({NUMBER}) ?((?:kilo|mega|giga|tera|[kmgt]i?)?) ?([a-z/ ]*)", re.I | re.A)
 _PER_SECOND = re.compile(r" ?(?:/ ?|per )s(?:ec(?:ond)?)?$", re.I)
 _DECIMAL = {"T": 10**12, "G": 10**9, "M": 10**6, "k": 10**3}
 _BINARY = {"Ti": 1 << 40, "Gi": 1 << 30, "Mi": 1 << 20}

@@ -7,11 +7,11 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.limits.amounts import bytes_text, rate_text, read_bits_per_s, read_bytes, read_share
 from p2pdiloco.limits.times import Hours, read_hours
 from p2pdiloco.limits.traffic import Allowance, read_allowance
+from p2pdiloco.protocol.upload_cap import UPLOAD_CAP_MIN
 
 NAMES = ("upload", "memory", "threads", "hours", "traffic", "on_battery")
 
-UPLOAD_BITS_PER_S_MIN = 100_000
-"""Less is probably a wrong unit, and leaves no room beside heartbeats and the DHT."""
+UPLOAD_BITS_PER_S_MIN = round(8 * UPLOAD_CAP_MIN)
 SIZE_BYTES_MIN = 1_000_000
 """Less is a wrong unit."""
 THREADS_MAX = 4096
@@ -100,8 +100,8 @@ def _with_limit(limits: Limits, name: str, text: str, machine: Machine | None) -
 def _read_upload(text: str) -> int:
     if (rate := read_bits_per_s(text)) < UPLOAD_BITS_PER_S_MIN:
         raise UserError(
-            f"a node needs at least {rate_text(UPLOAD_BITS_PER_S_MIN)}, got {rate_text(rate)}; "
-            "to send nothing, pause it"
+            f"expected at least {rate_text(UPLOAD_BITS_PER_S_MIN)}, of which heartbeats alone take "
+            f"a quarter, got {rate_text(rate)}; to send nothing, pause the node"
         )
     return rate
 
