@@ -2,7 +2,8 @@
 
     page -> network (p2pd, DHT, HTTP) -> spec -> files -> replica -> core and shell -> learner
 
-Leaving is the reverse of the reading order. The parts do not know this module.
+The first two are in `node_context`. Leaving is the reverse of the reading order. The parts do not
+know this module.
 """
 
 import asyncio
@@ -10,59 +11,56 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from p2pdiloco.errors import P2PDilocoError, PeerError, UserError
+from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import Fragment, fragments_of
-from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.addresses import split_peer
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.gate import Gate
-from p2pdiloco_bootstrap.host import Host, HostOptions
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.host import Host
 from p2pdiloco_bootstrap.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.probe_route import add_probe
-from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_daemon.admission import NEEDS_INVITE, keeping_membership, open_gate
+from p2pdiloco_daemon.admission import NEEDS_INVITE
 from p2pdiloco_daemon.background_tasks import (
-    SettleRequest,
     discover,
     report_uplink_capacity,
     report_uplink_usage,
     save_periodically,
     settle_when_asked,
-    show_first_fetch,
     tell_of_sleep,
 )
-from p2pdiloco_daemon.board import StatusBoard
-from p2pdiloco_daemon.exchange import Exchange, ExchangeError, Unreachable
+from p2pdiloco_daemon.control.controller import Controller
+from p2pdiloco_daemon.control.seat import Seat
 from p2pdiloco_daemon.finish import export_command, leave_when_finished
 from p2pdiloco_daemon.first_peer.room import require_room_to_follow
 from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.attached import attached_learner, require_attachable
 from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_learner
-from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
+from p2pdiloco_daemon.learner.messages import UNLIMITED
 from p2pdiloco_daemon.learner.report import LearnerReport
-from p2pdiloco_daemon.log import configure_logging
-from p2pdiloco_daemon.machine import ServedLog, measure_machine
-from p2pdiloco_daemon.memory import require_room
-from p2pdiloco_daemon.network import Network, running_network
+from p2pdiloco_daemon.machine import measure_machine
+from p2pdiloco_daemon.memory import (
+    DAEMON_FIXED_BYTES,
+    Needs,
+    daemon_bytes,
+    least_needs,
+    require_room,
+)
 from p2pdiloco_daemon.node import NodeShell
+from p2pdiloco_daemon.node_context import NodeContext, find_spec, first_peers, node_context
 from p2pdiloco_daemon.options import NodeOptions
 from p2pdiloco_daemon.own_task.task import open_rl_task
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
 from p2pdiloco_daemon.provision.provisioner import Provisioner
+from p2pdiloco_daemon.provision.states import show_fetches
 from p2pdiloco_daemon.report import Reporter
 from p2pdiloco_daemon.restore import restore_node
-from p2pdiloco_daemon.rollouts.completions import Completions
 from p2pdiloco_daemon.rollouts.report import RolloutReport
 from p2pdiloco_daemon.rollouts.worker import (
     Policy,
@@ -72,50 +70,20 @@ from p2pdiloco_daemon.rollouts.worker import (
     running_rollouts,
 )
 from p2pdiloco_daemon.run_report import unit_of
-from p2pdiloco_daemon.shell import Expected
 from p2pdiloco_daemon.signals import stop_signals
 from p2pdiloco_daemon.status.api_routes import add_api
-from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.content_source import NodeContent
-from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.replica import replica_of
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.strategies.selection import handlers_of
 from p2pdiloco_daemon.tasks.rl.service import RlService
 
-SPEC_RETRY_S = 2.0
 GOODBYE_S = 2.0
-
-_NEEDS_A_PEER = " A newcomer needs a peer of the invite to be up, or `join --via` another member."
 
 T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class NodeContext:
-    """The parts of a node that exist before it knows its run."""
-
-    options: NodeOptions
-    node_dir: NodeDirectory
-    identity: Identity
-    orders: OrderLog
-    gate: Gate | None
-    """None in a run that is open to anybody."""
-    network: Network
-    exchange: Exchange
-    traffic: Traffic
-    board: StatusBoard
-    settle: SettleRequest
-    served: ServedLog
-    completions: Completions
-    scripts: ScriptListener | None
-    """None if this node starts a learner of its own."""
-    stop: asyncio.Event
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,19 +101,29 @@ class RunContext:
     provisioner: Provisioner
 
 
-async def run_node(options: NodeOptions) -> None:
-    """Runs a node until the run is finished, or one of `stop_signals`. Raises UserError."""
-    configure_logging()
-    with stop_signals(options.supervisor_fd) as stop:
-        async with _node_context(options, stop) as context:
-            signed = await _until_stopped(_find_spec(context), stop)
-            if signed:
+async def run_node(options: NodeOptions, seat: Seat, control: Controller) -> bool:
+    """Runs a node until the run is finished, one of `stop_signals`, or `control` stops it.
+
+    Returns whether it has only stopped to pause or to start anew. Raises UserError.
+    """
+    with stop_signals(options.supervisor_fd) as signalled:
+        async with control.watching(), node_context(options, seat, control, signalled) as context:
+            if signed := await _until_stopped(find_spec(context), context.stop):
                 if signed.spec.security.members_only and context.gate is None:
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
                 require_attachable(signed.spec, options)
-                await asyncio.to_thread(_require_room, signed.spec, options)
-                await _take_part(context, signed)
+                if await control.allows_memory(_needs(signed.spec, options).host_bytes):
+                    await asyncio.to_thread(_require_room, signed.spec, options)
+                    await _take_part(context, signed)
+    return control.comes_back and not signalled.is_set()
+
+
+def _needs(spec: RunSpec, options: NodeOptions) -> Needs:
+    if options.attaches:
+        return Needs(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
+    devices = (options.device, *options.more_devices)
+    return least_needs(spec, devices, options.preferences, options.is_sharded)
 
 
 def _require_room(spec: RunSpec, options: NodeOptions) -> None:
@@ -157,67 +135,6 @@ def _require_room(spec: RunSpec, options: NodeOptions) -> None:
         require_room_to_follow(spec, options.directory)
     except UserError as error:
         raise UserError(f"this machine has no room for the node of a script: {error}") from error
-
-
-@asynccontextmanager
-async def _node_context(options: NodeOptions, stop: asyncio.Event) -> AsyncIterator[NodeContext]:
-    started = asyncio.get_running_loop().time()
-    async with AsyncExitStack() as stack:
-        stack.enter_context(lock_directory(options.directory))
-        node_dir = open_directory(options.directory, options.invite)
-        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
-        identity = Identity.load_or_create(node_dir.identity_path)
-        orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
-        if gate := open_gate(node_dir, identity, options.invite, orders):
-            await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
-        traffic = Traffic()
-        board, settle = StatusBoard(node_dir, identity.peer_id, started, traffic), SettleRequest()
-        served = ServedLog()
-        completions = Completions(expects_worker=options.rollouts)
-        page = build_app(
-            board.read,
-            settle=settle,
-            take_served=served.take,
-            complete=completions.handle,
-        )
-        board.page_url = await stack.enter_async_context(serving_page(page, options.status_port))
-        logger.info("the status page is at %s", board.page_url)
-        scripts = ScriptListener(board.doing, board.page_url) if options.attaches else None
-        if scripts:
-            await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
-        network = await stack.enter_async_context(
-            running_network(partial(_host_options, options, node_dir, gate), on_end=stop.set)
-        )
-        exchange = Exchange(network.session, traffic)
-        yield NodeContext(
-            options=options,
-            node_dir=node_dir,
-            identity=identity,
-            orders=orders,
-            gate=gate,
-            network=network,
-            exchange=exchange,
-            traffic=traffic,
-            board=board,
-            settle=settle,
-            served=served,
-            completions=completions,
-            scripts=scripts,
-            stop=stop,
-        )
-
-
-def _host_options(options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None) -> HostOptions:
-    """Port 0 reuses the port from before the restart, where peers still look for this node."""
-    host, port = options.listen
-    if port == 0:
-        port = node_dir.listen_port(host)
-    return HostOptions(
-        identity_path=node_dir.identity_path,
-        listen=(host, port),
-        bootstraps=node_dir.bootstraps,
-        gate=gate,
-    )
 
 
 async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
@@ -234,40 +151,11 @@ async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
                 await task
 
 
-async def _find_spec(context: NodeContext) -> SignedSpec:
-    """Reads the spec from the directory, or else asks peers until one has it."""
-    node_dir, exchange, board = context.node_dir, context.exchange, context.board
-    if kept := node_dir.spec():
-        return kept
-    while True:
-        peers = dict.fromkeys(_first_peers(node_dir))
-        if host := context.network.host:
-            with suppress(*Expected):
-                members = await Discovery(host, node_dir.run_id).members()
-                peers |= dict.fromkeys(member.peer for member in members)
-        for peer in peers:
-            try:
-                signed = node_dir.checked(await exchange.spec(peer))
-            except (ExchangeError, PeerError) as error:
-                offline = isinstance(error, Unreachable)
-                need = _NEEDS_A_PEER if offline else ""
-                board.sentence = f"Looking for the run: {error}.{need}"
-                logger.warning("no spec from %s: %s", peer[-8:], error)
-            else:
-                node_dir.keep_spec(signed)
-                return signed
-        await asyncio.sleep(SPEC_RETRY_S)
-
-
-def _first_peers(node_dir: NodeDirectory) -> list[str]:
-    return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
-
-
 async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) -> Provisioner:
     """Returns when the files for the first step are on disk, if the run carries any."""
     board, network, run_id = context.board, context.network, context.node_dir.run_id
     members = partial(find_members, network, run_id, storage)
-    donors = Donors(context.exchange, _first_peers(context.node_dir), members)
+    donors = Donors(context.exchange, first_peers(context.node_dir), members)
     provisioner = Provisioner(
         spec, context.options, context.identity.peer_id, context.exchange, donors, board.provision
     )
@@ -280,6 +168,8 @@ async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) 
 async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
     """Trains in the run until the node is stopped."""
     fragments = fragments_of(signed.spec)
+    generates = bool(context.options.rollouts or signed.spec.rl)
+    context.control.num_workers = 1 + len(context.options.more_devices) + generates
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         disk = stack.enter_context(ThreadPoolExecutor(1, "disk"))
@@ -309,7 +199,7 @@ async def _take_part(context: NodeContext, signed: SignedSpec) -> None:
         learner = await stack.enter_async_context(_learning(context, run, worker))
         shell.learner = learner
         rollouts = None
-        if context.options.rollouts or rl:
+        if generates:
             rollouts = await stack.enter_async_context(_generating(context, run, worker))
         if rl:
             rl.learner, rl.rollouts = learner, rollouts
@@ -329,8 +219,9 @@ async def _restore(context: NodeContext, signed: SignedSpec, storage: NodeStorag
     context.board.sentence = "Reading what is on disk."
     now = asyncio.get_running_loop().time()
     orders = context.orders if signed.spec.takes_orders else None
+    restore = partial(restore_node, name=context.control.kept.record.name)
     return await storage.disk.run(
-        restore_node, storage, signed, context.identity, context.node_dir, now, orders
+        restore, storage, signed, context.identity, context.node_dir, now, orders
     )
 
 
@@ -372,7 +263,7 @@ async def _generating(
         fragments=run.storage.replica.fragments,
         newest=partial(_newest_policy, run.storage),
         device=context.options.device,
-        threads=context.options.threads,
+        threads=context.control.threads,
         backend=context.options.rollout_backend,
         directory=str(context.node_dir.directory),
         forkserver=context.options.forkserver,
@@ -422,7 +313,6 @@ def _background_tasks(
     context: NodeContext, run: RunContext, learner: Learner, lag: LagMonitor
 ) -> dict[str, Coroutine[None, None, None]]:
     """What runs beside the core until the node leaves."""
-    stays = context.options.stays or context.options.attaches  # a script takes the final model
     background = {
         "lag monitor": lag.run(),
         "saving": save_periodically(run.storage, run.shell, context.node_dir.directory),
@@ -433,15 +323,8 @@ def _background_tasks(
         ),
         "settling": settle_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),
-        "the end": leave_when_finished(
-            run.shell,
-            context.options.say,
-            None if stays else context.stop.set,
-            unit_of(run.signed.spec),
-        ),
-        "first fetch": show_first_fetch(
-            run.storage.replica, context.exchange, context.board.provision
-        ),
+        "the end": _until_finished(context, run),
+        "fetches": show_fetches(run.storage.replica, context.exchange, context.board.provision),
     }
     assert context.board.reporter
     background["merge rate"] = context.board.reporter.keep_measuring()
@@ -460,6 +343,13 @@ def _background_tasks(
             context.options.pacing_target_s,
         )
     return background
+
+
+async def _until_finished(context: NodeContext, run: RunContext) -> None:
+    stays = context.options.stays or context.options.attaches  # a script takes the final model
+    leave = None if stays else context.stop.set
+    await leave_when_finished(run.shell, context.options.say, leave, unit_of(run.signed.spec))
+    context.control.note_finished()
 
 
 async def _leave(
@@ -496,9 +386,17 @@ def _learner_options(
         device=context.options.device,
         more_devices=context.options.more_devices,
         is_sharded=context.options.is_sharded,
-        threads=context.options.threads,
+        threads=context.control.threads,
+        budget_bytes=_learner_budget(context, spec),
         forkserver=context.options.forkserver,
     )
+
+
+def _learner_budget(context: NodeContext, spec: RunSpec) -> int:
+    if (limit := context.control.limits.memory_bytes) is None:
+        return UNLIMITED
+    left = max(0, limit - _needs(spec, context.options).other_bytes)
+    return 0 if context.control.kept.is_frugal else left
 
 
 def _on_learner(run: RunContext, event: learners.LearnerEvent) -> None:

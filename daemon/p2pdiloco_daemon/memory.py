@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rich.filesize import decimal
@@ -73,6 +73,33 @@ the embeddings and of two blocks. That is the share in a Llama of a billion para
 DEVICE_QUERY_S = 120.0
 
 logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Needs:
+    """The memory of a node whose learner takes its smallest fit."""
+
+    rank_bytes: int
+    """On each device."""
+    other_bytes: int
+    """On the host, whatever the devices."""
+    num_ranks_on_host: int
+
+    @property
+    def host_bytes(self) -> int:
+        return self.other_bytes + self.num_ranks_on_host * self.rank_bytes
+
+
+def least_needs(
+    spec: RunSpec, devices: Sequence[str], preferences: Preferences, is_sharded: bool
+) -> Needs:
+    fit = smallest_fit(spec, preferences)
+    rank = learner_bytes(spec, fit)
+    other = node_bytes(spec, fit) - rank + (len(devices) - 1) * LEARNER_FIXED_BYTES
+    if is_sharded:
+        rank -= bytes_saved_by_sharding(spec, fit, len(devices))
+        other += _gathered_on_host_bytes(spec, fit)
+    return Needs(rank, other, sum(not each.startswith("cuda") for each in devices))
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:
@@ -157,22 +184,15 @@ def require_room(
     is_sharded: bool = False,
 ) -> None:
     """UserError if the run cannot fit this machine's memory, or a new node's disk. Blocks."""
-    fit = smallest_fit(spec, preferences)
-    devices, learner = (device, *more_devices), learner_bytes(spec, fit)
-    host = node_bytes(spec, fit) - learner + len(more_devices) * LEARNER_FIXED_BYTES
-    advice = _advice(spec, preferences)
-    if is_sharded:
-        learner -= bytes_saved_by_sharding(spec, fit, len(devices))
-        host += _gathered_on_host_bytes(spec, fit)
-    elif more_devices and fit.precision != "4bit":
+    devices = (device, *more_devices)
+    needs, advice = least_needs(spec, devices, preferences, is_sharded), _advice(spec, preferences)
+    if more_devices and not is_sharded and preferences.precision != "4bit":
         advice = f"add --shard, {advice}"
     for each in devices:
         if each.startswith("cuda"):
-            _require(f"memory on {each}", learner, _free_bytes_by_child(each), advice)
-        else:
-            host += learner
+            _require(f"memory on {each}", needs.rank_bytes, _free_bytes_by_child(each), advice)
     # The caller is the daemon, which has taken its fixed part already.
-    _require("memory", host, free_memory_bytes("cpu") + DAEMON_FIXED_BYTES, advice)
+    _require("memory", needs.host_bytes, free_memory_bytes("cpu") + DAEMON_FIXED_BYTES, advice)
     with disk_access(directory):
         if not any(directory.glob("fragments/*/*.snapshot")):
             _require_disk(spec, directory.absolute())

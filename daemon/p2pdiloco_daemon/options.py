@@ -14,14 +14,11 @@ from p2pdiloco_daemon.rollouts.backends import TORCH
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
-    """What a person decides about a node."""
+    """What a person decides about a node for one `join`. Limits are in `control`."""
 
     directory: Path
-    invite: str | None
-    status_port: int
     listen: tuple[str, int]
     device: str
-    threads: int
     more_devices: tuple[str, ...] = ()
     """The devices of further ranks, which train with `device` as one learner."""
     is_sharded: bool = False

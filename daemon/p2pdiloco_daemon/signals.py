@@ -40,6 +40,7 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
     numbers = _numbers()
     for number in numbers:
         loop.add_signal_handler(number, on_signal)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
     try:
         yield stop
     except asyncio.CancelledError:
@@ -51,6 +52,11 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
             loop.remove_reader(supervisor_fd)
         for number in numbers:
             loop.remove_signal_handler(number)
+
+
+def hold_stop_signals() -> None:
+    """Keeps them pending, even through exec and in process 1, until the next `stop_signals`."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, _numbers())
 
 
 @contextmanager

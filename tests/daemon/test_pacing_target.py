@@ -12,11 +12,8 @@ CALIBRATED = SyncSpec(pacing="calibrated", slack_steps=4)
 def require(target_s: float, sync: SyncSpec = CALIBRATED, *, rollouts: bool = True) -> None:
     options = NodeOptions(
         directory=Path(),
-        invite=None,
-        status_port=0,
         listen=("127.0.0.1", 0),
         device="cpu",
-        threads=1,
         rollouts=rollouts,
         pacing_target_s=target_s,
     )

@@ -240,7 +240,7 @@ class NodeProcess(Daemon):
         self._page: str | None = None
         listen = f"{listen_host(machine)}:0"
         where = ["--dir", str(directory), "--port", str(port), "--listen", listen]
-        arguments = ["join", *([invite] if invite else []), *where, *options]
+        arguments = ["join", *([invite] if invite else []), *where, "--threads", "1", *options]
         super().__init__(directory, arguments, machine)
 
     @property

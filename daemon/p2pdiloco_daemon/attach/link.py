@@ -19,6 +19,7 @@ from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
 from p2pdiloco_daemon.children.channel import MessageReader
 from p2pdiloco_daemon.cli.directories import node_directory, remember_last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT
+from p2pdiloco_daemon.control.files import load_record
 from p2pdiloco_daemon.learner.control import READ_BYTES
 from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
 
@@ -139,13 +140,20 @@ class NodeLink:
 
     def _keep_daemon(self, now: float) -> None:
         if self.daemon is None:
-            if now >= self._start_at and not self._is_foreign(now):
+            if now >= self._start_at and not self._has_left() and not self._is_foreign(now):
                 self._start()
         elif reason := self.daemon.why_ended():
             self.daemon, self._start_at = None, now + self._pause_s
             self._pause_s = min(2 * self._pause_s, RESTART_S[1])
             if not self._port or _is_free(self._port):  # else another node was quicker to take it
                 raise UserError(f"the node has ended: {reason}")
+
+    def _has_left(self) -> bool:
+        """Starting a script is joining, but replacing its node must not undo `p2pdiloco leave`."""
+        if not self._start_at or load_record(self.directory).ended != "left":
+            return False
+        self.reason = "the node has left the run; `p2pdiloco join --attach` brings it back"
+        return True
 
     def _is_foreign(self, now: float) -> bool:
         if (user := user_of(self.directory)) is None:

@@ -19,6 +19,7 @@ from p2pdiloco.models.module_match import require_own_parameters
 from p2pdiloco.models.module_state import unwrapped
 from p2pdiloco.models.sharding import reshard
 from p2pdiloco.round_settings import step_tokens_max
+from p2pdiloco_bootstrap.invite import find_invite
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import Membership, Request
 from p2pdiloco_daemon.attach.step_tokens import StepTokens
@@ -75,7 +76,7 @@ def attach(
     for earlier in [each for each in _OPEN if unwrapped(each._model) is unwrapped(model)]:
         earlier.close(linger=False)  # as when a notebook's cell is run again
     request = Request(
-        invite=invite or None,
+        invite=find_invite(invite) if invite else None,
         start=Path(start).expanduser().absolute() if start else None,
         directory=Path(directory).expanduser().absolute() if directory else None,
         join_options=_flags(join_options),

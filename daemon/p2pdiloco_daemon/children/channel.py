@@ -20,6 +20,8 @@ MESSAGE_BYTES_MAX = 1 << 20
 run spec, in `Start`, has at most 512 KiB."""
 
 _LENGTH_BYTES = 4
+_UNICODE_ERRORS = "surrogateescape"
+"""A directory's name need not be UTF-8."""
 
 M = TypeVar("M")
 
@@ -30,7 +32,7 @@ class ChannelError(P2PDilocoError):
 
 def pack(message: "DataclassInstance") -> bytes:
     values = [getattr(message, field.name) for field in fields(message)]
-    body = msgpack.packb([type(message).__name__, *values])
+    body = msgpack.packb([type(message).__name__, *values], unicode_errors=_UNICODE_ERRORS)
     assert len(body) <= MESSAGE_BYTES_MAX, f"{type(message).__name__} of {len(body)} bytes"
     return len(body).to_bytes(_LENGTH_BYTES, "big") + bytes(body)
 
@@ -65,7 +67,7 @@ class MessageReader(Generic[M]):
 
     def _parse(self, body: bytes) -> M:
         try:
-            match msgpack.unpackb(body, use_list=False):
+            match msgpack.unpackb(body, use_list=False, unicode_errors=_UNICODE_ERRORS):
                 case (str(name), *values) if name in self._kinds:
                     return self._build(name, values)
         except (ValueError, msgpack.UnpackException) as error:

@@ -1,25 +1,17 @@
-"""`p2pdiloco join [INVITE]`: a node, in the foreground, until the run ends or Ctrl-C."""
+"""`p2pdiloco join [INVITE]`: a node, in the foreground, until the run ends or Ctrl-C.
+
+These are its options; `node_process` carries it out.
+"""
 
 import argparse
-import asyncio
-import glob
-import os
-import time
-from contextlib import nullcontext
-from functools import partial
-from importlib.util import find_spec
-from pathlib import Path
 
-from p2pdiloco.errors import UserError
-from p2pdiloco.models.fit import Preferences
-from p2pdiloco_bootstrap.invite import read_invite
-from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
+from p2pdiloco_daemon.cli.directories import directory_path
+from p2pdiloco_daemon.cli.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number, require_free
+from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number
 from p2pdiloco_daemon.own_task.consent import digest_prefix
-from p2pdiloco_daemon.rollouts.backends import BACKENDS, TORCH, require_backend
+from p2pdiloco_daemon.rollouts.backends import BACKENDS, TORCH
 from p2pdiloco_daemon.signals import add_supervisor_option
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -39,7 +31,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--dir",
-        type=Path,
+        type=directory_path,
         help="directory of the node: its key and checkpoints (default: one per run under "
         "the person's data directory, which a later `join` without INVITE finds again)",
     )
@@ -55,6 +47,16 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         default=("0.0.0.0", 0),
         metavar="HOST:PORT",
         help="address for the other nodes (default: any address, any free port)",
+    )
+    parser.add_argument(
+        "--name",
+        help="what the other members see as this node's name; is remembered, and an empty one "
+        "takes it back (default: the end of its id)",
+    )
+    parser.add_argument(
+        "--unless-ended",
+        action="store_true",
+        help="exit at once if the node has left or its run is finished; for a start at login",
     )
     parser.add_argument(
         "--stay",
@@ -85,11 +87,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="in a run whose rewards are its owner's Python code: agree to run the file with this "
         "SHA-256, of which the first 12 digits suffice; is remembered (default: ask on a terminal)",
     )
+    add_limit_flags(parser)
     _add_serving_options(parser)
     _add_device_options(parser)
     _add_file_options(parser)
     _add_fit_options(parser)
     add_supervisor_option(parser)
+    parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # see `control.seat`
     parser.set_defaults(run=run)
 
 
@@ -107,8 +111,8 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
         "--rollout-backend",
         choices=BACKENDS,
         default=TORCH,
-        help="what generates: p2pdiloco's own engine, or vLLM, which needs `python -m pip install "
-        "'vllm>=0.32,<0.34'`; the tokens are the same (default: %(default)s)",
+        help="what generates: p2pdiloco's own engine, or vLLM, which needs the extra `vllm`; "
+        "the tokens are the same (default: %(default)s)",
     )
     group.add_argument(
         "--pacing-target",
@@ -145,12 +149,6 @@ def _add_device_options(parser: argparse.ArgumentParser) -> None:
         help="with --devices: hold a part of the model on each device (FSDP2), so that a larger "
         "one fits (default: all of it on each, which is faster)",
     )
-    group.add_argument(
-        "--threads",
-        type=count_of("threads"),
-        default=1,
-        help="CPU threads to train with, for each of --devices (default: 1)",
-    )
 
 
 def _add_file_options(parser: argparse.ArgumentParser) -> None:
@@ -178,7 +176,7 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
         choices=("auto", "float32", "bf16", "4bit"),
         default="auto",
         help="of the computation and of a frozen base; 4bit needs a run with an adapter, and "
-        "`python -m pip install bitsandbytes`",
+        "bitsandbytes",
     )
     group.add_argument(
         "--micro-batch",
@@ -195,124 +193,7 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    require_backend(arguments.rollout_backend)
-    _require_compatible_devices(arguments)
-    preferences = _preferences(arguments)
-    data = tuple(map(_data_path, arguments.data or ()))
-    base = None if arguments.base is None else _base_folder(arguments.base)
-    directory = _directory(arguments.invite, arguments.dir)
-    require_free("127.0.0.1", arguments.port, "--port")
-    host, port = arguments.listen
-    require_free(host, port, "--listen")
-    if arguments.dir is None:
-        remember_last_node(directory)
+    # imported late, as the other commands need none of it
+    from p2pdiloco_daemon.cli.node_process import run_join
 
-    # torch reads these once, on import, and children are forked after that.
-    os.environ.update(OMP_NUM_THREADS=str(arguments.threads), GOMP_SPINCOUNT="0")
-
-    # imported late: hivemind and torch take seconds, and a wrong invite should be told at once
-    from p2pdiloco_daemon.app import run_node
-    from p2pdiloco_daemon.children.forkserver import running_forkserver
-    from p2pdiloco_daemon.options import NodeOptions
-
-    with nullcontext() if arguments.attach else running_forkserver() as forkserver:
-        device, *more_devices = _devices(arguments)
-        options = NodeOptions(
-            directory=directory,
-            invite=arguments.invite,
-            via=tuple(arguments.via),
-            status_port=arguments.port,
-            listen=(host, port),
-            device=device,
-            more_devices=tuple(more_devices),
-            is_sharded=arguments.shard,
-            threads=arguments.threads,
-            attaches=arguments.attach,
-            rollouts=arguments.rollouts,
-            rollout_backend=arguments.rollout_backend,
-            supervisor_fd=arguments.supervisor_fd,
-            forkserver=forkserver,
-            preferences=preferences,
-            data=data,
-            base=base,
-            allowed_code=arguments.allow_code,
-            pacing_target_s=arguments.pacing_target,
-            stays=arguments.stay,
-            say=partial(print, flush=True),
-        )
-        asyncio.run(run_node(options))
-    return 0
-
-
-def _require_compatible_devices(arguments: argparse.Namespace) -> None:
-    if arguments.devices is None:
-        if arguments.shard:
-            raise UserError("--shard needs two devices or more, such as --devices cuda:0,cuda:1")
-    elif arguments.device != "auto":
-        raise UserError("--device and --devices both say where to train; leave out one of them")
-    elif arguments.attach:
-        raise UserError(
-            "with --attach the script chooses its devices; leave out --devices, and start the "
-            "script with torchrun"
-        )
-    elif arguments.shard and arguments.precision == "4bit":
-        raise UserError("--shard cannot split a base in --precision 4bit; leave out one of them")
-
-
-def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
-    """Call it after the forkserver is forked: a fork cannot use CUDA once its parent has."""
-    from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus
-
-    if arguments.devices is None:
-        return (choose_device(arguments.device),)
-    devices = choose_devices(arguments.devices, count_gpus())
-    if arguments.shard and len(devices) == 1:
-        raise UserError(f"--shard needs two devices or more, but --devices gives only {devices[0]}")
-    return devices
-
-
-def _preferences(arguments: argparse.Namespace) -> Preferences:
-    if arguments.precision == "4bit" and arguments.rollouts:
-        raise UserError("--rollouts cannot generate with --precision 4bit; leave out one of them")
-    if arguments.precision == "4bit" and find_spec("bitsandbytes") is None:
-        raise UserError(
-            "--precision 4bit needs bitsandbytes, which is not installed: "
-            "python -m pip install bitsandbytes"
-        )
-    return Preferences(
-        precision=None if arguments.precision == "auto" else arguments.precision,
-        micro_batch_size=arguments.micro_batch,
-        gradient_checkpointing={"on": True, "off": False}.get(arguments.gradient_checkpointing),
-    )
-
-
-def _data_path(name: str) -> str:
-    """Makes it absolute, because a later `join` may be started in another directory."""
-    path = os.path.expanduser(name)
-    if os.path.exists(path):
-        return str(Path(path).absolute())
-    if any(glob.iglob(path, recursive=True)):
-        return os.path.join(glob.escape(os.getcwd()), path)
-    raise UserError(f"--data {name}: there is no such file or folder")
-
-
-def _base_folder(name: str) -> Path:
-    path = os.path.expanduser(name)
-    if not os.path.isdir(path):
-        raise UserError(f"--base {name}: there is no such folder; name one with the model's files")
-    return Path(path).absolute()
-
-
-def _directory(invite: str | None, chosen: Path | None) -> Path:
-    if invite is None:
-        directory = chosen or last_node()
-        if not directory.is_dir():
-            raise UserError(
-                f"there is no node in {directory}; give its invite: p2pdiloco join INVITE --dir ..."
-            )
-        return directory
-    parsed = read_invite(invite)
-    directory = chosen or node_directory(parsed.run_id)
-    if not os.path.exists(directory / JOIN_FILE):
-        parsed.require_unexpired(time.time())
-    return directory
+    return run_join(arguments)

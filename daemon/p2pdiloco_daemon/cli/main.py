@@ -11,6 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.cli.surroundings import adapt_to_surroundings
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -19,6 +20,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.sep)
     os.environ.setdefault("GOMP_SPINCOUNT", "0")  # Spinning threads would starve a local learner.
     _reset_inherited_state()
+    adapt_to_surroundings()
     try:
         return _run(argv)
     except UserError as error:
@@ -50,7 +52,10 @@ def _reset_inherited_state() -> None:
 def _run(argv: Sequence[str] | None) -> int:
     try:
         _require_working_directory()
-        arguments = build_parser().parse_args(argv)
+        parser = build_parser()
+        from p2pdiloco_daemon.cli.invite_argument import with_whole_invite  # late, as the commands
+
+        arguments = parser.parse_args(with_whole_invite(sys.argv[1:] if argv is None else argv))
         code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code
@@ -86,8 +91,12 @@ def build_parser() -> argparse.ArgumentParser:
         finish,
         invite,
         join,
+        leave,
+        limit,
         members,
         new,
+        pause,
+        resume,
         revoke,
         sample,
         simulate,
@@ -103,7 +112,8 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"p2pdiloco {version('p2pdiloco')}")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     owners = (invite, members, revoke, amend, finish)
-    for command in (demo, new, check, bootstrap, join, status, *owners, export, sample, simulate):
+    volunteers = (join, status, pause, resume, limit, leave)
+    for command in (demo, new, check, bootstrap, *volunteers, *owners, export, sample, simulate):
         command.add_parser(commands)
     return parser
 

@@ -23,8 +23,10 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
     on_cpu = torch.device(start.device).type == "cpu"
     clock = time.process_time if on_cpu else time.perf_counter  # other programs must not decide
+    free_bytes = free_memory_bytes(start.device)
+    is_limited = start.budget_bytes < free_bytes and not start.device.startswith("cuda")
     device = Device(
-        free_bytes=free_memory_bytes(start.device),
+        free_bytes=start.budget_bytes if is_limited else free_bytes,
         bf16_is_faster=bf16_is_faster(spec.genesis.num_parameters + frozen, start.device, clock),
         cpu_threads=start.threads if on_cpu else None,
     )
@@ -36,6 +38,8 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
         fit, where = plan_fit(spec, device, wanted, start.num_oom_kills), start.device
     if start.num_oom_kills:
         return fit, "the system ended the last learner for lack of memory"
+    if is_limited:
+        return fit, f"the memory limit leaves {device.free_bytes / 1e9:.1f} GB for it"
     return fit, f"{device.free_bytes / 1e9:.1f} GB were free on {where}"
 
 

@@ -26,6 +26,7 @@ from p2pdiloco_daemon.children.keeper import ChildKeeper, kept_alive
 from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.learner.delivery import Delivery, Weights
 from p2pdiloco_daemon.learner.messages import (
+    UNLIMITED,
     UNREQUESTED,
     Blend,
     Blended,
@@ -180,6 +181,7 @@ class LearnerOptions:
     """Torch threads; two on a busy machine are slower than one."""
     forkserver: Forkserver | None = None
     preferences: Preferences = field(default_factory=Preferences)
+    budget_bytes: int = UNLIMITED
     eval_every_steps: int = 100
     """At least this many steps between evaluations, and at least 19 times the time one takes."""
 
@@ -403,6 +405,7 @@ class Learner(ChildKeeper[Command, Message]):
             num_oom_kills=self._num_oom_kills,
             more_devices=",".join(options.more_devices),
             is_sharded=options.is_sharded,
+            budget_bytes=options.budget_bytes,
         )
 
     async def _deliver(self, child: Connection[Command], message: Message) -> None:

@@ -22,6 +22,8 @@ EXPERTS_MAX = 1 << 15
 UNREQUESTED = 0
 """The request id of an eager learner's own snapshots."""
 
+UNLIMITED = (1 << 63) - 1
+
 # Commands, from the daemon to the learner.
 
 
@@ -45,6 +47,8 @@ class Start:
     """The devices of further ranks, separated by commas."""
     is_sharded: bool = False
     """Whether those ranks each hold a part of the model (FSDP2) and not all of it (DDP)."""
+    budget_bytes: int = UNLIMITED
+    """The host memory that the node's limit leaves for the fit, over all ranks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ requests). The page itself loads nothing from elsewhere and writes only text int
 import asyncio
 import errno
 import json
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import asdict
@@ -22,6 +23,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.status import figures, metrics
 from p2pdiloco_daemon.status.api_routes import API_PREFIX, NO_WORKER, add_api, api_error
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH as COMPLETIONS_PATH
+from p2pdiloco_daemon.status.control import ACTION_HEADER as ACTION_HEADER
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.view import Status
 
@@ -36,8 +38,6 @@ Act = Callable[[str, Mapping[str, object]], Awaitable[Control]]
 
 LOOPBACK = "127.0.0.1"
 LOOPBACK_NAMES = frozenset({"127.0.0.1", "localhost", "[::1]"})
-ACTION_HEADER = "X-P2PDiloco"
-"""A custom header makes a browser ask first before it sends the request to another origin."""
 
 BODY_BYTES_MAX = 256 * 1024
 """A chat of some 50,000 tokens."""
@@ -53,6 +53,7 @@ BACKLOG = 16
 SHUTDOWN_TIMEOUT_S = 2.0
 
 ACTIONS = ("pause", "resume", "leave", "limits")
+_RECONNECT_SOON = b"retry: 500\n\n"
 _PAGE = "page.html"
 _CONTENT_TYPES = {
     ".html": "text/html",
@@ -80,11 +81,15 @@ def build_app(
     take_served: TakeServed | None = None,
     complete: Handler | None = None,
     act: Act | None = None,
+    goes_on: Callable[[], bool] = lambda: False,
     event_interval_s: float = EVENT_INTERVAL_S,
 ) -> web.Application:
-    """Builds the application; it is read-only without the handlers that are optional."""
+    """Builds the application; it is read-only without the handlers that are optional.
+
+    `goes_on` says at its end whether another takes over the port, so that open pages stay.
+    """
     app = web.Application(middlewares=[_guard], client_max_size=BODY_BYTES_MAX)
-    streams = _EventStreams(read_status, event_interval_s)
+    streams = _EventStreams(read_status, event_interval_s, goes_on)
     app.on_response_prepare.append(_add_security_headers)
     app.on_shutdown.append(streams.close)
     _add_static_files(app.router)
@@ -111,30 +116,22 @@ def build_app(
 
 
 @asynccontextmanager
-async def serving_page(app: web.Application, port: int) -> AsyncIterator[str]:
-    """Serve `app` on 127.0.0.1 and yield its URL; port 0 takes any free port."""
+async def serving_page(app: web.Application, port: int | socket.socket) -> AsyncIterator[str]:
+    """Serves `app` and yields its URL. A socket from `listen_for_page` stays open afterwards."""
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
     await runner.setup()
     try:
-        with closing(await _listen(runner, port)) as listener:
-            yield f"http://{LOOPBACK}:{listener.sockets[0].getsockname()[1]}/"
+        listening = listen_for_page(port) if isinstance(port, int) else port.dup()
+        with closing(await _accept(runner, listening)):
+            yield page_url(listening)
     finally:
         await runner.cleanup()
 
 
-async def _listen(runner: web.AppRunner, port: int) -> asyncio.Server:
-    assert runner.server
-    server = runner.server
-
-    def next_connection() -> asyncio.BaseProtocol:
-        surplus = max(0, len(server.connections) + 1 - CONNECTIONS_MAX)
-        for oldest in server.connections[:surplus]:
-            oldest.force_close()
-        return server()
-
-    loop = asyncio.get_running_loop()
+def listen_for_page(port: int) -> socket.socket:
+    """Listens on 127.0.0.1; port 0 takes any free port."""
     try:
-        return await loop.create_server(next_connection, LOOPBACK, port, backlog=BACKLOG)
+        return socket.create_server((LOOPBACK, port), backlog=BACKLOG)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise UserError(
@@ -149,11 +146,32 @@ async def _listen(runner: web.AppRunner, port: int) -> asyncio.Server:
         raise
 
 
+def page_url(listening: socket.socket) -> str:
+    return f"http://{LOOPBACK}:{listening.getsockname()[1]}/"
+
+
+async def _accept(runner: web.AppRunner, listening: socket.socket) -> asyncio.Server:
+    assert runner.server
+    server = runner.server
+
+    def next_connection() -> asyncio.BaseProtocol:
+        surplus = max(0, len(server.connections) + 1 - CONNECTIONS_MAX)
+        for oldest in server.connections[:surplus]:
+            oldest.force_close()
+        return server()
+
+    loop = asyncio.get_running_loop()
+    return await loop.create_server(next_connection, sock=listening, backlog=BACKLOG)
+
+
 class _EventStreams:
     """The open `/api/events` streams: the status and its formatted figures, once a second."""
 
-    def __init__(self, read_status: ReadStatus, interval_s: float) -> None:
+    def __init__(
+        self, read_status: ReadStatus, interval_s: float, goes_on: Callable[[], bool]
+    ) -> None:
         self._read_status = read_status
+        self._goes_on = goes_on
         self._interval_s = interval_s
         self._closing = asyncio.Event()
         self._num_clients = 0
@@ -184,7 +202,10 @@ class _EventStreams:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._interval_s):
                         await self._closing.wait()
-            await response.write(b"event: bye\ndata: {}\n\n")
+            if self._goes_on():
+                await response.write(self._current_frame() + _RECONNECT_SOON)
+            else:
+                await response.write(b"event: bye\ndata: {}\n\n")
         return response
 
     def _current_frame(self) -> bytes:

@@ -5,6 +5,9 @@ from typing import Annotated
 
 from p2pdiloco_daemon.status.figures import Metric
 
+ACTION_HEADER = "X-P2PDiloco"
+"""A custom header makes a browser ask first before it sends the request to another origin."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:

@@ -69,8 +69,7 @@ def test_a_script_waits_for_the_model_and_a_second_is_refused(name: str, tmp_pat
 )
 def test_a_node_refuses_what_its_run_cannot_do(spec: str, options: dict, message: str) -> None:
     run = parse_spec(f'name = "run"\n{spec}', "run.toml")
-    usual = {"invite": None, "status_port": 0, "listen": ("127.0.0.1", 0), "threads": 1}
-    node = NodeOptions(directory=Path(), device="cpu", **usual, **options)
+    node = NodeOptions(directory=Path(), device="cpu", listen=("127.0.0.1", 0), **options)
     with pytest.raises(UserError, match=message):
         node.require_suitable(run)
         require_attachable(run, node)

@@ -71,9 +71,7 @@ class Swarm:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.spec = SPEC
-        self.options = NodeOptions(
-            directory=root, invite=None, status_port=0, listen=("", 0), device="cpu", threads=1
-        )
+        self.options = NodeOptions(directory=root, listen=("", 0), device="cpu")
         self.files = RunFiles.in_directory(root)
         self.report = ProvisionReport()
         self.offers: dict[str, dict[str, Path]] = {"first": {}}

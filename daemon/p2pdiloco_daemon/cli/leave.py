@@ -1,0 +1,50 @@
+"""`p2pdiloco leave`: ends the node, so that only `join` brings it back."""
+
+import argparse
+import socket
+import time
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli.node_client import (
+    ANSWER_S,
+    RETRY_S,
+    add_target_options,
+    exit_code,
+    find_target,
+)
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "leave",
+        help="end the node, and keep the service from starting it",
+        description="The node saves, tells its peers and exits. Nothing is deleted: "
+        "`p2pdiloco export` still works, and `p2pdiloco join` goes on with the run.",
+    )
+    add_target_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    target = find_target(arguments)
+    control = target.ask("leave", {})
+    if target.port is not None:
+        _wait_until_closed(target.port)
+    print(f"Left: {target} keeps its files, and `p2pdiloco join` brings it back.")
+    return exit_code(control)
+
+
+def _wait_until_closed(port: int) -> None:
+    """The page's port closes last, with the directory's lock."""
+    deadline = time.monotonic() + ANSWER_S
+    while time.monotonic() < deadline:
+        with socket.socket() as probe:
+            probe.settimeout(RETRY_S)
+            try:
+                probe.connect(("127.0.0.1", port))
+            except ConnectionError:
+                return
+            except TimeoutError:  # its queue is full
+                continue
+        time.sleep(RETRY_S)
+    raise UserError(f"the node is still leaving after {ANSWER_S:.0f} s; look at its log")

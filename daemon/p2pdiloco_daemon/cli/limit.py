@@ -1,0 +1,47 @@
+"""`p2pdiloco limit`: sets what the node may use, and shows it."""
+
+import argparse
+from collections.abc import Iterator
+from dataclasses import asdict
+
+from rich.filesize import decimal
+
+from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
+from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, find_target
+from p2pdiloco_daemon.control.sensors import is_on_battery
+from p2pdiloco_daemon.status.control import Control
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "limit",
+        help="set or show what the node may use, and when",
+        description="Changes the limits that are named, and shows all. They are in force within "
+        "seconds and outlast a restart. A change of threads or memory makes the node start anew.",
+    )
+    add_target_options(parser)
+    add_limit_flags(parser, takes_words=True)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    target = find_target(arguments)
+    control = target.ask("limits", given_limits(arguments))
+    print(f"Limits of {target}{'' if target.port else ', which is not running'}:")
+    print("\n".join(_rows(control)))
+    if control.pause:
+        print(control.pause.sentence)
+    return exit_code(control)
+
+
+def _rows(control: Control) -> Iterator[str]:
+    limits = control.limits
+    period = limits.traffic.rpartition("/")[2] if limits.traffic else "day"
+    when = "today" if period == "day" else f"this {period}"
+    defaults = {"threads": f"{control.threads} (default)", "on_battery": "yes"}
+    notes = {"traffic": f" ({decimal(control.traffic_bytes)} used {when})"}
+    if limits.on_battery and is_on_battery() is None:
+        notes["on_battery"] = " (this machine reports no battery)"
+    for name, text in asdict(limits).items():
+        text = text or defaults.get(name, "none")
+        yield f"  {name.replace('_', ' '):<12}{text}{notes.get(name, '')}"

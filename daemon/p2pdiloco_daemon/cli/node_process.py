@@ -1,0 +1,262 @@
+"""The process of `p2pdiloco join`, from its checks to its exit.
+
+    checks -> standby ----> node ----> exit
+                 ^           |  pause, or other threads or memory
+                 +--- exec --+
+
+In standby it serves its page without torch, for as long as it is paused.
+"""
+
+import argparse
+import asyncio
+import glob
+import logging
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing, nullcontext
+from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import NoReturn
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.install_hints import install_command
+from p2pdiloco.limits.decision import Situation
+from p2pdiloco.limits.settings import Machine
+from p2pdiloco.models.fit import Preferences
+from p2pdiloco.protocol.names import checked_name
+from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.invite import read_invite
+from p2pdiloco_daemon.admission import open_gate
+from p2pdiloco_daemon.children.forkserver import Forkserver, running_forkserver
+from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
+from p2pdiloco_daemon.cli.limit_flags import given_limits
+from p2pdiloco_daemon.cli.ports import require_free
+from p2pdiloco_daemon.control.controller import Controller
+from p2pdiloco_daemon.control.files import Kept, Record, load_kept, load_record, note_page
+from p2pdiloco_daemon.control.requests import after_request
+from p2pdiloco_daemon.control.seat import Seat, hand_over, take_over
+from p2pdiloco_daemon.control.sensors import this_machine
+from p2pdiloco_daemon.control.standby import Next, Standby
+from p2pdiloco_daemon.log import configure_logging
+from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.rollouts.backends import require_backend
+from p2pdiloco_daemon.status.app import listen_for_page
+from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.join_options import option_words, remember_options
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
+from p2pdiloco_daemon.storage.order_file import load_orders
+
+_ENDED = {"left": "this node has left its run", "finished": "this node's run is finished"}
+
+logger = logging.getLogger(__name__)
+
+
+def run_join(arguments: argparse.Namespace) -> int:
+    machine = this_machine()
+    if arguments.handover_fd is not None:
+        configure_logging()
+        seat, kept = take_over(arguments.handover_fd)
+    else:
+        _check(arguments)
+        if arguments.unless_ended and (ended := load_record(arguments.dir).ended):
+            print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
+            return 0
+        seat, kept = _take_seat(arguments, machine)
+    with closing(seat):
+        control = Controller(arguments.dir, kept, machine, spare=not arguments.attach)
+        start_anew = partial(hand_over, seat, kept, handover_options(arguments))
+        step = _standby(arguments, seat, control).wait()
+        if step is Next.EXEC:
+            start_anew()
+        if step is Next.RUN:
+            _run_node(arguments, seat, control, start_anew)
+    return 0
+
+
+def handover_options(arguments: argparse.Namespace) -> list[str]:
+    """All that the directory does not remember. The invite is spent, and may expire meanwhile."""
+    named = {
+        "dir": arguments.dir,
+        "allow-code": arguments.allow_code,
+        "supervisor-fd": arguments.supervisor_fd,
+    }
+    return [
+        *(f"--{flag}={value}" for flag, value in named.items() if value is not None),
+        *(f"--data={path}" for path in arguments.data or ()),
+        *option_words(arguments),
+    ]
+
+
+def _check(arguments: argparse.Namespace) -> None:
+    """Tells mistakes before anything is written, and resolves the paths in `arguments`."""
+    require_backend(arguments.rollout_backend)
+    _require_compatible_devices(arguments)
+    _preferences(arguments)
+    arguments.name = arguments.name and checked_name(arguments.name)
+    arguments.data = [_data_path(name) for name in arguments.data or ()]
+    if arguments.base is not None:
+        _base_folder(arguments.base)
+    arguments.is_default_dir = arguments.dir is None
+    arguments.dir = _directory(arguments.invite, arguments.dir)
+
+
+def _take_seat(arguments: argparse.Namespace, machine: Machine) -> tuple[Seat, Kept]:
+    """Locks the directory, and stores in it what the invite and the options say."""
+    directory: Path = arguments.dir
+    require_free("127.0.0.1", arguments.port, "--port")
+    require_free(*arguments.listen, "--listen")
+    if arguments.is_default_dir:
+        remember_last_node(directory)
+    configure_logging()
+    with ExitStack() as stack:
+        lock = stack.enter_context(lock_directory(directory))
+        node_dir = open_directory(directory, arguments.invite)
+        identity = Identity.load_or_create(node_dir.identity_path)
+        orders = load_orders(directory, node_dir.run_id, node_dir.owner)
+        open_gate(node_dir, identity, arguments.invite, orders)
+        kept = load_kept(directory)
+        record = _joined(kept.record, arguments, machine)
+        kept.record, kept.is_record_saved = record, record == kept.record
+        remember_options(directory, option_words(arguments))
+        seat = Seat(lock, listen_for_page(arguments.port))
+        stack.pop_all()
+    note_page(directory, seat.port)
+    logger.info("the status page is at %s", seat.page_url)
+    return seat, kept
+
+
+def _joined(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
+    """What it needed before says little, since the options may have changed."""
+    now = Situation(now=time.time())
+    record = after_request(record, "limits", given_limits(arguments), now, machine)
+    name = record.name if arguments.name is None else arguments.name or None
+    return replace(record, standing=replace(record.standing, needed_bytes=0), name=name, ended=None)
+
+
+def _standby(arguments: argparse.Namespace, seat: Seat, control: Controller) -> Standby:
+    node_dir = open_directory(arguments.dir, None)
+    return Standby(
+        seat=seat,
+        control=control,
+        node_dir=node_dir,
+        peer_id=Identity.load_or_create(node_dir.identity_path).peer_id,
+        attaches=arguments.attach,
+        supervisor_fd=arguments.supervisor_fd,
+    )
+
+
+def _run_node(
+    arguments: argparse.Namespace,
+    seat: Seat,
+    control: Controller,
+    start_anew: Callable[[], NoReturn],
+) -> None:
+    from p2pdiloco_daemon.app import run_node
+
+    # The exec comes before the runner closes, which would wait for downloads in threads.
+    with closing(asyncio.Runner()) as runner:
+        with nullcontext() if arguments.attach else running_forkserver() as forkserver:
+            comes_back = runner.run(run_node(_options(arguments, forkserver), seat, control))
+        if comes_back:
+            start_anew()
+
+
+def _options(arguments: argparse.Namespace, forkserver: Forkserver | None) -> NodeOptions:
+    device, *more_devices = _devices(arguments)
+    return NodeOptions(
+        directory=arguments.dir,
+        via=tuple(arguments.via),
+        listen=arguments.listen,
+        device=device,
+        more_devices=tuple(more_devices),
+        is_sharded=arguments.shard,
+        attaches=arguments.attach,
+        rollouts=arguments.rollouts,
+        rollout_backend=arguments.rollout_backend,
+        supervisor_fd=arguments.supervisor_fd,
+        forkserver=forkserver,
+        preferences=_preferences(arguments),
+        data=tuple(arguments.data or ()),
+        base=None if arguments.base is None else _base_folder(arguments.base),
+        allowed_code=arguments.allow_code,
+        pacing_target_s=arguments.pacing_target,
+        stays=arguments.stay,
+        say=partial(print, flush=True),
+    )
+
+
+def _require_compatible_devices(arguments: argparse.Namespace) -> None:
+    if arguments.devices is None:
+        if arguments.shard:
+            raise UserError("--shard needs two devices or more, such as --devices cuda:0,cuda:1")
+    elif arguments.device != "auto":
+        raise UserError("--device and --devices both say where to train; leave out one of them")
+    elif arguments.attach:
+        raise UserError(
+            "with --attach the script chooses its devices; leave out --devices, and start the "
+            "script with torchrun"
+        )
+    elif arguments.shard and arguments.precision == "4bit":
+        raise UserError("--shard cannot split a base in --precision 4bit; leave out one of them")
+
+
+def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
+    """Call it after the forkserver is forked: a fork cannot use CUDA once its parent has."""
+    from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus
+
+    if arguments.devices is None:
+        return (choose_device(arguments.device),)
+    devices = choose_devices(arguments.devices, count_gpus())
+    if arguments.shard and len(devices) == 1:
+        raise UserError(f"--shard needs two devices or more, but --devices gives only {devices[0]}")
+    return devices
+
+
+def _preferences(arguments: argparse.Namespace) -> Preferences:
+    if arguments.precision == "4bit" and arguments.rollouts:
+        raise UserError("--rollouts cannot generate with --precision 4bit; leave out one of them")
+    if arguments.precision == "4bit" and find_spec("bitsandbytes") is None:
+        raise UserError(
+            "--precision 4bit needs bitsandbytes, which is not installed: "
+            f"{install_command('bitsandbytes')}"
+        )
+    return Preferences(
+        precision=None if arguments.precision == "auto" else arguments.precision,
+        micro_batch_size=arguments.micro_batch,
+        gradient_checkpointing={"on": True, "off": False}.get(arguments.gradient_checkpointing),
+    )
+
+
+def _data_path(name: str) -> str:
+    """Makes it absolute, because a later `join` may be started in another directory."""
+    path = os.path.expanduser(name)
+    if os.path.exists(path):
+        return str(Path(path).absolute())
+    if any(glob.iglob(path, recursive=True)):
+        return os.path.join(glob.escape(os.getcwd()), path)
+    raise UserError(f"--data {name}: there is no such file or folder")
+
+
+def _base_folder(name: str) -> Path:
+    path = os.path.expanduser(name)
+    if not os.path.isdir(path):
+        raise UserError(f"--base {name}: there is no such folder; name one with the model's files")
+    return Path(path).absolute()
+
+
+def _directory(invite: str | None, chosen: Path | None) -> Path:
+    if invite is None:
+        directory = chosen or last_node()
+        if not directory.is_dir():
+            raise UserError(
+                f"there is no node in {directory}; give its invite: p2pdiloco join INVITE --dir ..."
+            )
+        return directory
+    parsed = read_invite(invite)
+    directory = chosen or node_directory(parsed.run_id)
+    if not os.path.exists(directory / JOIN_FILE):
+        parsed.require_unexpired(time.time())
+    return directory

@@ -1,0 +1,37 @@
+"""`p2pdiloco pause [2h | until 18:00]`: gives the machine back for a while."""
+
+import argparse
+import time
+
+from p2pdiloco.limits.times import read_pause_end
+from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, find_target
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "pause",
+        help="stop the node for a while, and get its memory back",
+        description="The node saves, tells its peers and frees its memory. It then uses no "
+        "network, and only serves its status page. The pause outlasts a restart.",
+    )
+    parser.add_argument(
+        "until",
+        nargs="*",
+        metavar="WHEN",
+        help="a length such as 2h, 90min or 1h30m, or a time such as until 18:00 or until 6pm "
+        "(default: until `p2pdiloco resume`)",
+    )
+    add_target_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    until = " ".join(arguments.until) if arguments.until else None
+    if until is not None:
+        read_pause_end(until, time.time(), None)  # a mistake is told before a node is looked for
+    target = find_target(arguments)
+    control = target.ask("pause", {"until": until})
+    print(control.pause.sentence if control.pause else "The node is leaving, or the pause is over.")
+    if target.port is None:
+        print(f"This holds from the next start of {target}, which is not running.")
+    return exit_code(control)

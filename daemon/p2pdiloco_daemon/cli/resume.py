@@ -1,0 +1,31 @@
+"""`p2pdiloco resume`: ends the pause that the node shows."""
+
+import argparse
+
+from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, find_target
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "resume",
+        help="end a pause",
+        description="Ends the pause that the node shows. Outside its hours, it then runs until "
+        "they next end; on battery, until it is next unplugged. A used-up traffic limit must be "
+        "raised with `p2pdiloco limit`.",
+    )
+    add_target_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    target = find_target(arguments)
+    control = target.ask("resume", {})
+    if pause := control.pause:
+        print(f"That pause is over, but a limit holds. {pause.sentence}")
+        if pause.cause in ("hours", "battery"):
+            print("To run now all the same, resume again.")
+    elif target.port is None:
+        print(f"Not paused, but {target} is not running; start it with `p2pdiloco join`.")
+    else:
+        print("The node goes on.")
+    return exit_code(control)

@@ -1,0 +1,1 @@
+"""Pause, limits and leaving (docs/limits.md). Nothing here imports torch or hivemind."""

@@ -1,0 +1,211 @@
+"""pause, resume, limit and leave against real nodes of one swarm."""
+
+import signal
+import sys
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import pytest
+from swarm_processes import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
+
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.control.files import load_kept
+from p2pdiloco_daemon.status.view import JsonObject
+
+pytestmark = [
+    pytest.mark.loopback,
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+]
+
+Start = Callable[..., NodeProcess]
+
+
+@dataclass(frozen=True, slots=True)
+class Swarm:
+    first: BootstrapProcess
+    steady: NodeProcess
+
+    def counts_on(self, peer_id: str) -> bool:
+        members = self.steady.get()["members"]
+        return any(m["peer"] == peer_id and m["ready"] and m["alive"] for m in members)
+
+
+@pytest.fixture(scope="module")
+def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+    root = tmp_path_factory.mktemp("swarm")
+    with ExitStack() as stack:
+        stack.callback((first := BootstrapProcess(root)).end)
+        stack.callback((steady := NodeProcess(root / "steady", first.invite)).end)
+        yield Swarm(first, steady)
+
+
+@pytest.fixture
+def start(swarm: Swarm, tmp_path: Path) -> Iterator[Start]:
+    """Starts the test's own node, each time in the same directory."""
+    with ExitStack() as stack:
+
+        def start(*options: str) -> NodeProcess:
+            node = NodeProcess(tmp_path / "guest", swarm.first.invite, options=options)
+            stack.callback(node.end)
+            assert node.page
+            return node
+
+        yield start
+
+
+def command(node: NodeProcess, *words: str) -> int:
+    return main([*words, "--dir", str(node.directory)])
+
+
+def until(node: NodeProcess, what: str, holds: Callable[[JsonObject], object]) -> JsonObject:
+    def look() -> JsonObject | None:
+        assert node.is_alive, node.words()
+        return status if (status := node.status()) and holds(status) else None
+
+    return wait_until(what, look)
+
+
+def at_rest(node: NodeProcess, cause: str) -> JsonObject:
+    """Waits for the pause, and checks that only a page without torch is left of the node."""
+    maps = Path(f"/proc/{node.process.pid}/maps")
+    until(node, "a pause", lambda s: s["state"] == "paused" and "libtorch" not in maps.read_text())
+    status, process = node.get(), psutil.Process(node.process.pid)
+    assert status["control"]["pause"]["cause"] == cause
+    assert "libtorch" not in maps.read_text()
+    assert not process.children() and node.left_nothing()
+    assert {each.laddr.port for each in process.net_connections()} == {port_of(node)}
+    return status
+
+
+def port_of(node: NodeProcess) -> int:
+    return int(node.page.rpartition(":")[2])
+
+
+def contributes(node: NodeProcess) -> JsonObject:
+    before = until(node, "a core", lambda s: s["members"])["tokens"]["merged"]
+    wait_until("the other node", lambda: node.sees(2))
+    return until(node, "merged tokens", lambda s: s["tokens"]["merged"] > before)
+
+
+def test_a_node_pauses_is_killed_starts_paused_resumes_and_leaves(
+    swarm: Swarm, start: Start, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = start("--name", "kitchen")
+    peer_id = contributes(node)["peer_id"]
+    assert "kitchen" in [member["name"] for member in swarm.steady.get()["members"]]
+
+    assert command(node, "limit", "--memory", "none", "--hours", "none", "--on-battery", "yes") == 0
+    node.children()
+    assert command(node, "pause", "2h") == 0
+    status = at_rest(node, "asked")
+    assert status["sentence"] in capsys.readouterr().out
+    assert (status["node_name"], status["run"]["name"]) == ("kitchen", "small")
+    assert "left without telling" not in node.words()
+    wait_until("the goodbye", lambda: not swarm.counts_on(peer_id))
+    assert b'p2pdiloco_state{state="paused"} 1' in node.ask(f"{node.page}/metrics")
+    assert main(["status", "--port", str(port_of(node))]) == 0
+    assert capsys.readouterr().out.startswith("Paused until")
+    assert main(["limit", "--port", str(port_of(node)), "--upload", "50mbit"]) == 0
+    control = node.get()["control"]
+    assert control["limits"]["upload"] == "50Mbit/s" and control["traffic_bytes"] > 0
+
+    node.kill()
+    node = start()
+    assert at_rest(node, "asked")["control"] == control
+
+    assert command(node, "resume") == 0
+    assert contributes(node)["peer_id"] == peer_id
+
+    node.children()
+    assert command(node, "leave") == 0
+    assert node.process.wait(LEAVE_S) == 0 and node.left_nothing()
+    wait_until("the goodbye", lambda: not swarm.counts_on(peer_id))
+    assert command(node, "join", "--unless-ended") == 0
+    assert "Traceback" not in node.words()
+
+
+@pytest.mark.exhaustive
+def test_each_limit_pauses_or_restarts_a_node(
+    start: Start, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = start("--memory", "300MB")
+    assert "of memory, and the limit is 300MB" in at_rest(node, "memory")["sentence"]
+
+    hour = time.localtime().tm_hour
+    later = f"{(hour + 3) % 24:02}:00-{(hour + 4) % 24:02}:00"
+    assert command(node, "limit", "--memory", "1500MB", "--hours", later) == 0
+    assert at_rest(node, "hours")["sentence"].startswith(f"Paused until {later[:5]}")
+    assert command(node, "resume") == 0
+    assert "the memory limit leaves" in contributes(node)["learner"]["fit"]["reason"]
+
+    assert (learner := node.learner())
+    assert command(node, "limit", "--threads", "2") == 0
+    wait_until("another learner", lambda: node.learner() not in (None, learner))
+    status = until(node, "traffic", lambda s: s["control"]["traffic_bytes"] > 10**6)
+    assert status["control"]["threads"] == 2
+
+    assert command(node, "limit", "--traffic", "1MB/month") == 0
+    used = at_rest(node, "traffic")["control"]["traffic_bytes"]
+    assert command(node, "resume") == 2
+    assert "raise or lift it" in capsys.readouterr().err
+    assert main(["export", str(tmp_path / "model"), "--from", str(node.directory)]) == 0
+    node.kill()
+    assert sum(load_kept(node.directory).usage.values()) == used
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
+def test_a_signal_during_the_exec_ends_the_node(start: Start, number: signal.Signals) -> None:
+    node = start()
+    process = psutil.Process(node.process.pid)
+    assert command(node, "pause") == 0
+    wait_until("the exec", lambda: "--handover-fd" in " ".join(process.cmdline()))
+    node.process.send_signal(number)
+    assert node.process.wait(LEAVE_S) == 0
+    assert "Traceback" not in node.words()
+
+
+@pytest.mark.exhaustive
+def test_a_node_pauses_and_ends_while_it_imports(start: Start) -> None:
+    node = start()
+    maps = Path(f"/proc/{node.process.pid}/maps")
+    for _ in range(2):
+        assert command(node, "pause") == 0
+        at_rest(node, "asked")
+        assert command(node, "resume") == 0
+        wait_until("the import", lambda: "libtorch" in maps.read_text())
+    node.leave()
+    assert node.process.returncode == 0 and "Traceback" not in node.words()
+
+
+@pytest.mark.exhaustive
+def test_requests_need_the_header_and_a_json_object(start: Start) -> None:
+    node = start()
+    with pytest.raises(urllib.error.HTTPError, match="403") as refusal:
+        node.ask(urllib.request.Request(f"{node.page}/api/leave", b"{}"))
+    refusal.value.close()
+    for body in (b"[", b"[]", b'{"until": 2}', b'{"until": "soon"}'):
+        with pytest.raises(urllib.error.HTTPError, match="400") as refusal:
+            node.post("pause", body)
+        refusal.value.close()
+    assert node.get()["control"]["pause"] is None
+
+
+@pytest.mark.exhaustive
+def test_a_node_pauses_while_it_looks_for_the_run(swarm: Swarm, start: Start) -> None:
+    first = psutil.Process(swarm.first.process.pid)
+    first.suspend()
+    try:
+        node = start()
+        wait_until("its network", node.network_process)
+        assert command(node, "pause") == 0
+        assert at_rest(node, "asked")["run"]["name"] == ""
+    finally:
+        first.resume()
