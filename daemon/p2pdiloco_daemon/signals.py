@@ -38,6 +38,7 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
     if supervisor_fd is not None:
         loop.add_reader(supervisor_fd, on_supervisor_gone)
     numbers = _numbers()
+    before = {number: signal.getsignal(number) for number in numbers}
     for number in numbers:
         loop.add_signal_handler(number, on_signal)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
@@ -52,6 +53,7 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
             loop.remove_reader(supervisor_fd)
         for number in numbers:
             loop.remove_signal_handler(number)
+            signal.signal(number, before[number])  # process 1 would drop it without a handler
 
 
 def hold_stop_signals() -> None:

@@ -94,32 +94,45 @@ def contributes(node: NodeProcess) -> JsonObject:
     return until(node, "merged tokens", lambda s: s["tokens"]["merged"] > before)
 
 
-def test_a_node_pauses_is_killed_starts_paused_resumes_and_leaves(
+def test_a_node_pauses_takes_a_limit_and_leaves(
     swarm: Swarm, start: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = start("--name", "kitchen")
     peer_id = contributes(node)["peer_id"]
     assert "kitchen" in [member["name"] for member in swarm.steady.get()["members"]]
 
-    assert command(node, "limit", "--memory", "none", "--hours", "none", "--on-battery", "yes") == 0
     node.children()
     assert command(node, "pause", "2h") == 0
     status = at_rest(node, "asked")
     assert status["sentence"] in capsys.readouterr().out
     assert (status["node_name"], status["run"]["name"]) == ("kitchen", "small")
-    assert "left without telling" not in node.words()
     wait_until("the goodbye", lambda: not swarm.counts_on(peer_id))
     assert b'p2pdiloco_state{state="paused"} 1' in node.ask(f"{node.page}/metrics")
     assert main(["status", "--port", str(port_of(node))]) == 0
     assert capsys.readouterr().out.startswith("Paused until")
+
     assert main(["limit", "--port", str(port_of(node)), "--upload", "50mbit"]) == 0
     control = node.get()["control"]
     assert control["limits"]["upload"] == "50Mbit/s" and control["traffic_bytes"] > 0
 
+    assert command(node, "leave") == 0
+    assert node.process.wait(LEAVE_S) == 0
+    assert command(node, "join", "--unless-ended") == 0
+    assert "Traceback" not in node.words()
+
+
+@pytest.mark.exhaustive
+def test_a_paused_node_is_killed_starts_paused_resumes_and_leaves(
+    swarm: Swarm, start: Start
+) -> None:
+    node = start("--upload", "50mbit")
+    peer_id = contributes(node)["peer_id"]
+    assert command(node, "pause", "2h") == 0
+    control = at_rest(node, "asked")["control"]
+
     node.kill()
     node = start()
     assert at_rest(node, "asked")["control"] == control
-
     assert command(node, "resume") == 0
     assert contributes(node)["peer_id"] == peer_id
 
@@ -127,7 +140,6 @@ def test_a_node_pauses_is_killed_starts_paused_resumes_and_leaves(
     assert command(node, "leave") == 0
     assert node.process.wait(LEAVE_S) == 0 and node.left_nothing()
     wait_until("the goodbye", lambda: not swarm.counts_on(peer_id))
-    assert command(node, "join", "--unless-ended") == 0
     assert "Traceback" not in node.words()
 
 
@@ -145,7 +157,8 @@ def test_each_limit_pauses_or_restarts_a_node(
     assert command(node, "resume") == 0
     assert "the memory limit leaves" in contributes(node)["learner"]["fit"]["reason"]
 
-    assert (learner := node.learner())
+    learner = node.learner()
+    assert learner
     assert command(node, "limit", "--threads", "2") == 0
     wait_until("another learner", lambda: node.learner() not in (None, learner))
     status = until(node, "traffic", lambda s: s["control"]["traffic_bytes"] > 10**6)

@@ -20,7 +20,7 @@ MESSAGE_BYTES_MAX = 1 << 20
 run spec, in `Start`, has at most 512 KiB."""
 
 _LENGTH_BYTES = 4
-_UNICODE_ERRORS = "surrogateescape"
+_UNICODE_ERRORS = "surrogatepass"
 """A directory's name need not be UTF-8."""
 
 M = TypeVar("M")

@@ -107,7 +107,8 @@ def _take_seat(arguments: argparse.Namespace, machine: Machine) -> tuple[Seat, K
     """Locks the directory, and stores in it what the invite and the options say."""
     directory: Path = arguments.dir
     require_free("127.0.0.1", arguments.port, "--port")
-    require_free(*arguments.listen, "--listen")
+    host, port = arguments.listen
+    require_free(host, port, "--listen")
     if arguments.is_default_dir:
         remember_last_node(directory)
     configure_logging()

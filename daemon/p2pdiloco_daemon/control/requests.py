@@ -1,7 +1,7 @@
 """What pause, resume, leave and limits do to a node's record, whether the node runs or not."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.decision import Situation, decide, paused, resumed
@@ -43,7 +43,7 @@ def control_of(record: Record, situation: Situation, threads: int) -> Control:
     pause = None if record.ended == "left" else decide(limits, record.standing, situation)
     period = limits.traffic.period if limits.traffic else "day"
     return Control(
-        pause=pause and Pause(cause=pause.cause, until=pause.until, sentence=pause.sentence),
+        pause=Pause(**asdict(pause)) if pause else None,
         limits=LimitTexts(**limits.texts()),
         threads=threads,
         traffic_bytes=used_bytes(situation.usage, situation.today, period),

@@ -80,7 +80,7 @@ def test_what_is_shown_reads_back_exactly(amount: int) -> None:
     assert Limits().changed(limits.texts()) == limits
 
 
-_PIECES = st.sampled_from([*"0159:-.,/% \u00b2\u0663\u212a", *["g", "m", "k", "i", "b", "h", "s", "pm", "day"]])
+_PIECES = st.sampled_from([*"0159:-.,/% \u00b2\u0663\u212agmkibhs", "pm", "day"])
 
 
 @settings(SEEDED, max_examples=300)
