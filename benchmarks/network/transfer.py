@@ -152,8 +152,8 @@ class _Joiner(Exchange):
         self.on_bytes: Callable[[int], None] = lambda received: None
 
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
-        def arrived() -> None:
-            chunk.progress()
+        def arrived(num_bytes: int) -> None:
+            chunk.progress(num_bytes)
             self.on_bytes(self.down.down["state"])
 
         await super().fetch_chunk(donor, replace(chunk, progress=arrived))

@@ -90,8 +90,8 @@ class Chunk:
     place: memoryview
     """The destination, which has the length of the piece."""
     idle_timeout_s: float
-    progress: Callable[[], None]
-    """To be called as bytes arrive."""
+    progress: Callable[[int], None]
+    """To be called as bytes arrive, with their number so far."""
 
 
 class ExchangeError(ConnectionError):
@@ -272,7 +272,7 @@ class Exchange:
         """Fills `body`, unchecked; NotGathered when all donors have failed."""
 
         async def fetch(
-            donor: str, start: int, place: memoryview, progress: Callable[[], None]
+            donor: str, start: int, place: memoryview, progress: Callable[[int], None]
         ) -> None:
             whole = len(body.data)
             chunk = Chunk(path, start, whole, place, idle_timeout_s, progress)
@@ -376,7 +376,7 @@ class Exchange:
         response: aiohttp.ClientResponse,
         place: memoryview,
         kind: str,
-        progress: Callable[[], None] = lambda: None,
+        progress: Callable[[int], None] = lambda _num_bytes: None,
     ) -> None:
         """Fills `place` exactly, without ever holding more than one piece beside it."""
         offset = 0
@@ -386,7 +386,7 @@ class Exchange:
             place[offset : offset + len(piece)] = piece
             offset += len(piece)
             self._traffic.down[kind] += len(piece)
-            progress()
+            progress(offset)
         if offset != len(place):
             raise Unreachable(f"{peer} broke off after {offset} of {len(place)} bytes")
 

@@ -39,7 +39,7 @@ connection may pause for seconds, and a second request would waste a chunk."""
 PATIENCE_S = 1.0
 """A chunk younger than this is never asked for twice, however fast the waiting donor is."""
 
-FetchChunk = Callable[[str, int, memoryview, Callable[[], None]], Coroutine[Any, Any, None]]
+FetchChunk = Callable[[str, int, memoryview, Callable[[int], None]], Coroutine[Any, Any, None]]
 """(donor, offset, where to put it, to be called as bytes arrive). Raises OSError where it is worth
 another try, PeerError where this donor is of no use."""
 

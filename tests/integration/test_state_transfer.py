@@ -78,8 +78,8 @@ class Transfer(Exchange):
         return await self.fetch(self._names, PATH, NUM_BYTES, DIGEST, body=body)
 
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
-        def arrived() -> None:
-            chunk.progress()
+        def arrived(num_bytes: int) -> None:
+            chunk.progress(num_bytes)
             self.on_bytes()
 
         await super().fetch_chunk(donor, replace(chunk, progress=arrived))

@@ -131,4 +131,4 @@ class MemoryExchange(Exchange):
             await asyncio.sleep(self._network.state_chunk_s.get(self._me, 0.0))
         chunk.place[:] = body[chunk.start : chunk.start + len(chunk.place)]
         self._network.state_chunks[self._me] += kind == "state"
-        chunk.progress()
+        chunk.progress(len(chunk.place))

@@ -94,7 +94,7 @@ class Donors:
 
     async def _has(self, peer: str, file: RunFile) -> bool:
         place = memoryview(bytearray(1))
-        chunk = Chunk(file_path(file.sha256), 0, file.num_bytes, place, ANSWER_S, lambda: None)
+        chunk = Chunk(file_path(file.sha256), 0, file.num_bytes, place, ANSWER_S, lambda _: None)
         try:
             await self._exchange.fetch_chunk(peer, chunk)
         except Busy:

@@ -92,7 +92,9 @@ class PeerFetcher:
         """Appends each chunk to the partial file soon after all chunks before it have arrived."""
         body, path = Gathering(min(SEGMENT_BYTES, file.num_bytes - start)), file_path(file.sha256)
 
-        async def fetch(donor: str, at: int, place: memoryview, alive: Callable[[], None]) -> None:
+        async def fetch(
+            donor: str, at: int, place: memoryview, alive: Callable[[int], None]
+        ) -> None:
             chunk = Chunk(path, start + at, file.num_bytes, place, ANSWER_S, alive)
             await self._exchange.fetch_chunk(donor, chunk)
 
