@@ -12,6 +12,7 @@ from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.run_files import listed
 from p2pdiloco.spec import HubSource, RunFile, RunSpec
+from p2pdiloco_bootstrap.throttle import Throttle
 from p2pdiloco_daemon.provision.job import Job, JobFailed, run_job
 from p2pdiloco_daemon.provision.peers import PeerFetcher
 from p2pdiloco_daemon.provision.report import ProvisionReport
@@ -31,13 +32,19 @@ class BaseFetcher:
     """The page names the source of the weights; small files may come from another."""
 
     def __init__(
-        self, spec: RunSpec, store: FileStore, peers: PeerFetcher, report: ProvisionReport
+        self,
+        spec: RunSpec,
+        store: FileStore,
+        peers: PeerFetcher,
+        report: ProvisionReport,
+        throttle: Throttle,
     ) -> None:
         self._files = sorted(listed(spec, "base/"), key=lambda file: not _is_weights(file))
         self._hub = spec.manifest.hub if spec.manifest else None
         self._store = store
         self._peers = peers
         self._report = report
+        self._throttle = throttle
         self._differs_on_hub: set[RunFile] = set()
 
     async def take_from(self, folder: Path) -> None:
@@ -80,7 +87,7 @@ class BaseFetcher:
                 try:
                     with self._report.working(what, is_transfer=True) as progress:
                         progress(offset, file.num_bytes)
-                        job = _job(hub, file, self._store.partial(file))
+                        job = _job(hub, file, self._store.partial(file), self._throttle)
                         await run_job(job, partial(self._on_bytes, progress))
                 except JobFailed as error:
                     if is_disk_full(str(error)):
@@ -103,7 +110,7 @@ class BaseFetcher:
             self._report.set_base_source(source)
 
 
-def _job(hub: HubSource, file: RunFile, target: Path) -> Job:
+def _job(hub: HubSource, file: RunFile, target: Path, throttle: Throttle) -> Job:
     arguments = [hub.repository, hub.revision, _name(file), str(target), file.num_bytes]
     return Job(
         name="the download",
@@ -111,6 +118,7 @@ def _job(hub: HubSource, file: RunFile, target: Path) -> Job:
         arguments=json.dumps(arguments),
         first_answer_s=HUB_ANSWER_S,
         silence_s=HUB_SILENCE_S,
+        pace=throttle.download,
     )
 
 

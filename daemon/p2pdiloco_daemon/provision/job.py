@@ -5,7 +5,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
@@ -18,6 +18,9 @@ from p2pdiloco_daemon.children.forkserver import FORK_S, Forkserver
 
 PROGRESS_EVERY_S = 0.2
 TEXT_CHARACTERS_MAX = 4000
+PACED_BYTES = 1 << 19
+"""A paced job asks before it goes on from so many bytes. Their acknowledgements take at most half a
+second of the lowest upload cap."""
 _READ_BYTES = 1 << 16
 
 OnNote = Callable[[str], None]
@@ -39,6 +42,8 @@ class Job:
     silence_s: float
     """How long it may be silent after that."""
     forkserver: Forkserver | None = None
+    pace: Callable[[int], Awaitable[None]] | None = None
+    """This is told of the bytes that the work has got through, and the work waits for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +51,14 @@ class _Start:
     """The job's arguments; the child answers with an empty one when it begins."""
 
     arguments: str
+    is_paced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _Paced:
+    """The child waits until the daemon has sent this back."""
+
+    num_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +82,7 @@ async def run_job(job: Job, progress: Progress, on_note: OnNote = lambda text: N
     child = await _start(job)
     last_words = asyncio.create_task(child.keep_last_words(), name=job.name)
     try:
-        child.send(_Start(job.arguments))
+        child.send(_Start(job.arguments, is_paced=job.pace is not None))
         with suppress(ConnectionError):
             return await _listen(job, child, progress, on_note)
         await child.ends_within(EXIT_S)
@@ -83,31 +96,57 @@ async def run_job(job: Job, progress: Progress, on_note: OnNote = lambda text: N
 
 def serve_job(work: Callable[[str, Progress, OnNote], None]) -> None:
     """The child's side: calls `work` with the job's arguments."""
-    control, reader = socket.socket(fileno=int(sys.argv[1])), MessageReader([_Start])
-    sent_at = -inf
-
-    def progress(done_bytes: int, total_bytes: int | None) -> None:
-        nonlocal sent_at
-        if time.monotonic() >= sent_at + PROGRESS_EVERY_S:
-            sent_at = time.monotonic()
-            control.sendall(pack(_Progressed(int(done_bytes), int(total_bytes or 0))))
-
-    def note(text: str) -> None:
-        control.sendall(pack(_Noted(_sendable(text))))
-
-    with control:
-        pieces = iter(lambda: control.recv(_READ_BYTES), b"")
-        start = next(message for piece in pieces for message in reader.feed(piece))
-        control.sendall(pack(_Start("")))
+    with socket.socket(fileno=int(sys.argv[1])) as control:
+        daemon, error = _Daemon(control), ""
         try:
-            work(start.arguments, progress, note)
-        except P2PDilocoError as error:
-            control.sendall(pack(_Ended(_sendable(str(error)))))
-        else:
-            control.sendall(pack(_Ended("")))
+            work(daemon.start.arguments, daemon.progress, daemon.note)
+        except P2PDilocoError as failure:
+            error = _sendable(str(failure))
+        daemon.wait_for_pace()
+        control.sendall(pack(_Ended(error)))
 
 
-async def _start(job: Job) -> Child[_Start]:
+class _Daemon:
+    """The daemon, as the child sees it."""
+
+    def __init__(self, control: socket.socket) -> None:
+        self._control = control
+        self._messages = self._read()
+        self._sent_at = -inf
+        self._done_bytes: int | None = None
+        self._unpaced_bytes = 0
+        start = next(self._messages)
+        assert isinstance(start, _Start)
+        self.start = start
+        control.sendall(pack(_Start("")))
+
+    def progress(self, done_bytes: int, total_bytes: int | None) -> None:
+        if time.monotonic() >= self._sent_at + PROGRESS_EVERY_S:
+            self._sent_at = time.monotonic()
+            self._control.sendall(pack(_Progressed(int(done_bytes), int(total_bytes or 0))))
+        if self._done_bytes is not None:  # the first report includes what was resumed
+            self._unpaced_bytes += int(done_bytes - self._done_bytes)
+        self._done_bytes = done_bytes
+        if self._unpaced_bytes >= PACED_BYTES:
+            self.wait_for_pace()
+
+    def note(self, text: str) -> None:
+        self._control.sendall(pack(_Noted(_sendable(text))))
+
+    def wait_for_pace(self) -> None:
+        if self.start.is_paced and self._unpaced_bytes > 0:
+            self._control.sendall(pack(_Paced(self._unpaced_bytes)))
+            next(self._messages)
+        self._unpaced_bytes = 0
+
+    def _read(self) -> Iterator[object]:
+        reader: MessageReader[object] = MessageReader([_Start, _Paced])
+        while piece := self._control.recv(_READ_BYTES):
+            yield from reader.feed(piece)
+        raise SystemExit("the daemon has gone")
+
+
+async def _start(job: Job) -> Child[_Start | _Paced]:
     no_memory = os.open(os.devnull, os.O_RDONLY)
     try:
         return await start_child(job.name, job.module, 1, no_memory, job.forkserver)
@@ -117,9 +156,11 @@ async def _start(job: Job) -> Child[_Start]:
         os.close(no_memory)
 
 
-async def _listen(job: Job, child: Child[_Start], progress: Progress, on_note: OnNote) -> None:
+async def _listen(
+    job: Job, child: Child[_Start | _Paced], progress: Progress, on_note: OnNote
+) -> None:
     """ConnectionError if the process ends without a result."""
-    reader: MessageReader[object] = MessageReader([_Start, _Progressed, _Noted, _Ended])
+    reader: MessageReader[object] = MessageReader([_Start, _Paced, _Progressed, _Noted, _Ended])
     timeout_s = FORK_S
     while data := await _read(child, timeout_s):
         for message in reader.feed(data):
@@ -127,6 +168,9 @@ async def _listen(job: Job, child: Child[_Start], progress: Progress, on_note: O
             match message:
                 case _Progressed(done_bytes, total_bytes):
                     progress(done_bytes, total_bytes or None)
+                case _Paced(num_bytes) if job.pace:
+                    await job.pace(num_bytes)
+                    child.send(message)
                 case _Noted(text):
                     on_note(text)
                 case _Ended(""):
@@ -136,7 +180,7 @@ async def _listen(job: Job, child: Child[_Start], progress: Progress, on_note: O
     raise ConnectionError
 
 
-async def _read(child: Child[_Start], timeout_s: float) -> bytes:
+async def _read(child: Child[_Start | _Paced], timeout_s: float) -> bytes:
     try:
         async with asyncio.timeout(timeout_s):
             return await child.reader.read(_READ_BYTES)

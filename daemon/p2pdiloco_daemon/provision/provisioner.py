@@ -49,6 +49,7 @@ class Provisioner:
         self._is_own = self._reads_data and spec.data.source == "own"
         self.store = FileStore(self._files.root, report)
         self._peers = PeerFetcher(exchange, donors, self.store, report)
+        self._throttle = exchange.throttle
         self.shards: ShardKeeper | None = None
         if self._reads_data and not self._is_own and (shards := training_shards(spec)):
             first = first_shard(spec.seed, node_key, len(shards))
@@ -64,7 +65,7 @@ class Provisioner:
             await self.store.scan(wanted)
         if spec.code_digest:
             await self._prepare_code(spec.code_digest)
-        base = BaseFetcher(spec, self.store, self._peers, self._report)
+        base = BaseFetcher(spec, self.store, self._peers, self._report, self._throttle)
         if options.base:
             with stage(Cause.STARTING, f"Checking the base model in {options.base}."):
                 await self._retry(partial(base.take_from, options.base))
