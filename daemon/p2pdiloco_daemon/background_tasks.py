@@ -17,14 +17,11 @@ from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.network import Network
 from p2pdiloco_daemon.node import NodeShell
-from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.shell import Expected
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import Replica
 
 SAVE_PERIOD_S = 2.0
 USAGE_PERIOD_S = 2.0
-PROGRESS_S = 0.5
 DISCOVERY_S = (1.0, 60.0)
 """First and longest pause between looks into the DHT; it doubles."""
 LEARNER_ROLE = "learner"
@@ -52,20 +49,6 @@ async def settle_when_asked(
     learner.pause()
     report.paused = True
     shell.post(events.SettleAsked())
-
-
-async def show_first_fetch(replica: Replica, exchange: Exchange, report: ProvisionReport) -> None:
-    """Shows a progress bar until the node holds every fragment."""
-    sizes = [replica.state_bytes(p) for p in range(len(replica.fragments))]
-    done = [0] * len(sizes)
-    with report.working("Fetching the model's fragments") as progress:
-        while missing := {p for p in range(len(sizes)) if replica.state(p) is None}:
-            for path, body in exchange.arriving.items():
-                if path.startswith("/v1/state/"):
-                    p = int(path.split("/")[3])
-                    done[p], sizes[p] = body.num_bytes_here, body.num_bytes_wanted
-            progress(sum(sizes) - sum(sizes[p] - done[p] for p in missing), sum(sizes))
-            await asyncio.sleep(PROGRESS_S)
 
 
 def tell_of_sleep(shell: NodeShell, look_again: asyncio.Event, seconds: float) -> None:
