@@ -1,7 +1,11 @@
 """Loads a run's tokenizer, and refuses one that would misread the data."""
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import numpy.typing as npt
@@ -27,7 +31,9 @@ def load_tokenizer(source: str, chat_template: Path | None = None) -> PreTrained
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
     """Writes the tokenizer with its chat templates; OSError if the disk refuses."""
     try:
-        tokenizer.save_pretrained(folder)
+        folder.mkdir(parents=True, exist_ok=True)
+        with _as_utf8(str(folder)) as name:
+            tokenizer.save_pretrained(name)
     except Exception as error:  # The tokenizers library raises a bare Exception for a full disk.
         if type(error) is not Exception:
             raise
@@ -93,7 +99,8 @@ class UnknownTokens:
 
 def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
     try:
-        tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        with _as_utf8(source) as name:
+            tokenizer = AutoTokenizer.from_pretrained(name, trust_remote_code=False)
     except Exception as error:  # The tokenizers library raises a bare Exception for a bad file.
         cause = one_line(error)
         raise UserError(f"no tokenizer can be loaded from {source} ({cause}); {_ADVICE}") from error
@@ -102,6 +109,17 @@ def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
     if len(ordinary - set(tokenizer.all_special_tokens)) < 2:
         raise UserError(f"{source} has no tokenizer files, or their vocabulary is empty; {_ADVICE}")
     return tokenizer
+
+
+@contextmanager
+def _as_utf8(folder: str) -> Iterator[str]:
+    """The tokenizers library takes each path for UTF-8, so any other is reached by a link."""
+    if os.fsencode(folder) == folder.encode(errors="replace") or not os.path.isdir(folder):
+        yield folder
+        return
+    with TemporaryDirectory() as scratch:
+        (link := Path(scratch, "tokenizer")).symlink_to(os.path.abspath(folder))
+        yield str(link)
 
 
 def _read_template(path: Path) -> str:
