@@ -19,7 +19,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec_file import read_spec_file
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
-from p2pdiloco_daemon.cli.directories import bootstrap_directory
+from p2pdiloco_daemon.cli.directories import bootstrap_directory, directory_path
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
@@ -63,7 +63,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--dir",
-        type=Path,
+        type=directory_path,
         help="directory of the peer: its key, first weights and data (default: one per run "
         "name under the person's data directory)",
     )

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.directories import last_node
+from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
@@ -32,7 +32,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--from",
         dest="node",
-        type=Path,
+        type=directory_path,
         metavar="NODE_DIR",
         help="directory of the node or first peer (default: of the run joined last, or else of "
         "the run started last)",

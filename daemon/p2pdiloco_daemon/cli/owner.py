@@ -13,6 +13,7 @@ from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
@@ -30,7 +31,7 @@ STALE_S = 10 * WRITE_PERIOD_S
 def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None:
     parser.add_argument(
         "--dir",
-        type=Path,
+        type=directory_path,
         help="directory of the run's first peer (default: of the run started last)",
     )
     if signs:
