@@ -177,7 +177,7 @@ def _invite() -> Target:
 
     make = partial(invite.make_invite, samples.OWNER, samples.RUN, [samples.ADDRESS])
     texts = [make(samples.NOW + 60, key) for key in (None, samples.INVITE_KEY)]
-    bare = [msgpack.packb(invite._unwrap(text)) for text in texts]
+    bare = [invite._packed_in(text) for text in texts]
     return Target(parse, [*map(str.encode, texts), *bare], UserError, is_signed=True)
 
 

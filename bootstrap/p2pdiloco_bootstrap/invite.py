@@ -104,7 +104,7 @@ def parse_invite(text: str, now: float) -> Invite:
 
 def read_invite(text: str) -> Invite:
     """Checks form, damage and signature of the invite in `text`. Raises UserError."""
-    match unpack_or_none(_decode(find_invite(text).removeprefix(PREFIX))[:-_CHECKSUM_BYTES]):
+    match unpack_or_none(_packed_in(text)):
         case [bytes(body), bytes(signature)]:
             invite = _invite_of(body)
         case _:
@@ -144,6 +144,10 @@ def find_invite(text: str) -> str:
     if not found:
         raise _damaged()
     return PREFIX + found.pop()
+
+
+def _packed_in(text: str) -> bytes:
+    return _decode(find_invite(text).removeprefix(PREFIX))[:-_CHECKSUM_BYTES]
 
 
 def _plain(text: str) -> str:
