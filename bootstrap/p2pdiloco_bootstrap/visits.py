@@ -30,7 +30,7 @@ _IS_VISIT = web.RequestKey("is_visit", bool)
 
 def is_visit(request: web.Request) -> bool:
     """Whether a gate has accepted the request's visitor. The header alone proves nothing."""
-    return request.get(_IS_VISIT, False)
+    return _IS_VISIT in request
 
 
 class Visits:

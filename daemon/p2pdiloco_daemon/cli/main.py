@@ -87,6 +87,7 @@ def build_parser() -> argparse.ArgumentParser:
         bootstrap,
         check,
         demo,
+        doctor,
         export,
         finish,
         invite,
@@ -112,7 +113,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"p2pdiloco {version('p2pdiloco')}")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     owners = (invite, members, revoke, amend, finish)
-    volunteers = (join, status, pause, resume, limit, leave)
+    volunteers = (doctor, join, status, pause, resume, limit, leave)
     for command in (demo, new, check, bootstrap, *volunteers, *owners, export, sample, simulate):
         command.add_parser(commands)
     return parser

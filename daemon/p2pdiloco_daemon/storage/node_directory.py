@@ -80,6 +80,11 @@ class NodeDirectory:
             _write(self.directory / LISTEN_FILE, json.dumps(port).encode())
         return port
 
+    def last_free_port(self, host: str) -> int:
+        """The previous port if it is free, or else 0. Nothing is saved."""
+        last = self._last_port()
+        return last and _free_port(host, last)
+
     def _last_port(self) -> int:
         with suppress(OSError, ValueError, RecursionError):
             match json.loads((self.directory / LISTEN_FILE).read_bytes()):
@@ -98,23 +103,27 @@ def open_directory(
     directory: Path, invite: str | None, now: Callable[[], float] = time.time
 ) -> NodeDirectory:
     """Opens it for the invite's run, or the one joined before. Raises UserError if they differ."""
-    path = directory / JOIN_FILE
-    before = _read(path)
     if invite is None:
-        if before is None:
+        if (before := joined_run(directory)) is None:
             raise UserError(f"{directory} has not joined a run yet; give an invite")
         return before
     parsed = read_invite(invite)
-    if before is None:  # a member may be restarted with its old command line
+    if joined_run(directory, parsed.run_id) is None:  # a member may reuse its old command line
         parsed.require_unexpired(now())
-    if before and before.run_id != parsed.run_id:
+    fields = {"run_id": parsed.run_id, "owner": parsed.owner, "bootstraps": parsed.bootstraps}
+    _write(directory / JOIN_FILE, json.dumps(fields, indent=1).encode())
+    return NodeDirectory(directory, parsed.run_id, parsed.owner, parsed.bootstraps)
+
+
+def joined_run(directory: Path, run_id: str | None = None) -> NodeDirectory | None:
+    """Reads what was joined there, if anything. Raises UserError if that is not `run_id`."""
+    before = _read(directory / JOIN_FILE)
+    if before and run_id not in (None, before.run_id):
         raise UserError(
-            f"{directory} belongs to run {before.run_id}, the invite is to run {parsed.run_id}; "
+            f"{directory} belongs to run {before.run_id}, the invite is to run {run_id}; "
             "choose another directory with --dir"
         )
-    fields = {"run_id": parsed.run_id, "owner": parsed.owner, "bootstraps": parsed.bootstraps}
-    _write(path, json.dumps(fields, indent=1).encode())
-    return NodeDirectory(directory, parsed.run_id, parsed.owner, parsed.bootstraps)
+    return before
 
 
 def _read(path: Path) -> NodeDirectory | None:
@@ -122,7 +131,7 @@ def _read(path: Path) -> NodeDirectory | None:
         match json.loads(path.read_bytes()):
             case {"run_id": str(run_id), "owner": str(owner), "bootstraps": [*bootstraps]}:
                 return NodeDirectory(path.parent, run_id, owner, tuple(map(str, bootstraps)))
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError, RecursionError) as error:
         raise UserError(f"{path} cannot be read ({error}); remove it and join again") from error

@@ -1,0 +1,112 @@
+"""`p2pdiloco doctor [INVITE]`: whether this machine can take part, and what to do if not."""
+
+import argparse
+import json
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import Preferences
+from p2pdiloco_bootstrap.invite import Invite, read_invite
+from p2pdiloco_daemon.cli.directories import (
+    data_directory,
+    directory_path,
+    last_node,
+    node_directory,
+)
+from p2pdiloco_daemon.cli.ports import host_and_port, require_free
+from p2pdiloco_daemon.cli.status import read_status
+from p2pdiloco_daemon.control.files import load_record, page_port
+from p2pdiloco_daemon.doctor.deadline import DISK_S, within
+from p2pdiloco_daemon.doctor.examination import JoinChoices, examine
+from p2pdiloco_daemon.doctor.finding import conclusion, document, is_fine
+from p2pdiloco_daemon.doctor.subject import Subject, read_subject
+from p2pdiloco_daemon.signals import interruptible
+from p2pdiloco_daemon.storage.join_options import remembered_options
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "doctor",
+        help="check whether this machine can take part",
+        description="Checks Python, torch, memory, disk, clock and the way to the run's first "
+        "peer and back, and says what to do about each. It joins nothing, and only asks a running "
+        "node. The exit code is 1 if it finds a problem.",
+    )
+    parser.add_argument(
+        "invite", nargs="?", metavar="INVITE", help="a run to test (default: the one joined last)"
+    )
+    parser.add_argument("--dir", type=directory_path, help="directory of the node, as for `join`")
+    parser.add_argument("--device", help="device to test (default: as in the last `join`, or auto)")
+    parser.add_argument(
+        "--listen",
+        type=host_and_port,
+        metavar="HOST:PORT",
+        help="address at which the first peer tries to dial this machine (default: the node's)",
+    )
+    parser.add_argument("--json", action="store_true", help="print the findings as JSON")
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    invite = None if arguments.invite is None else read_invite(arguments.invite)
+    findings = []
+    with interruptible():
+        try:
+            subject, choices = within(DISK_S, lambda: _read(arguments, invite))
+        except TimeoutError:
+            raise UserError(
+                f"the node's directory is silent for {DISK_S:.0f} s; see to its drive"
+            ) from None
+        for finding in examine(subject, choices):
+            findings.append(finding)
+            if not arguments.json:
+                print("\n".join(finding.lines()), flush=True)
+    print(json.dumps(document(findings)) if arguments.json else f"\n{conclusion(findings)}")
+    return 0 if is_fine(findings) else 1
+
+
+def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Subject, JoinChoices]:
+    subject, words = read_subject(arguments.dir or _default_directory(invite), invite), None
+    try:
+        if subject.directory and subject.has_joined:
+            words = remembered_options(subject.directory)
+            subject = _with_controls(subject, subject.directory)
+    except UserError as error:
+        subject = replace(subject, problem=subject.problem or str(error))
+    kept = dict(word.removeprefix("--").partition("=")[::2] for word in words or ())
+    listen = ("0.0.0.0", 0)
+    with suppress(KeyError, argparse.ArgumentTypeError):
+        listen = host_and_port(kept["listen"])
+    host, port = arguments.listen or listen
+    if subject.run and not subject.is_running:
+        require_free(host, port, "--listen")
+    return subject, JoinChoices(
+        device=arguments.device or kept.get("device", "auto"),
+        listen=(host, port),
+        preferences=Preferences(precision="4bit" if kept.get("precision") == "4bit" else None),
+    )
+
+
+def _default_directory(invite: Invite | None) -> Path | None:
+    """None if this user has no data directory."""
+    with suppress(UserError):
+        return node_directory(invite.run_id) if invite else last_node()
+    with suppress(UserError):
+        return data_directory()
+    return None
+
+
+def _with_controls(subject: Subject, directory: Path) -> Subject:
+    record = load_record(directory)
+    upload, status = record.limits.upload_bits_per_s, None
+    if subject.is_running and (port := page_port(directory)):
+        status = read_status(port)
+    return replace(
+        subject,
+        status=status,
+        ended=record.ended,
+        upload_cap_bytes_per_s=upload and upload / 8,
+        memory_cap_bytes=record.limits.memory_bytes,
+    )

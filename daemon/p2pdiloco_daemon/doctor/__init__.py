@@ -1,0 +1,1 @@
+"""`p2pdiloco doctor`. Only `torch_process` and `visit` import torch, which may be broken."""

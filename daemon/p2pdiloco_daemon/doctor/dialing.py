@@ -1,0 +1,83 @@
+"""Looks up and connects to each address of a run's first peers, without libp2p."""
+
+import re
+import socket
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import partial
+
+from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
+from p2pdiloco_daemon.doctor.deadline import within
+
+TIMEOUT_S = 8.0
+"""For a lookup, and for a connection. A node waits as long."""
+IPS_MAX = 4
+"""Of one name; each may take the timeout."""
+
+_ADDRESS = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/([^/]+)/tcp/([0-9]{1,5})(?:/.*)?/p2p/(\w+)")
+_FAMILIES = {"4": socket.AF_INET, "6": socket.AF_INET6}
+
+
+class Stage(StrEnum):
+    ADDRESS = "address"
+    LOOKUP = "name lookup"
+    CONNECTION = "connection"
+    HANDSHAKE = "handshake"
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """How far an address was tried, and why that stage has failed, if it has."""
+
+    address: str
+    stage: Stage
+    failure: str | None = None
+
+    @property
+    def peer(self) -> str:
+        return self.address.rpartition("/p2p/")[2]
+
+    @property
+    def transport(self) -> str:
+        return self.address.rpartition("/p2p/")[0] or self.address
+
+    def words(self) -> str:
+        stages = list(Stage)[1 if self.address.startswith("/dns") else 2 :]
+        passed = stages[: stages.index(self.stage)] if self.stage in stages else []
+        last = f"{self.stage} failed: {self.failure}" if self.failure else f"{self.stage} ok"
+        return f"{self.transport[:120]}: {', '.join([*(f'{each} ok' for each in passed), last])}"
+
+
+def dial_all(addresses: Sequence[str]) -> tuple[Attempt, ...]:
+    with ThreadPoolExecutor(BOOTSTRAPS_MAX) as threads:
+        return tuple(threads.map(_dial, addresses[:BOOTSTRAPS_MAX]))
+
+
+def _dial(address: str) -> Attempt:
+    """Of a relayed address, it tries the relay's."""
+    if not (parts := _ADDRESS.fullmatch(address)) or int(parts[3]) >= 1 << 16:
+        return Attempt(address, Stage.ADDRESS, "it is no TCP address of a peer")
+    family = _FAMILIES.get(parts[1][-1], socket.AF_UNSPEC)
+    look_up = partial(socket.getaddrinfo, parts[2], int(parts[3]), family, socket.SOCK_STREAM)
+    try:
+        found = within(TIMEOUT_S, look_up)
+    except (OSError, ValueError) as error:
+        return Attempt(address, Stage.LOOKUP, _reason(error))
+    failure = None
+    for family, kind, _, _, target in found[:IPS_MAX]:
+        try:
+            with socket.socket(family, kind) as connection:
+                connection.settimeout(TIMEOUT_S)
+                connection.connect(target)
+            return Attempt(address, Stage.CONNECTION)
+        except OSError as error:
+            failure = failure or _reason(error)
+    return Attempt(address, Stage.CONNECTION, failure)
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no answer within {TIMEOUT_S:.0f} s"
+    return str(getattr(error, "strerror", None) or error).lower()

@@ -1,0 +1,108 @@
+"""Whether a node's directory has room, and what its file system lacks. It is tried, not guessed."""
+
+import fcntl
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Callable
+from contextlib import chdir, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from rich.filesize import decimal
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.control_sockets import holds_sockets
+from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.storage.ownership import RESERVED_NAMES, is_ours, require_absent
+
+LOW_BYTES = 200_000_000
+"""With less, even the checkpoints of a small run may not fit."""
+
+SOCKETS, LOCKS, MODES = "unix sockets", "locks", "private files"
+SYMBOLIC_LINKS, HARD_LINKS, NAMES = "symbolic links", "hard links", "names with : or ?"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Disk:
+    directory: Path
+    free_bytes: int = 0
+    obstacle: str | None = None
+    """Why no node can use the directory."""
+    lacks: tuple[str, ...] = ()
+    holds_model: bool = False
+    """Whether a node has taken its share already."""
+
+
+def examine_disk(directory: Path) -> Disk:
+    """Leaves nothing behind, and does not create the directory. This blocks."""
+    directory, free_bytes = directory.absolute(), 0
+    try:
+        existing = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
+        free_bytes = shutil.disk_usage(existing).free
+        with tempfile.TemporaryDirectory(prefix=".p2pdiloco-doctor-", dir=existing) as folder:
+            lacks = _lacks(Path(folder))
+        if not is_ours(directory):
+            require_absent(directory, RESERVED_NAMES)
+        holds_model = any(directory.glob("fragments/*/*.snapshot"))
+    except OSError as error:
+        obstacle = f"{directory} cannot be written: {error.strerror}"
+        return Disk(directory=directory, free_bytes=free_bytes, obstacle=obstacle)
+    except UserError as error:
+        return Disk(directory=directory, obstacle=str(error).partition("; ")[0])
+    return Disk(directory=directory, free_bytes=free_bytes, lacks=lacks, holds_model=holds_model)
+
+
+def _lacks(folder: Path) -> tuple[str, ...]:
+    path = folder / "file"
+    with path.open("wb", buffering=0) as file:
+        file.write(b"x")
+        os.fsync(file.fileno())
+        trials: dict[str, Callable[[], object]] = {
+            LOCKS: lambda: fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB),
+            MODES: lambda: _is_made_private(path),
+            SOCKETS: lambda: _takes_socket(folder),
+            SYMBOLIC_LINKS: lambda: (folder / "symbolic").symlink_to(path),
+            HARD_LINKS: lambda: (folder / "hard").hardlink_to(path),
+            NAMES: lambda: (folder / "a:b?").touch(),
+        }
+        return tuple(name for name, trial in trials.items() if not _succeeds(trial))
+
+
+def _succeeds(trial: Callable[[], object]) -> bool:
+    with suppress(OSError):
+        return trial() is not False
+    return False
+
+
+def _is_made_private(path: Path) -> bool:
+    path.chmod(0o600)
+    return stat.S_IMODE(path.stat().st_mode) & 0o077 == 0
+
+
+def _takes_socket(folder: Path) -> bool:
+    """By a relative path, because a long one is no fault of the file system."""
+    with chdir(folder):
+        return holds_sockets(Path())
+
+
+def disk_finding(disk: Disk, needed_bytes: int | None) -> Finding:
+    elsewhere = "choose another --dir"
+    if disk.obstacle:
+        return Finding("disk", Level.PROBLEM, disk.obstacle, f"mend that, or {elsewhere}")
+    text = f"{decimal(disk.free_bytes)} free in {disk.directory}"
+    needed_bytes = None if disk.holds_model else needed_bytes
+    text += f"; this run needs about {decimal(needed_bytes)}" if needed_bytes else ""
+    text += f"; the file system has no {', '.join(disk.lacks)}" if disk.lacks else ""
+    if LOCKS in disk.lacks:
+        return Finding("disk", Level.PROBLEM, text, f"{elsewhere}, on a local disk")
+    if disk.free_bytes < (needed_bytes or LOW_BYTES):
+        level = Level.PROBLEM if needed_bytes else Level.WARNING
+        return Finding("disk", level, text, f"free some space, or {elsewhere}")
+    if MODES in disk.lacks:
+        advice = (
+            f"a node works there, but other users can read its key; if there are any, {elsewhere}"
+        )
+        return Finding("disk", Level.WARNING, text, advice)
+    return Finding("disk", Level.OK, text + (", which a node does without" if disk.lacks else ""))

@@ -1,0 +1,128 @@
+"""Runs the doctor's checks, in the order in which they need each other."""
+
+import asyncio
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models.fit import Preferences
+from p2pdiloco.run_files import SHARDS_AHEAD, listed, training_shards
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_daemon.doctor.computing import TorchReport, learner_finding, torch_finding, try_torch
+from p2pdiloco_daemon.doctor.deadline import DISK_S, within
+from p2pdiloco_daemon.doctor.dialing import dial_all
+from p2pdiloco_daemon.doctor.disk_check import Disk, disk_finding, examine_disk
+from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.doctor.interpreter import Interpreter, python_finding
+from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding, memory_needs
+from p2pdiloco_daemon.doctor.network_findings import CHECKS, network_findings, skipped
+from p2pdiloco_daemon.doctor.subject import Subject, run_finding
+from p2pdiloco_daemon.doctor.visit_report import Visitor, VisitReport
+from p2pdiloco_daemon.memory import disk_bytes
+from p2pdiloco_daemon.system_memory import container_limit_bytes, free_host_bytes, total_host_bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinChoices:
+    """The options of `join` on which the findings depend."""
+
+    device: str
+    listen: tuple[str, int]
+    preferences: Preferences
+
+
+def examine(subject: Subject, choices: JoinChoices) -> Iterator[Finding]:
+    free_bytes = free_host_bytes()  # before a visit loads torch into this process
+    yield run_finding(subject, time.time())
+    yield python_finding(Interpreter.this())
+    proof = learner_finding(subject.status)
+    torch = TorchReport() if proof else try_torch(choices.device)
+    yield proof or torch_finding(torch)
+    spec = subject.spec
+    if subject.run is None:
+        yield from skipped(CHECKS, "it takes an INVITE, or a run that was joined")
+    else:
+        report = _visit(subject, choices.listen, has_torch=bool(proof or torch.version))
+        spec = spec or report.spec
+        yield from network_findings(subject, report)
+    memory = Memory(
+        free_bytes=free_bytes,
+        total_bytes=total_host_bytes(),
+        is_container=container_limit_bytes() is not None,
+        cap_bytes=subject.memory_cap_bytes,
+        free_device_bytes=torch.free_device_bytes,
+        is_held=subject.is_running and not subject.is_paused,
+    )
+    has_gpu = torch.free_device_bytes is not None
+    needs = memory_needs(spec, choices.preferences, has_gpu) if spec else None
+    yield memory_finding(memory, needs)
+    yield _disk(subject.directory, spec)
+
+
+def _visit(subject: Subject, listen: tuple[str, int], has_torch: bool) -> VisitReport:
+    assert subject.run
+    attempts = dial_all(subject.run.bootstraps)
+    if all(attempt.failure for attempt in attempts):
+        return VisitReport(attempts=attempts)
+    if not has_torch:
+        return VisitReport(attempts=attempts, obstacle=("hivemind needs torch", "mend torch first"))
+    try:
+        from p2pdiloco_daemon.doctor.visit import visit  # imported late: it loads torch
+
+        with tempfile.TemporaryDirectory(prefix="p2pdiloco-doctor-") as scratch:
+            visitor = _visitor(subject, listen, Path(scratch))
+            return asyncio.run(visit(visitor, attempts, Path(scratch)))
+    except* (UserError, OSError, ImportError) as group:
+        error = group.exceptions[0]
+    reason, _, advice = one_line(error).partition("; ")
+    return VisitReport(attempts=attempts, obstacle=(reason, advice or "install p2pdiloco again"))
+
+
+def _visitor(subject: Subject, listen: tuple[str, int], scratch: Path) -> Visitor:
+    """A stopped node's own key is used, since the owner may have revoked it. Beside a running
+    node that key would draw its requests away."""
+    run, invite = subject.run, subject.invite
+    assert run
+    is_node = subject.has_joined and not subject.is_running and run.identity_path.exists()
+    key = run.identity_path if is_node else scratch / "visitor.key"
+    peer, certificate = (
+        Identity.load_or_create(key).peer_id,
+        subject.certificate if is_node else b"",
+    )
+    if invite and (invite.expires_at > time.time() or not subject.has_joined):
+        made = invite.certificate_for(peer)
+        certificate = made.pack() if made else b""
+    host, port = listen
+    if subject.is_running:
+        host, port = "127.0.0.1", 0
+    elif is_node and not port:
+        port = run.last_free_port(host)
+    return Visitor(
+        run=run,
+        key=key,
+        peer=peer,
+        certificate=certificate,
+        listen=(host, port),
+        measures=not (subject.is_running or subject.problem),
+        upload_cap_bytes_per_s=subject.upload_cap_bytes_per_s,
+    )
+
+
+def _disk(directory: Path | None, spec: RunSpec | None) -> Finding:
+    if directory is None:
+        advice = "set HOME or XDG_DATA_HOME, or give --dir here and to `join`"
+        return Finding("disk", Level.PROBLEM, "this user has no home directory", advice)
+    try:
+        disk = within(DISK_S, lambda: examine_disk(directory))
+    except TimeoutError:
+        disk = Disk(directory=directory, obstacle=f"{directory} is silent for {DISK_S:.0f} s")
+    return disk_finding(disk, _needed_on_disk(spec) if spec else None)
+
+
+def _needed_on_disk(spec: RunSpec) -> int:
+    first_files = set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
+    return disk_bytes(spec) + sum(file.num_bytes for file in first_files)

@@ -1,0 +1,49 @@
+"""One line of the doctor's report, for people and as JSON."""
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+
+
+class Level(StrEnum):
+    OK = "ok"
+    SKIPPED = "skipped"
+    """The text says why the check could not be made."""
+    WARNING = "warning"
+    PROBLEM = "problem"
+    """It keeps this machine from taking part."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    check: str
+    level: Level
+    text: str
+    advice: str | None = None
+    details: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        assert self.advice or self.level in (Level.OK, Level.SKIPPED), "say what to do"
+
+    def lines(self) -> list[str]:
+        """Paths and peers' words cannot send control characters to the terminal."""
+        level = self.level.upper() if self.level is Level.PROBLEM else self.level
+        head = f"{level:<8} {self.check:<11} "
+        below = (*self.details, *([f"-> {self.advice}"] if self.advice else []))
+        lines = [head + self.text, *(" " * len(head) + line for line in below)]
+        return ["".join(c if c.isprintable() else "?" for c in line) for line in lines]
+
+
+def is_fine(findings: Sequence[Finding]) -> bool:
+    return all(finding.level is not Level.PROBLEM for finding in findings)
+
+
+def conclusion(findings: Sequence[Finding]) -> str:
+    if problems := [each.check for each in findings if each.level is Level.PROBLEM]:
+        return f"To mend: {', '.join(problems)}."
+    skipped = [each.check for each in findings if each.level is Level.SKIPPED]
+    return "No problem found." + (f" Not checked: {', '.join(skipped)}." if skipped else "")
+
+
+def document(findings: Sequence[Finding]) -> dict[str, object]:
+    return {"ok": is_fine(findings), "findings": [asdict(finding) for finding in findings]}

@@ -1,0 +1,60 @@
+"""Whether there is enough memory, by the estimates that `join` uses."""
+
+from dataclasses import dataclass
+
+from rich.filesize import decimal
+
+from p2pdiloco.models.fit import Preferences, learner_bytes, smallest_fit
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.memory import DAEMON_FIXED_BYTES, LEARNER_FIXED_BYTES, node_bytes
+
+LEAST_BYTES = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
+"""What a node takes with the smallest model."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Memory:
+    free_bytes: int
+    total_bytes: int
+    is_container: bool = False
+    cap_bytes: int | None = None
+    """What `p2pdiloco limit --memory` allows."""
+    free_device_bytes: int | None = None
+    """None unless the learner has a GPU with memory of its own."""
+    is_held: bool = False
+    """Whether a running node has taken its share already."""
+
+
+def memory_needs(spec: RunSpec, wanted: Preferences, has_gpu: bool) -> tuple[int, int]:
+    """The least bytes on the host, and on the GPU."""
+    fit = smallest_fit(spec, wanted)
+    on_gpu = learner_bytes(spec, fit) if has_gpu else 0
+    return node_bytes(spec, fit) - on_gpu, on_gpu
+
+
+def memory_finding(memory: Memory, needs: tuple[int, int] | None) -> Finding:
+    whose = "the container's " if memory.is_container else ""
+    text = f"{decimal(memory.free_bytes)} free of {whose}{decimal(memory.total_bytes)}"
+    if memory.free_device_bytes is not None:
+        text += f", and {decimal(memory.free_device_bytes)} on the GPU"
+    more = "give the container more memory" if memory.is_container else "close other programs"
+    if memory.is_held:
+        text += ", beside the running node"
+        if memory.free_bytes < LEARNER_FIXED_BYTES:
+            return Finding("memory", Level.WARNING, text, f"{more}, or the learner may be killed")
+        return Finding("memory", Level.OK, text)
+    on_host, on_gpu = needs or (LEAST_BYTES, 0)
+    text += f"; {'this' if needs else 'the smallest'} run needs about {decimal(on_host)}"
+    text += f", and {decimal(on_gpu)} on the GPU" if on_gpu else ""
+    if on_gpu > (memory.free_device_bytes or 0):
+        advice = "close other programs that use the GPU, or join with --device cpu"
+        return Finding("memory", Level.PROBLEM, text, advice)
+    if on_host > memory.free_bytes:
+        is_in_reach = memory.is_container or on_host <= memory.total_bytes
+        advice = more if is_in_reach else "join from a larger machine"
+        return Finding("memory", Level.PROBLEM, text, advice)
+    if memory.cap_bytes is not None and on_host > memory.cap_bytes:
+        text += f", but its limit is {decimal(memory.cap_bytes)}"
+        return Finding("memory", Level.PROBLEM, text, "raise it with `p2pdiloco limit --memory`")
+    return Finding("memory", Level.OK, text)

@@ -1,0 +1,172 @@
+"""Judges a visit, or what a running node says: first peer, clock, reach and upload."""
+
+import re
+
+from p2pdiloco.protocol.capacity import CAPACITY_MAX
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
+from p2pdiloco_bootstrap.certificate import Refusal
+from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
+from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.doctor.subject import Subject
+from p2pdiloco_daemon.doctor.visit_report import Upload, VisitReport
+from p2pdiloco_daemon.status.figures import JsonObject
+
+CHECKS = ("first peer", "clock", "reach", "upload")
+
+CLOCK_TOLERANCE_S = 5.0
+"""A node warns beyond the same."""
+CLOCK_ERROR_MAX_S = 300.0
+"""Beyond half the lifetime of a record in the DHT, members take each other's for expired."""
+SLOW_BYTES_PER_S = 125_000
+"""1 Mbit/s."""
+
+_FORWARD = "forward a TCP port of the router to this machine, and join with --listen 0.0.0.0:PORT"
+_PRIVATE = re.compile(r"/ip4/(127|10|192\.168|172\.(1[6-9]|2\d|3[01]))\.|/ip6/(::1/|f[cde])")
+
+
+def network_findings(subject: Subject, report: VisitReport) -> list[Finding]:
+    first, clock = _first_peer(subject, report), _clock(report.clock_ahead_s)
+    if subject.is_running:
+        return [first, clock, *_from_node(subject)]
+    if report.upload is None:
+        why = (
+            "mend the run first" if subject.problem else "it takes a peer that admits this machine"
+        )
+        return [first, clock, *skipped(CHECKS[2:], why)]
+    upload = _upload(report.upload, subject.upload_cap_bytes_per_s)
+    return [first, clock, _reach(report.is_dialable, report.has_relay), upload]
+
+
+def skipped(checks: tuple[str, ...], reason: str) -> list[Finding]:
+    return [Finding(check, Level.SKIPPED, reason) for check in checks]
+
+
+def _first_peer(subject: Subject, report: VisitReport) -> Finding:
+    level, text, advice = _answer(subject, report) if report.peer else _silence(subject, report)
+    return Finding("first peer", level, text, advice, tuple(map(Attempt.words, report.attempts)))
+
+
+def _silence(subject: Subject, report: VisitReport) -> tuple[Level, str, str]:
+    if report.obstacle:
+        return Level.PROBLEM, f"no handshake was tried: {report.obstacle[0]}", report.obstacle[1]
+    advice = _advice_for(report.attempts)
+    if subject.spec:
+        return Level.WARNING, "does not answer; a member goes on with the others", advice
+    return Level.PROBLEM, "does not answer", f"{advice}; or `join --via` another member"
+
+
+def _advice_for(attempts: tuple[Attempt, ...]) -> str:
+    """Goes by the address that got furthest."""
+    best = max(attempts, key=lambda each: list(Stage).index(each.stage))
+    if best.stage is Stage.ADDRESS:
+        return "ask the owner for a new invite"
+    if best.stage is Stage.LOOKUP:
+        return "check this machine's connection, and ask the owner whether the name is still right"
+    if best.stage is Stage.HANDSHAKE:
+        return "another program has that port, or the first peer hangs: tell the owner"
+    if any("refused" in (each.failure or "") for each in attempts):
+        return "ask the owner to start `p2pdiloco bootstrap` again"
+    if all(_PRIVATE.match(each.address) for each in attempts):
+        return (
+            "these are addresses of a private network: ask the owner for a public one (--announce)"
+        )
+    return (
+        "check this machine's connection and firewall, and ask the owner whether the port is open"
+    )
+
+
+def _answer(subject: Subject, report: VisitReport) -> tuple[Level, str, str | None]:
+    if report.failure:
+        advice = "it may still be starting: try again, and then tell the owner"
+        return Level.PROBLEM, f"is there, but gives no spec: {report.failure}", advice
+    if report.incompatibility:
+        return Level.PROBLEM, f"answers, but {report.incompatibility}", "update p2pdiloco"
+    if report.refusal == Refusal.MISSING.value and subject.is_running:
+        text = "answers; admission is not tested beside a running node, unless an INVITE is given"
+    elif report.refusal:
+        is_banned = report.refusal == Refusal.REVOKED.value
+        advice = "talk to the owner" if is_banned else "join with a new invite from the owner"
+        return Level.PROBLEM, f"answers, but refuses this machine: {report.refusal}", advice
+    else:
+        assert report.spec
+        admission = "admits this machine" if report.spec.security.members_only else "admits anybody"
+        text = (
+            f"answers and {admission}; the run {report.spec.name} speaks protocol "
+            f"{report.spec.protocol_version}, this p2pdiloco up to {PROTOCOL_VERSION_MAX}"
+        )
+    if report.peer != report.attempts[0].peer:
+        return Level.WARNING, f"does not answer, but a member {text}", "tell the owner"
+    return Level.OK, text, None
+
+
+def _clock(ahead_s: float | None) -> Finding:
+    if ahead_s is None:
+        return Finding("clock", Level.SKIPPED, "no peer has told its time")
+    if abs(ahead_s) <= CLOCK_TOLERANCE_S:
+        return Finding("clock", Level.OK, f"within {CLOCK_TOLERANCE_S:.0f} s of the peer's")
+    return Finding(
+        "clock",
+        Level.WARNING if abs(ahead_s) <= CLOCK_ERROR_MAX_S else Level.PROBLEM,
+        f"{abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'} the peer's",
+        "switch on automatic time (`timedatectl set-ntp true`); if it is right, tell the owner",
+    )
+
+
+def _reach(is_dialable: bool | None, has_relay: bool) -> Finding:
+    if is_dialable:
+        return Finding("reach", Level.OK, "directly: the peer has dialed this machine")
+    direct = "the peer cannot dial this machine"
+    if is_dialable is None:
+        direct = "the peer does not test direct connections, as within a private network"
+    if has_relay:
+        return Finding("reach", Level.OK, f"by relay; {direct}")
+    if is_dialable is None:
+        return Finding("reach", Level.SKIPPED, f"{direct}, and it is no relay")
+    return Finding("reach", Level.WARNING, f"not at all: {direct}, and it is no relay", _FORWARD)
+
+
+def _upload(upload: Upload, cap: float | None) -> Finding:
+    limit = f"; the node's limit is {_rate(cap)}" if cap else ""
+    if upload.bytes_per_s is None:
+        if not upload.is_served:
+            why = "this peer takes no probe; only one that follows a members-only adaptive run does"
+            return Finding("upload", Level.SKIPPED, why)
+        if upload.is_cut_short:
+            return Finding("upload", Level.SKIPPED, f"a probe would be too large{limit}")
+        advice = "try again; if it stays so, stop other uploads on this link"
+        return Finding("upload", Level.WARNING, f"the probe failed: {upload.failure}", advice)
+    is_bound = upload.is_cut_short or upload.bytes_per_s >= CAPACITY_MAX
+    text = f"{'at least ' if is_bound else ''}{_rate(upload.bytes_per_s)}{limit}"
+    if upload.bytes_per_s < SLOW_BYTES_PER_S and not is_bound:
+        advice = "stop other uploads, or use a cable; a slow node may miss merges"
+        return Finding("upload", Level.WARNING, text, advice)
+    return Finding("upload", Level.OK, text)
+
+
+def _rate(bytes_per_s: float) -> str:
+    return f"{8e-6 * bytes_per_s:.3g} Mbit/s" if bytes_per_s < 1e8 else "800 Mbit/s or more"
+
+
+def _from_node(subject: Subject) -> list[Finding]:
+    status = subject.status
+    if status is None or status["state"] in ("paused", "starting", "fetching"):
+        state = f"is {status['state']}" if status else "does not answer"
+        return skipped(CHECKS[2:], f"the running node is asked for this, and it {state}")
+    upload = Finding("upload", Level.SKIPPED, "the node has not measured it; a probe would disturb")
+    if capacity := status["traffic"].get("upload_capacity_bytes_per_s"):
+        upload = _upload(Upload(bytes_per_s=capacity), subject.upload_cap_bytes_per_s)
+    return [_reach_of_node(status), upload]
+
+
+def _reach_of_node(status: JsonObject) -> Finding:
+    sentence = status["network"].get("reach")
+    if sentence is None:
+        if not status["network"]["connected"]:
+            return Finding("reach", Level.SKIPPED, "the node's network process is restarting")
+        return Finding("reach", Level.OK, "from this machine only: the node listens on loopback")
+    if "nobody has tried" in sentence:
+        return Finding("reach", Level.SKIPPED, sentence)
+    if "can only dial others" in sentence:
+        return Finding("reach", Level.WARNING, f"not at all: {sentence}", _FORWARD)
+    how = "by relay" if "reached through" in sentence else "directly"
+    return Finding("reach", Level.OK, f"{how}: {sentence}")

@@ -1,0 +1,184 @@
+"""Visits a peer of the run with a p2pd of its own, which enters no DHT and sends no heartbeat.
+
+In a members-only run it comes as a visitor (see `p2pdiloco_bootstrap.visits`), so it joins nothing.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from email.utils import parsedate_to_datetime
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+
+from p2pdiloco.errors import PeerError, UserError, one_line
+from p2pdiloco.protocol.capacity import CAPACITY_MAX, PROBES_MAX, Probe
+from p2pdiloco_bootstrap import addresses as multiaddrs
+from p2pdiloco_bootstrap import protobuf
+from p2pdiloco_bootstrap.control import Control
+from p2pdiloco_bootstrap.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.host import CONNECT_TIMEOUT_S, HTTP_PROTOCOL
+from p2pdiloco_bootstrap.p2pd import running_p2pd
+from p2pdiloco_bootstrap.reachability import (
+    ASK_TIMEOUT_S,
+    AUTONAT_PROTOCOL,
+    dial_request,
+    dial_status,
+)
+from p2pdiloco_bootstrap.relay import reserve
+from p2pdiloco_bootstrap.serving import Traffic
+from p2pdiloco_bootstrap.streams import new_session, peer_url
+from p2pdiloco_bootstrap.visits import REFUSED, VISIT_HEADER
+from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
+from p2pdiloco_daemon.doctor.visit_report import Upload, Visitor, VisitReport
+from p2pdiloco_daemon.exchange import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
+
+SPEC_TIMEOUT_S = 30.0
+"""The largest spec at 300 kbit/s."""
+HANDSHAKES_AT_ONCE = 4
+"""Each takes a p2pd, because one that knows several addresses does not tell them apart."""
+IDLE_TIMEOUT_S = 180
+"""A p2pd ends by itself after this, if the doctor is killed. A visit takes at most half of it."""
+CAPPED_S = 1.0
+"""Under a cap on the upload, all probes together send what the cap allows in this time."""
+
+_DIAL_BACK_RESULTS = {0: True, 100: False}
+
+
+async def visit(visitor: Visitor, attempts: Sequence[Attempt], scratch: Path) -> VisitReport:
+    """Goes on from `dial_all`. Raises UserError or OSError if p2pd does not run."""
+    with socket_prefix(scratch / "doctor") as sockets:
+        slots = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
+        async with asyncio.TaskGroup() as tasks:
+            shaking = [
+                tasks.create_task(_shake_hands(attempt, f"{sockets}p2pd{i}.sock", slots))
+                for i, attempt in enumerate(attempts)
+            ]
+        report = VisitReport(attempts=tuple(task.result() for task in shaking))
+        if (good := next((each for each in report.attempts if not each.failure), None)) is None:
+            return report
+        own = [f"-id={visitor.key}", f"-hostAddrs={multiaddrs.listen_address(*visitor.listen)}"]
+        async with _running(f"{sockets}p2pd.sock", own) as control:
+            return await _Visit(visitor, control, good).run(replace(report, peer=good.peer))
+
+
+@asynccontextmanager
+async def _running(path: str, arguments: Sequence[str]) -> AsyncIterator[Control]:
+    async with running_p2pd(
+        [f"-listen=/unix{path}", f"-idleTimeout={IDLE_TIMEOUT_S}s", *arguments]
+    ):
+        yield Control(path)
+
+
+async def _shake_hands(attempt: Attempt, path: str, slots: asyncio.Semaphore) -> Attempt:
+    if attempt.failure:
+        return attempt
+    async with slots, _running(path, ["-noListenAddrs=1"]) as control:
+        try:
+            await _connect(control, attempt)
+        except (OSError, UserError) as error:
+            return Attempt(attempt.address, Stage.HANDSHAKE, _why_no_handshake(error))
+    return Attempt(attempt.address, Stage.HANDSHAKE)
+
+
+async def _connect(control: Control, attempt: Attempt) -> None:
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        await control.connect(attempt.peer, [multiaddrs.encode(attempt.transport)])
+
+
+def _why_no_handshake(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no answer within {CONNECT_TIMEOUT_S:.0f} s"
+    if "mismatch" in str(error):
+        return "another peer answers there"
+    return str(error).rpartition("] ")[2].strip()[:200]
+
+
+class _Visit:
+    def __init__(self, visitor: Visitor, control: Control, where: Attempt) -> None:
+        self._visitor, self._control, self._where, self._peer = visitor, control, where, where.peer
+
+    async def run(self, report: VisitReport) -> VisitReport:
+        open_stream = partial(self._control.open_stream, protocol=HTTP_PROTOCOL)
+        async with new_session(open_stream) as session:
+            session.headers[VISIT_HEADER] = self._visitor.certificate.hex()
+            try:
+                await _connect(self._control, self._where)
+                report = await self._ask_for_spec(session, report)
+            except (OSError, EOFError) as error:
+                reason = one_line(error).replace(self._peer, "it")
+                return replace(report, failure=reason)
+            if report.refusal or report.failure or not self._visitor.measures:
+                return report
+            upload = await self._measure_upload(Exchange(session, Traffic()))
+        is_dialable = await self._ask_for_dial_back()
+        has_relay = not is_dialable and await self._is_granted_slot()
+        return replace(report, upload=upload, is_dialable=is_dialable, has_relay=has_relay)
+
+    async def _ask_for_spec(
+        self, session: aiohttp.ClientSession, report: VisitReport
+    ) -> VisitReport:
+        url, timeout = peer_url(self._peer, "/v1/spec"), aiohttp.ClientTimeout(SPEC_TIMEOUT_S)
+        async with (
+            asking(self._peer),
+            session.get(url, timeout=timeout, allow_redirects=False) as response,
+        ):
+            report = replace(report, clock_ahead_s=_ahead_s(response.headers.get("Date", "")))
+            size = min(response.content_length or 0, SPEC_BYTES_MAX)
+            body = await response.content.readexactly(size)
+        if response.status != 200:
+            words = body[:200].decode(errors="replace")
+            if response.status == 403:
+                return replace(report, refusal=words.removeprefix(REFUSED) or "no reason given")
+            return replace(report, failure=f"it answers {response.status} {words}")
+        try:
+            return replace(report, spec=self._visitor.run.checked(body).spec)
+        except PeerError as error:
+            return replace(report, failure=f"it serves another run: {one_line(error)}")
+        except UserError as error:
+            return replace(report, incompatibility=one_line(error))
+
+    async def _measure_upload(self, exchange: Exchange) -> Upload:
+        cap, best = self._visitor.upload_cap_bytes_per_s, 0.0
+        for _ in range(1 if cap else PROBES_MAX):
+            probe = Probe(self._peer)
+            try:
+                while (size := probe.next_bytes) is not None:
+                    if cap and probe.sent_bytes + size > cap * CAPPED_S:
+                        return Upload(bytes_per_s=min(best, cap) or None, is_cut_short=True)
+                    probe.answered(took_s := await exchange.time_upload(self._peer, size))
+                    best = max(best, size / took_s) if cap else best
+            except (ExchangeError, PeerError) as error:
+                is_unserved = isinstance(error, Refused) and error.status in (403, 404, 405)
+                failure = one_line(error).replace(self._peer, "the peer")
+                return Upload(bytes_per_s=best or None, is_served=not is_unserved, failure=failure)
+            if (best := max(best, probe.rate or 0.0)) >= CAPACITY_MAX:
+                break
+        return Upload(bytes_per_s=best)
+
+    async def _ask_for_dial_back(self) -> bool | None:
+        """None if the peer does not try, as for an address of its own private network."""
+        with suppress(OSError, EOFError):
+            ours = map(multiaddrs.encode, await self._control.addresses())
+            request = dial_request(self._visitor.peer, ours)
+            asked = self._control.calling(self._peer, AUTONAT_PROTOCOL, request, ASK_TIMEOUT_S)
+            async with asked as reply:
+                status = dial_status(await protobuf.read_delimited(reply))
+            return None if status is None else _DIAL_BACK_RESULTS.get(status)
+        return None
+
+    async def _is_granted_slot(self) -> bool:
+        with suppress(ConnectionError):
+            return (await reserve(self._control, self._peer)).is_good
+        return False
+
+
+def _ahead_s(date: str) -> float | None:
+    """How far our clock is ahead of an HTTP date that has just arrived. That has whole seconds."""
+    try:
+        return time.time() - (parsedate_to_datetime(date).timestamp() + 0.5)
+    except (ValueError, OverflowError):
+        return None
