@@ -1,0 +1,16 @@
+import io
+import sys
+
+import pytest
+
+from p2pdiloco_daemon.cli.surroundings import adapt_to_surroundings
+
+
+def test_a_terminal_that_lacks_a_character_gets_an_escape_and_a_path_its_bytes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    terminal = io.TextIOWrapper(written := io.BytesIO(), encoding="latin-1", write_through=True)
+    monkeypatch.setattr(sys, "stdout", terminal)
+    adapt_to_surroundings()
+    terminal.write("Jürgen 李 /caf\udce9")
+    assert written.getvalue() == b"J\xfcrgen \\u674e /caf\xe9"
