@@ -100,6 +100,7 @@ def build_parser() -> argparse.ArgumentParser:
         resume,
         revoke,
         sample,
+        service,
         simulate,
         status,
     )
@@ -113,7 +114,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"p2pdiloco {version('p2pdiloco')}")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     owners = (invite, members, revoke, amend, finish)
-    volunteers = (doctor, join, status, pause, resume, limit, leave)
+    volunteers = (doctor, join, status, pause, resume, limit, leave, service)
     for command in (demo, new, check, bootstrap, *volunteers, *owners, export, sample, simulate):
         command.add_parser(commands)
     return parser
