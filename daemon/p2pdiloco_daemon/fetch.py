@@ -10,9 +10,10 @@ when all donors have failed, the next fetch asks for the rest only. Nothing here
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakValueDictionary
 
 from p2pdiloco.errors import PeerError
 
@@ -48,6 +49,17 @@ KEPT = ""
 """This stands for the donor of a chunk that was already on disk."""
 
 
+class DonorSlots:
+    """Holds each donor to two chunks over several fetches. Otherwise slow donors come to fill all
+    the slots that those fetches share, and a fast one waits."""
+
+    def __init__(self) -> None:
+        self._in_use: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    def of(self, donor: str) -> asyncio.Semaphore:
+        return self._in_use.setdefault(donor, asyncio.Semaphore(WORKERS_PER_DONOR))
+
+
 class Gathering:
     """A body as it comes together, unchecked: its bytes, and who sent which chunk."""
 
@@ -61,6 +73,7 @@ class Gathering:
         self.num_chunks = -(-self.num_bytes_wanted // CHUNK_BYTES)
         self.slots: asyncio.Semaphore | None = None
         """Slots of its own kind, for a long download that others must not queue behind."""
+        self.donor_slots: DonorSlots | None = None
         self.donors: dict[int, str] = {}
         self.begun: dict[int, int] = {}
         """The most bytes that any donor has sent of each chunk that is not here yet."""
@@ -138,6 +151,7 @@ class _Download:
         self._pending = deque(c for c in range(body.num_chunks) if c not in body.donors)
         self._under_way: dict[int, _UnderWay] = {}
         self._reserve = deque(dict.fromkeys(donors))
+        self._donor_slots = body.donor_slots if len(self._reserve) > 1 else None
         self._failures: Counter[str] = Counter()
         self._reasons: dict[str, str] = {}
         self._typical_s: dict[str, float] = {}
@@ -162,11 +176,12 @@ class _Download:
                 )
 
     async def _work(self, donor: str, group: asyncio.TaskGroup) -> None:
+        donor_slot = self._donor_slots.of(donor) if self._donor_slots else nullcontext()
         while not self._body.is_whole:
             if self._failures[donor] >= FAILURES_MAX:
                 self._give_up(donor, group)
                 return
-            async with self._slots:
+            async with donor_slot, self._slots:
                 chunk = self._choose(donor)
                 arrived = chunk is not None and await self._fetch(donor, chunk)
             if chunk is None:

@@ -8,7 +8,7 @@ import pytest
 from virtual_clock import run_virtual
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco_daemon.fetch import Gathering, NotGathered, gather_chunks
+from p2pdiloco_daemon.fetch import DonorSlots, Gathering, NotGathered, gather_chunks
 
 MB = 1 << 20
 DATA = bytes(range(251)) * (12 * MB // 251)
@@ -58,6 +58,21 @@ def test_a_fast_donor_gives_more() -> None:
     gathered, _ = donors.gather()
     assert gathered.data == DATA
     assert Counter(gathered.donors.values())["fast"] >= 9
+
+
+def test_capped_donors_do_not_keep_a_fast_one_from_several_states() -> None:
+    async def seconds_for_four(donor_slots: DonorSlots | None) -> float:
+        donors, slots = Donors({"capped": 0.05, "also": 0.05, "fast": 5}), asyncio.Semaphore(8)
+        async with asyncio.TaskGroup() as tasks:
+            for body in (bodies := [Gathering(len(DATA)) for _ in range(4)]):
+                body.slots, body.donor_slots = slots, donor_slots
+                tasks.create_task(gather_chunks(list(donors.chunks_per_s), body, donors.fetch))
+        assert all(body.data == DATA for body in bodies)
+        return asyncio.get_running_loop().time()
+
+    assert (
+        run_virtual(seconds_for_four(DonorSlots())) < 8 < 20 < run_virtual(seconds_for_four(None))
+    )
 
 
 def test_a_donor_that_breaks_off_is_replaced_by_the_others() -> None:

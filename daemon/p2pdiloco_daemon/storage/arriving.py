@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco_daemon.fetch import Gathering
+from p2pdiloco_daemon.fetch import DonorSlots, Gathering
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
@@ -38,6 +38,7 @@ class Arrivals:
         self._worker = worker
         self._arriving: dict[int, Arriving] = {}
         self._slots = asyncio.Semaphore(STATE_CHUNKS_IN_FLIGHT_MAX)
+        self._donor_slots = DonorSlots()
 
     async def gathering(self, fragment: int, part: PartInfo, num_zeros: int = 0) -> Gathering:
         """Returns the download buffer of a state, with the chunks that arrived earlier."""
@@ -45,7 +46,7 @@ class Arrivals:
         if known and known.part == part:
             return known.body
         body = await self._empty(part.num_bytes, num_zeros)
-        body.slots = self._slots
+        body.slots, body.donor_slots = self._slots, self._donor_slots
         if body.num_chunks > 1:  # a single chunk cannot be resumed
             # A reference cycle would keep the state until the garbage collector runs.
             body.on_chunk = partial(self._keep_chunk, fragment, part, weakref.proxy(body))
