@@ -12,6 +12,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pdiloco
+from p2pdiloco_daemon.attach import link
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export import export_checkpoint
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
@@ -121,3 +123,27 @@ def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) 
             for name, tensor in exported.state_dict().items():
                 is_same = torch.equal(tensor, script.model.state_dict()[name])
                 assert is_same or name.endswith("num_batches_tracked"), name
+
+
+@pytest.mark.exhaustive
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_script_trains_on_through_a_pause_and_does_not_undo_leave(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    p2pdiloco.new_run(Model(seed=0), tmp_path / "run.toml")
+    with running(tmp_path) as run:
+        node = run.node("guest")
+        script, where = Script(node, seed=1), ["--dir", str(node.directory)]
+        assert main(["pause", *where]) == 0
+        train_until("a word", lambda: "training goes on alone" in "".join(script.said), script.step)
+        assert main(["resume", *where]) == 0
+        wait_until("the model", node.versions)
+        train_until("a new attachment", lambda: "attached again" in script.said[-1], script.step)
+        assert main(["leave", *where]) == 0
+        script.swarm.close(linger=False)
+
+    monkeypatch.setattr(link, "FOREIGN_S", 0.0)
+    orphan = link.NodeLink(None, node.directory, ())
+    orphan.note_loss()
+    assert orphan.poll() is None and orphan.daemon is None and "has left" in orphan.reason
+    orphan.release()

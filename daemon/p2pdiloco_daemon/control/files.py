@@ -74,6 +74,7 @@ class Record:
 
 
 NEW_RECORD = Record(Limits(), Standing(), None, None)
+_RECORD = TypeAdapter(Record)
 
 
 @dataclass(slots=True)
@@ -106,12 +107,12 @@ def load_kept(directory: Path) -> Kept:
 
 def load_record(directory: Path) -> Record:
     advice = "it holds this node's limits and pause, so remove it and set those again"
-    return _load(directory / CONTROL_FILE, TypeAdapter(Record), advice) or NEW_RECORD
+    return _load(directory / CONTROL_FILE, _RECORD, advice) or NEW_RECORD
 
 
 def save_record(directory: Path, record: Record) -> None:
     """Raises StoreError."""
-    write_whole(directory / CONTROL_FILE, TypeAdapter(Record).dump_json(record, indent=1), ())
+    write_whole(directory / CONTROL_FILE, _RECORD.dump_json(record, indent=1), ())
 
 
 def save_usage(directory: Path, usage: Usage) -> None:
