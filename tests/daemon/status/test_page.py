@@ -1,0 +1,232 @@
+"""The page in a real browser: what it draws, and its buttons against the real controller."""
+
+import asyncio
+import re
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from browser import opened, required_browser
+from playwright.sync_api import Browser, Page, expect
+from protocol_builders import B, C
+
+from p2pdiloco.limits.settings import Machine
+from p2pdiloco.protocol.orders import Revocation
+from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco_daemon.control.controller import Controller
+from p2pdiloco_daemon.control.files import Kept, load_record
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.diagnosis import diagnose
+from tests.daemon.status.test_diagnosis import facts_of
+from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
+from tests.daemon.status.test_view import status
+from tests.daemon.test_run_report import first_peer
+
+PHONE = {"viewport": {"width": 360, "height": 740}, "has_touch": True}
+
+
+class Served:
+    """A node's page and controller, in a thread of their own, with the status that a test gives."""
+
+    def __init__(self, directory: Path, shown: view.Status) -> None:
+        self.directory, self.shown, self.url = directory, shown, ""
+        self.num_reads = 0
+        self.goes_on = False
+        self.control = Controller(directory, Kept(), Machine(16 << 30, 8))
+        self.loop = asyncio.new_event_loop()
+        self._port = 0
+        self._page = AsyncExitStack()
+
+    def read(self) -> view.Status:
+        self.num_reads += 1
+        shown = replace(self.shown, uptime_s=self.num_reads, directory=str(self.directory))
+        return shown if shown.overview else self.control.shown(shown)
+
+    def start(self) -> None:
+        app = build_app(
+            self.read, act=self.control.act, goes_on=lambda: self.goes_on, event_interval_s=0.3
+        )
+        self.url = self._run(self._page.enter_async_context(serving_page(app, self._port)))
+        self._port = int(self.url.rstrip("/").rpartition(":")[2])
+
+    def stop(self) -> None:
+        self._run(self._page.aclose())
+
+    def ask(self, action: str, **fields: str) -> None:
+        """As a command in a terminal would."""
+        self._run(self.control.act(action, fields))
+
+    def _run(self, work):
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(timeout=60)
+
+
+@contextmanager
+def serving(directory: Path, shown: view.Status) -> Iterator[Served]:
+    node = Served(directory, shown)
+    thread = threading.Thread(target=node.loop.run_forever)
+    thread.start()
+    try:
+        node.start()
+        yield node
+    finally:
+        node.stop()
+        node._run(node.loop.shutdown_default_executor())
+        node.loop.call_soon_threadsafe(node.loop.stop)
+        thread.join()
+        node.loop.close()
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with required_browser() as browser:
+        yield browser
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Served]:
+    with serving(tmp_path, status()) as node:
+        yield node
+
+
+@pytest.fixture
+def page(browser: Browser, node: Served) -> Iterator[Page]:
+    with opened(browser, node.url, **PHONE) as page:
+        yield page
+
+
+def button(page: Page, name: str):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def shows(page: Page, node: Served, shown: view.Status) -> str:
+    """The document, once it has drawn this status."""
+    node.shown = replace(shown, app_version=f"v{node.num_reads}")
+    expect(page.locator("#versions")).to_contain_text(f"{node.shown.app_version},")
+    return page.content()
+
+
+def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served) -> None:
+    html = shows(page, node, EXTENDED)
+    assert "<dt>Skipped steps</dt><dd>1,234" in html
+    assert all(f"<dt>{label}</dt>" in html for label in rows(EXTENDED))
+    assert "<dd>&lt;b&gt;{step}&lt;/b&gt;</dd>" in html and MARKUP not in html
+    assert '<dd class="written">&lt;b&gt;{step}&lt;/b&gt;</dd>' in html and "reward -1.5" in html
+    assert "Load of the experts: 2 layers, 4 experts each; 2 idle." in html
+    assert "Accuracy over inner steps of this node, 2 points." in html
+    expect(page.locator("#members bdi")).to_have_text(MARKUP)
+    expect(page.get_by_role("progressbar", name="Fetching")).to_have_attribute("value", "25")
+
+    told = diagnose(replace(facts_of("swarm", "full"), learner_death=f"it ended; {MARKUP * 20}"))
+    html = shows(page, node, replace(status(), findings=told.findings))
+    expect(page.locator("#state")).to_have_text("Disk full")
+    expect(page.locator("#advice")).to_contain_text("Free some space on the disk of /node")
+    expect(page.locator("#problems")).to_contain_text(MARKUP)
+    assert page.evaluate("document.documentElement.scrollWidth") == PHONE["viewport"]["width"]
+
+    run = first_peer(MARKUP)
+    run.order(Revocation((C,)))
+    run.node.state.named[B] = Accusation(MARKUP, proof="ab" * 32)
+    html = shows(page, node, replace(run.reporter.status(), control=None))
+    shown = ("merge record abab", "Revoke member cleo", "--via &lt;b&gt;", "<dt>Best model")
+    assert all(text in html for text in shown)
+    assert MARKUP not in html and "<dt>Learner</dt>" not in html
+    expect(page.locator("#controls")).to_be_hidden()
+
+
+def test_each_pause_button_pauses_and_resume_resumes(page: Page, node: Served) -> None:
+    expect(button(page, "Resume")).to_be_hidden()
+    for name, hours in (("Pause 1 hour", 1), ("Pause 2 hours", 2), ("Pause until I resume", None)):
+        with page.expect_response("**/api/pause") as answer:
+            button(page, name).tap()
+        until = answer.value.json()["pause"]["until"]
+        assert hours == (until and round((until - time.time()) / 3600))
+        expect(page.locator("#sentence")).to_have_text(node.control.status.pause.sentence)
+    page.get_by_label("Time at which the pause ends").fill("06:45")
+    page.keyboard.press("Enter")
+    expect(page.locator("#sentence")).to_contain_text("06:45")
+    expect(page).to_have_title("Paused · birch")
+    button(page, "Resume").press("Enter")
+    expect(page.locator("#state")).to_have_text("Training")
+    expect(button(page, "Pause 1 hour")).to_be_focused()
+    assert node.control.status.pause is None
+
+
+def test_limits_are_typed_undisturbed_and_refused_beside_their_field(
+    page: Page, node: Served
+) -> None:
+    upload, memory = page.get_by_label("Upload", exact=True), page.get_by_label("Memory")
+    page.locator("summary").press("Enter")
+    page.keyboard.press("Tab")
+    page.keyboard.type("5mbt")
+    page.keyboard.press("ArrowLeft")
+    node.ask("limits", upload="9mbit", threads="3")
+    expect(page.get_by_label("CPU threads")).to_have_value("3")
+    page.keyboard.type("i")
+    expect(upload).to_have_value("5mbit")
+
+    memory.fill(MARKUP)
+    upload.press("Enter")
+    expect(memory).to_be_focused()
+    expect(memory).to_have_accessible_description(re.compile(re.escape(MARKUP)))
+    assert load_record(node.directory).limits.texts()["upload"] == "9Mbit/s"
+
+    memory.fill("8 gb")
+    page.get_by_label("CPU threads").fill("")
+    page.get_by_label("Hours", exact=True).fill("00:00-23:59")
+    page.get_by_label("Traffic", exact=True).fill("20GB/day")
+    page.get_by_label("Pause while on battery").check()
+    button(page, "Save limits").tap()
+    expect(page.locator("#limits-note")).to_have_text("Saved.")
+    expect(memory).to_have_value("8GB")
+    expect(page.locator("#memory-error")).to_be_empty()
+    expect(page.locator("#traffic-used")).to_have_text("0 B used in this period.")
+    assert load_record(node.directory).limits.texts() == {
+        "upload": "5Mbit/s",
+        "memory": "8GB",
+        "threads": None,
+        "hours": "00:00-23:59",
+        "traffic": "20GB/day",
+        "on_battery": "no",
+    }
+    assert page.evaluate("document.documentElement.scrollWidth") == PHONE["viewport"]["width"]
+
+
+def test_leave_asks_first_and_the_end_is_no_alarm(page: Page, node: Served) -> None:
+    button(page, "Leave the run…").press("Enter")
+    expect(page.get_by_role("dialog")).to_contain_text(str(node.directory))
+    page.keyboard.press("Enter")  # on Stay
+    expect(page.get_by_role("dialog")).to_be_hidden()
+    assert not node.control.has_left
+    button(page, "Leave the run…").tap()
+    with page.expect_response("**/api/leave"):
+        button(page, "Leave").tap()
+    assert node.control.has_left
+    node.stop()
+    expect(page.locator("#sentence")).to_have_text("This node has left the run.")
+    expect(page.locator("#lost")).to_be_hidden()
+    node.start()
+    expect(button(page, "Pause 1 hour")).to_be_visible()
+
+
+def test_a_restart_is_ridden_over_and_a_loss_is_told(browser: Browser, node: Served) -> None:
+    with opened(browser, node.url) as page:
+        page.clock.install()
+        page.reload()
+        expect(page.locator("#live")).to_have_text("live")
+        node.goes_on = True
+        node.stop()
+        page.wait_for_event("requestfailed")
+        page.clock.run_for(5000)
+        expect(page.locator("#live")).to_have_text("reconnecting")
+        expect(page.locator("#lost")).to_be_hidden()
+        page.clock.run_for(20_000)
+        expect(page.locator("#lost")).to_contain_text("The connection to the node is lost.")
+        button(page, "Pause 1 hour").click()
+        expect(page.locator("#control-error")).to_contain_text("The node did not answer.")
+        node.start()
+        expect(page.locator("#lost")).to_be_hidden()

@@ -1,0 +1,54 @@
+"""A person runs a real node from its page, in a real browser."""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from browser import opened, required_browser
+from playwright.sync_api import expect
+from swarm_processes import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
+
+pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
+
+NOTE_ALARMS = """() => {
+  window.alarms = [];
+  const banner = document.getElementById("lost");
+  new MutationObserver(() => banner.hidden || alarms.push(banner.textContent))
+    .observe(banner, { attributes: true });
+}"""
+
+
+def test_a_node_is_limited_paused_resumed_and_sent_away_without_an_alarm(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        browser = stack.enter_context(required_browser())
+        first = BootstrapProcess(tmp_path)
+        stack.callback(first.end)
+        node = NodeProcess(tmp_path / "node", first.invite, options=["--name", "kitchen"])
+        stack.callback(node.end)
+        page = stack.enter_context(opened(browser, node.page))
+        page.evaluate(NOTE_ALARMS)
+        state = page.locator("#state")
+        expect(state).to_have_text("Training alone")
+        expect(page.locator("#members bdi")).to_have_text("kitchen")
+
+        page.locator("summary").click()
+        page.get_by_label("Upload", exact=True).fill("50 mbit")
+        page.get_by_role("button", name="Save limits").click()
+        expect(page.locator("#limits-sum")).to_have_text("upload 50Mbit/s")
+
+        page.get_by_role("button", name="Pause 2 hours").click()
+        expect(page.locator("#sentence")).to_contain_text("Paused until")
+        page.get_by_label("Memory").fill("6")
+        expect(page.locator("#headline")).to_be_hidden()
+        wait_until("the learner is gone", lambda: node.learner() is None)
+        page.get_by_role("button", name="Resume", exact=True).click()
+        expect(state).to_have_text("Training alone")
+        expect(page.get_by_label("Memory")).to_have_value("6")
+        assert node.get()["control"]["limits"]["upload"] == "50Mbit/s"
+
+        page.get_by_role("button", name="Leave the run").click()
+        expect(page.get_by_role("dialog")).to_contain_text(str(node.directory))
+        page.get_by_role("button", name="Leave", exact=True).click()
+        expect(state).to_have_text("Left")
+        assert node.process.wait(LEAVE_S) == 0
+        assert page.evaluate("alarms") == []
