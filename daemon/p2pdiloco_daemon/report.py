@@ -384,6 +384,7 @@ class Reporter:
             peer=member.peer,
             name=member.name if heartbeat else "",
             alive=member.alive(state.now),
+            has_left=member.left,
             ready=bool(heartbeat and heartbeat.ready),
             versions_behind=behind,
             step_s=heartbeat.step_s or None if heartbeat else None,

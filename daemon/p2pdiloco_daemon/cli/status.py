@@ -133,7 +133,7 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
             member.get("invite_name") and f"invite {member['invite_name']}",
             f"{member['tokens_merged']:,} {figures.unit_of(status)}s merged"
             if overview
-            else not member["alive"] and "silent",
+            else not member["alive"] and ("away" if member.get("has_left") else "silent"),
             member.get("is_revoked") and "revoked",
         )
         yield "member", ", ".join(fact for fact in facts if fact)

@@ -211,7 +211,7 @@ def _unavailable(facts: Facts) -> Finding | None:
     """What the node needs cannot be had. A refusal or a full disk is the better explanation."""
     if _connection(facts):
         return None
-    come_in = "A newcomer needs a peer of the invite to be up, or `join --via` another member."
+    come_in = "A newcomer needs a peer of the invite to be up, or to join --via another member."
     if facts.no_spec:
         detail = _as_sentence(facts.loneliness or facts.no_spec)
         return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)
@@ -338,7 +338,7 @@ def _should_train(facts: Facts) -> bool:
 
 def _last_words(reason: str) -> str:
     """Of a traceback, only the exception is kept."""
-    how, _, stderr = reason.partition("; ")
+    how, _, stderr = re.sub(r"the \w+ \w+ ended: ", "", reason, count=1).partition("; ")
     exceptions = [*re.finditer(r"(?:^|; )([\w.]*(?:Error|Exception)\b.*?)(?=; |$)", stderr)]
     said = stderr[exceptions[-1].start(1) :] if exceptions else stderr
     words = f"{said.rstrip('.')} ({how})" if said else _as_sentence(how)
@@ -354,4 +354,6 @@ def _advice_on_death(reason: str) -> str:
 
 
 def _as_sentence(text: str) -> str:
+    """Peers get their short ids, as everywhere on the page."""
+    text = re.sub(r"(?<![\w/])12D3KooW\w{36}(\w{8})\b", r"…\1", text)
     return f"{text[0].upper()}{text[1:].rstrip('.')}." if text else ""

@@ -87,6 +87,8 @@ class Member:
     """Chosen by that peer: untrusted text."""
     is_self: bool = False
     alive: bool = True
+    has_left: bool = False
+    """It said goodbye, to pause or for good."""
     ready: bool = True
     """Holds every fragment and can take part in a round."""
     role: Role = Role.LEARNER

@@ -51,7 +51,9 @@ EVENTS: dict[str, dict[str, Any]] = {
     "slow_disk": {"disk_error": "the disk is too slow"},
     "no_p2pd": {"network_problem": "p2pd ended; it is started again"},
     "refused": {"refusal": "ab12 refuses this node: its invite has expired"},
-    "offline": {"loneliness": "cannot reach bootstrap peer ab12; trying again"},
+    "offline": {
+        "loneliness": f"cannot reach bootstrap peer 12D3KooW{'a' * 36}b4pwy3Zz; trying again"
+    },
     "silent": {"num_silent": 2},
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
@@ -99,7 +101,7 @@ swarm paused full          | paused    | paused disk_full              | The dis
 alone                      | isolated  | alone                         | No other node trains
 alone newcomer silent      | isolated  | alone                         | 1 other node is here
 alone silent               | isolated  | isolated                      | reached: training locally
-alone offline              | isolated  | isolated                      | Cannot reach bootstrap
+alone offline              | isolated  | isolated                      | peer …b4pwy3Zz; trying
 alone refused silent       | isolated  | refused alone                 | Training locally
 alone no_p2pd silent       | isolated  | network_down alone            | Training locally
 alone loading silent       | starting  | learner_starting              | Waiting for the learner
@@ -170,8 +172,7 @@ def test_the_connection_is_blamed_only_if_the_first_peer_is_out_of_reach() -> No
 
 def test_of_a_traceback_the_exception_is_told_and_last_words_are_bounded() -> None:
     assert diagnose(facts_of("alone", "dead")).findings[0].detail == (
-        "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt' "
-        "(the learner process ended: exit code 1)."
+        "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt' (exit code 1)."
     )
     wordy = replace(facts_of("alone"), learner_death="it ended; " + "x" * 5000)
     assert len(diagnose(wordy).findings[0].detail) == REASON_CHARACTERS_MAX + 1

@@ -50,7 +50,7 @@ loop_lag.max_ms loop_lag.p50_ms loop_lag.p99_ms
 loss_curve[]
 members[].alive members[].is_self members[].is_synchronizer members[].last_heard_s members[].name
 members[].peer members[].ready members[].role members[].step_s members[].tokens_per_s
-members[].versions_behind
+members[].versions_behind members[].has_left
 merges_total network.connected network.last_error network.reach network.restarts
 node_name num_members page_url
 pacing.answers_total pacing.fragments[].asks_for_time pacing.fragments[].closes

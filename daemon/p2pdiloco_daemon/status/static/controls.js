@@ -1,7 +1,7 @@
 // Pause, resume, leave and the limits. The node checks every text; its answer is shown as text.
 
 import { announce } from "./hero.js";
-import { byId, bytes, plural, setText } from "./text.js";
+import { byId, bytes, setText } from "./text.js";
 
 const ANSWER_MS = 30000;
 const LIMITS = {
@@ -60,7 +60,7 @@ function draw({ pause, limits, threads, traffic_bytes: used }) {
   const inForce = Object.entries(LIMITS).filter(([key]) => limits[key]).map(([key, words]) => words(limits[key]));
   setText("limits-sum", inForce.join(" · ") || "none");
   setText("traffic-used", `${bytes(used)} used ${limits.traffic ? "in this period" : "today"}.`);
-  setText("threads-used", `${plural(threads, "thread")} in use.`);
+  setText("threads-used", `In use: ${threads}.`);
   for (const key of Object.keys(LIMITS).filter((each) => !edited.has(each))) {
     const input = field(key);
     if (input.type === "checkbox") input.checked = limits[key] === "no";

@@ -72,7 +72,7 @@ function learnersHere(status) {
 }
 
 function drawMembers(status) {
-  const silent = status.members.filter((m) => !m.alive).length;
+  const silent = status.members.filter((m) => !m.alive && !m.has_left).length;
   const here = plural(learnersHere(status), "learner");
   setText("members-why", status.disagreement
     ? "Every node mixes with partners; there is no synchronizer."
@@ -109,7 +109,7 @@ function origin({ peer, name, invite_name: invite }, more = "") {
 }
 
 function memberStanding(member) {
-  if (!member.alive) return ["", "silent"];
+  if (!member.alive) return ["", member.has_left ? "away" : "silent"];
   if (!member.ready) return ["warn", "not ready"];
   if (member.versions_behind === null) return ["", "unknown"];
   if (member.versions_behind > 0) return ["warn", `${count(member.versions_behind)} behind`];
