@@ -48,6 +48,7 @@ class Peer:
 
     network: Network
     traffic: Traffic
+    serves_on: Host | None = None
 
     @property
     def host(self) -> Host:
@@ -63,6 +64,7 @@ class Peer:
         app.router.add_get("/v1/{kind}", self._give)
         app.router.add_post("/v1/message", self._take)
         async with host.serving(app):
+            self.serves_on = host
             await asyncio.Event().wait()
 
     async def keep_fetching(self, peer: str, kind: str) -> None:
@@ -143,7 +145,10 @@ def test_the_interface_stays_below_the_cap_while_messages_and_bodies_move(
             await exchange_messages(capped, other, 0.1)
             async with under_load(capped, other):
                 await exchange_messages(capped, other, (1.1 if trouble == "none" else 3) * WINDOW_S)
-                assert other.traffic.down["merge"] > other.traffic.down["state"] > 0
+                served = other.traffic.down
+                assert served["merge"] > 0 and served["state"] > 0
+                # After losses, bodies also queue behind the cap, where there are no lanes.
+                assert served["merge"] > served["state"] or trouble == "loss"
                 assert capped.traffic.down["state"] > cap * WINDOW_S
             if trouble != "no counters":  # an estimate misses what p2pd had fetched ahead
                 await until(
@@ -192,13 +197,13 @@ def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted
             ):
                 old = member.host
                 limit()
-                await until(lambda old=old: network.host not in (None, old))
+                await until(lambda old=old: member.serves_on is not old)
                 with pytest.raises(ConnectionError, match="not supported"):
                     await ask_for_slot()
                 old = member.host
                 network.cap_upload(None)
                 network.set_traffic_limited(False)
-                await until(lambda old=old: network.host not in (None, old))
+                await until(lambda old=old: member.serves_on is not old)
             await until_it_relays()
             assert network.restarts == 0
 
