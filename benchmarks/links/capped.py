@@ -16,9 +16,9 @@ from collections.abc import Collection
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.harness.interface_watch import watching_interface
 from benchmarks.harness.reporting import machine, table, write
 from benchmarks.lab import Host, Lab, Rate, open_lab
+from benchmarks.links.interface_watch import watching_interface
 from benchmarks.links.options import common_parser, new_run, working_directory
 from benchmarks.links.swarm import Member, Swarm, run_swarm
 from p2pdiloco.protocol.upload_cap import WINDOW_S

@@ -13,8 +13,8 @@ import pytest
 from required_lab import required_lab
 from swarm_processes import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
 
-from benchmarks.harness.interface_watch import watching_interface
 from benchmarks.lab import Host, Lab
+from benchmarks.links.interface_watch import watching_interface
 from p2pdiloco.protocol.upload_cap import WINDOW_S
 from p2pdiloco_daemon.status.view import JsonObject
 

@@ -15,9 +15,9 @@ from aiohttp import web
 from lab_hosts import PATIENCE_S, PORT, opened, put_p2pd_into_namespaces, run_on, until
 from required_lab import required_lab
 
-from benchmarks.harness.interface_watch import watching_interface
 from benchmarks.lab import Host as Machine
 from benchmarks.lab import Lab
+from benchmarks.links.interface_watch import watching_interface
 from p2pdiloco.protocol.upload_cap import UPLOAD_CAP_MIN, WINDOW_S
 from p2pdiloco_bootstrap import throttle
 from p2pdiloco_bootstrap.host import Host, HostOptions
