@@ -227,7 +227,7 @@ class _Download:
         under_way = self._under_way.setdefault(chunk, _UnderWay(started_at, started_at))
         under_way.donors.append(donor)
 
-        def progress(num_bytes: int = 0) -> None:
+        def progress(num_bytes: int) -> None:
             under_way.progress_at = self._now()
             if chunk not in self._body.donors:
                 self._body.begun[chunk] = max(num_bytes, self._body.begun.get(chunk, 0))

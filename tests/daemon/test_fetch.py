@@ -25,14 +25,14 @@ class Donors:
         """Chunks that a donor gives before it breaks."""
 
     async def fetch(
-        self, donor: str, start: int, place: memoryview, progress: Callable[[], None]
+        self, donor: str, start: int, place: memoryview, progress: Callable[[int], None]
     ) -> None:
         self.asked[donor] += 1
         if donor in self.breaks and self.asked[donor] > self.works_first[donor]:
             raise self.breaks[donor]
-        for _ in range(10):
+        for tenths in range(1, 11):
             await asyncio.sleep(0.1 / self.chunks_per_s[donor])
-            progress()
+            progress(tenths * len(place) // 10)
         place[:] = DATA[start : start + len(place)]
 
     def gather(self, body: Gathering | None = None) -> tuple[Gathering, float]:
@@ -51,6 +51,19 @@ def test_equal_donors_share_the_chunks() -> None:
     assert gathered.data == DATA
     assert donors.asked == {"a": 4, "b": 4, "c": 4}
     assert took_s == pytest.approx(2.0)
+
+
+def test_the_bytes_received_rise_between_whole_chunks_and_end_at_the_size() -> None:
+    donors, body, seen = Donors({"slow": 0.1, "fast": 1}), Gathering(len(DATA)), []
+
+    async def watch() -> None:
+        gathering = asyncio.create_task(gather_chunks(["slow", "fast"], body, donors.fetch))
+        while not gathering.done():
+            await asyncio.sleep(0.25)
+            seen.append(body.num_bytes_received)
+
+    run_virtual(watch())
+    assert seen == sorted(seen) and 0 < seen[0] < MB and seen[-1] == len(DATA)
 
 
 def test_a_fast_donor_gives_more() -> None:
@@ -90,7 +103,7 @@ def test_a_donor_recovers_from_one_failure() -> None:
     failures = iter([ConnectionError("reset"), TimeoutError("silent")])
 
     async def fetch(
-        donor: str, start: int, place: memoryview, progress: Callable[[], None]
+        donor: str, start: int, place: memoryview, progress: Callable[[int], None]
     ) -> None:
         for failure in failures:
             raise failure
@@ -127,11 +140,11 @@ def test_a_rest_in_a_long_fetch_is_no_stall() -> None:
     steps = iter(range(1000))
 
     async def fetch(
-        donor: str, start: int, place: memoryview, progress: Callable[[], None]
+        donor: str, start: int, place: memoryview, progress: Callable[[int], None]
     ) -> None:
-        def rest() -> None:
+        def rest(num_bytes: int) -> None:
             if donor == "a" or next(steps) % 4 > 1:
-                progress()
+                progress(num_bytes)
 
         await donors.fetch(donor, start, place, rest)
 

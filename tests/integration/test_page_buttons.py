@@ -34,7 +34,7 @@ def test_a_node_is_limited_paused_resumed_and_sent_away_without_an_alarm(tmp_pat
         page.locator("summary").click()
         page.get_by_label("Upload", exact=True).fill("50 mbit")
         page.get_by_role("button", name="Save limits").click()
-        expect(page.locator("#limits-sum")).to_have_text("upload 50Mbit/s")
+        expect(page.locator("#limits-sum")).to_contain_text("upload 50Mbit/s")
 
         page.get_by_role("button", name="Pause 2 hours").click()
         expect(page.locator("#sentence")).to_contain_text("Paused until")

@@ -79,6 +79,7 @@ function showLeft() {
   });
   for (const id of ["progress", "problems", "named"]) byId(id).replaceChildren();
   byId("page").classList.add("bare");
+  byId("setup-card").hidden = true;
   document.title = "Left · p2pdiloco";
 }
 
