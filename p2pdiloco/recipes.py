@@ -6,7 +6,7 @@ The defaults of the spec itself never change, since signed runs rely on them.
 from collections.abc import Mapping
 from typing import Any
 
-from p2pdiloco.inner_defaults import pretraining
+from p2pdiloco.inner_defaults import MUON_LEARNING_RATE, pretraining
 from p2pdiloco.spec import (
     AdapterSpec,
     DataSpec,
@@ -49,8 +49,10 @@ SEQUENCE_LENGTH = 1024
 
 VISION_INNER: Mapping[str, Any] = {"batch_size": 32, "learning_rate": 1e-3, "weight_decay": 0.05}
 """For a new image classifier."""
+VIT_INNER: Mapping[str, Any] = {"optimizer": "muon", "muon_learning_rate": MUON_LEARNING_RATE}
+"""Nearly all of a ViT is matrices. Muon would leave a convolutional model to AdamW."""
 VISION_OUTER: Mapping[str, Any] = {"learning_rate": 0.5, "momentum": 0.0}
-"""With AdamW's longer memory, the usual outer step overshoots."""
+"""For AdamW, with whose longer memory the usual outer step overshoots."""
 FINE_TUNING_IMAGES = 16
 """Per step: few, since pretrained models are slow, but enough for batch normalization."""
 
@@ -61,7 +63,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     draft = _filled(draft, "security", security, started)
     is_vision = draft.data_format == "images"
     if is_vision and not draft.model.checkpoint:
-        draft = _filled(draft, "inner", VISION_INNER, started)
+        draft = _filled(draft, "inner", _vision_inner(draft), started)
     if _is_tuned_for_fixed_rounds(draft):
         return draft
     sync, inner = draft.sync, draft.inner
@@ -86,10 +88,19 @@ def _is_tuned_for_fixed_rounds(draft: RunSpec) -> bool:
     return bool(has_tuning or sync.strategy != "quorum" or draft.rl)
 
 
+def _vision_inner(draft: RunSpec) -> Mapping[str, Any]:
+    """A draft with its own optimizer or rate keeps the optimizer that it was written for."""
+    model = draft.model
+    is_vit = model.preset == "tiny-vit" or (model.config or {}).get("model_type") == "vit"
+    has_choice = draft.inner.model_fields_set & {"optimizer", "learning_rate"}
+    return {**VISION_INNER, **VIT_INNER} if is_vit and not has_choice else VISION_INNER
+
+
 def _sparse_outer(draft: RunSpec) -> Mapping[str, Any]:
     if draft.sync.gossips:
         return GOSSIP_OUTER
-    return VISION_OUTER if draft.data_format == "images" else SPARSE_OUTER
+    is_vision_with_adam = draft.data_format == "images" and draft.inner.optimizer == "adamw"
+    return VISION_OUTER if is_vision_with_adam else SPARSE_OUTER
 
 
 def _rounds(draft: RunSpec) -> dict[str, float]:

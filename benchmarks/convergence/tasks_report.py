@@ -27,7 +27,7 @@ mixture has 4 experts, of which a token uses 2.
 
 - Text: a Llama of 0.12 M parameters and a Qwen3-MoE of 0.20 M on the King James Bible, with Muon
   and 4 x 64 bytes a step. The loss is in held-out nats per byte.
-- Vision: a ViT over 4 patches on Fashion-MNIST, with AdamW and 32 images a step, none seen twice.
+- Vision: a ViT over 4 patches on Fashion-MNIST, with Muon and 32 images a step, none seen twice.
   The loss is in nats per image, on 5,000 test images. Chance is an accuracy of 10%.
 
 *Gap closed* is (alone - swarm) / (alone - data parallel), for the swarm's merged model; the goal is
@@ -35,7 +35,7 @@ mixture has 4 experts, of which a token uses 2.
 *Mean of the learners* scores the average of their own weights, with their last unmerged steps.
 
 The runs are short and the models small. The defaults of a new run were chosen with seed
-{TUNING_SEED} of these cells. Those of vision were revised once after its other seeds had been
+{TUNING_SEED} of these cells. Those of vision were revised twice after its other seeds had been
 seen."""
 
 

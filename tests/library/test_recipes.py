@@ -106,6 +106,31 @@ def test_a_new_model_gets_the_shortest_rounds(keys: str, rounds: tuple[int, int,
     assert (sync.inner_steps, sync.num_fragments, sync.error_lookahead) == rounds
 
 
+IMAGES = 'task = "vision"\ndata = {source = "files", paths = ["photos"]}\n'
+
+
+@pytest.mark.parametrize(
+    ("keys", "optimizer", "outer_rate"),
+    [
+        ('model.preset = "tiny-vit"', "muon", 0.7),
+        ('model.config = {model_type = "vit"}', "muon", 0.7),
+        ('model.preset = "tiny-resnet"', "adamw", 0.5),
+        ('model.preset = "tiny-vit"\ninner.learning_rate = 0.002', "adamw", 0.5),
+    ],
+)
+def test_a_new_classifier_gets_the_optimizer_of_its_kind(
+    keys: str, optimizer: str, outer_rate: float
+) -> None:
+    spec = with_defaults(draft(IMAGES + keys))
+    assert (spec.inner.optimizer, spec.outer.learning_rate) == (optimizer, outer_rate)
+
+
+def test_a_vit_that_was_started_with_adamw_keeps_it() -> None:
+    vit = IMAGES + 'model.preset = "tiny-vit"\n'
+    started = with_defaults(draft(vit + 'inner.optimizer = "adamw"'))
+    assert differences(with_defaults(draft(vit), started), started) == []
+
+
 def test_robust_merges_are_refused_where_nothing_would_enforce_them() -> None:
     with pytest.raises(UserError, match="robust needs a synchronizer"):
         draft('sync.strategy = "gossip"\nsecurity.robust = true')
