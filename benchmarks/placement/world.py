@@ -11,7 +11,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -37,13 +37,14 @@ REPORT_S = 1.0
 """Between reports of load: `SPEEDS_PERIOD_S` of the rollout process."""
 
 BASELINE = "least request, sticky"
+_PATIENT = Rules(act_s_max=NEVER, turn_s_min=NEVER, step_s_max=NEVER)
 POLICIES: dict[str, Rules] = {
-    BASELINE: Rules(form="war", threshold=NEVER, act_s_max=NEVER, step_s_max=NEVER),
-    "WAR's score": Rules(form="war", threshold=0.0, act_s_max=NEVER, step_s_max=NEVER),
-    "WAR, both": Rules(form="war", act_s_max=NEVER, step_s_max=NEVER),
-    "swarm": Rules(act_s_max=NEVER, step_s_max=NEVER),
-    "swarm, short first": Rules(order="short first", act_s_max=NEVER, step_s_max=NEVER),
-    "swarm, long first": Rules(order="long first", act_s_max=NEVER, step_s_max=NEVER),
+    BASELINE: replace(_PATIENT, form="war", threshold=NEVER),
+    "WAR's score": replace(_PATIENT, form="war", threshold=0.0),
+    "WAR, both": replace(_PATIENT, form="war"),
+    "swarm": _PATIENT,
+    "swarm, short first": replace(_PATIENT, order="short first"),
+    "swarm, long first": replace(_PATIENT, order="long first"),
 }
 
 

@@ -83,6 +83,7 @@ class Rules:
     wait_s_max: float = 60.0
     """A turn that has waited this long has priority (WAR's share of the sandbox's lifetime)."""
     act_s_max: float = 60.0
+    turn_s_min: float = TURN_S_MIN
     turns_max: int = 64
     tokens_max: int = 1 << 16
     step_s_max: float = 3600.0
@@ -280,7 +281,8 @@ class Placement:
         trajectory.since = now
         trajectory.stage = TrajectoryStage.GENERATING if generating else TrajectoryStage.ACTING
         trajectory.computed = 0 if generating else trajectory.num_tokens
-        trajectory.deadline = now + (TURN_S_MIN if generating else self._rules.act_s_max)
+        rules = self._rules
+        trajectory.deadline = now + (rules.turn_s_min if generating else rules.act_s_max)
 
     def _beyond_limits(self, trajectory: Trajectory, now: float) -> Iterator[Action]:
         if trajectory.turn >= self._rules.turns_max:
@@ -400,7 +402,7 @@ class Placement:
         trajectory.stage, trajectory.since = TrajectoryStage.GENERATING, now
         trajectory.worker = trajectory.home = replica.name
         trajectory.tries += 1
-        trajectory.deadline = now + max(TURN_S_MIN, PATIENCE * expected_s)
+        trajectory.deadline = now + max(self._rules.turn_s_min, PATIENCE * expected_s)
         return Place(replica.name, turn_id(self.step, trajectory))
 
     def _need(self, trajectory: Trajectory) -> Need:
