@@ -427,8 +427,9 @@ def _p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str
 async def _cancelled(task: asyncio.Task[None]) -> None:
     """Cancels `task`, and raises its exception if it had already failed."""
     task.cancel()
-    with suppress(asyncio.CancelledError):
-        await task
+    await asyncio.wait((task,))  # Unlike `await task`, it tells the caller's own cancellation.
+    if not task.cancelled():
+        task.result()
 
 
 def _by_peer(bootstraps: Iterable[str]) -> dict[str, tuple[str, ...]]:

@@ -84,8 +84,11 @@ class NetworkDaemon:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self._process.wait()
         except TimeoutError:  # stopped by SIGSTOP, or stuck
-            self._process.kill()
-            await self._process.wait()
+            pass
+        finally:  # also if cancelled, as when the node stops while it replaces p2pd
+            if self._process.returncode is None:
+                self._process.kill()
+                await self._process.wait()
 
 
 @asynccontextmanager

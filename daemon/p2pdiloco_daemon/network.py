@@ -115,6 +115,8 @@ class Network:
         self._gate: Gate | None = None
         self._work: Work | None = None
         self._opened = asyncio.Event()
+        self._is_closing = False
+        """A library may swallow the cancellation of `keep` while a host starts or ends."""
 
     @property
     def host(self) -> Host | None:
@@ -193,13 +195,13 @@ class Network:
                 await asyncio.wait((self._current.working,))
 
     async def keep(self) -> None:
-        """Never returns; NetworkError when p2pd does not stay or did not come up, UserError where a
-        person has to mend something before it can.
+        """Runs until the network is closed. NetworkError when p2pd does not stay or did not come
+        up, UserError where a person has to mend something before it can.
         """
         deaths, loop = Deaths(), asyncio.get_running_loop()
-        while True:
+        while not self._is_closing:
             started = loop.time()
-            if (reason := await self._live()) is None:
+            if (reason := await self._live()) is None or self._is_closing:
                 continue
             delay_s = deaths.one_more(reason, loop.time() - started)
             self.restarts += 1
@@ -221,7 +223,7 @@ class Network:
             options = replace(self._options(), throttle=self._throttle, may_relay=self.may_relay)
             self._gate = options.gate
             async with open_host(options) as host:
-                return await self._serve(host, options.may_relay)
+                return None if self._is_closing else await self._serve(host, options.may_relay)
         except (UserError, OSError) as error:
             if not self._opened.is_set():
                 raise first_start_failed(error) from error
@@ -283,6 +285,7 @@ async def running_network(
             keeping.add_done_callback(lambda _: on_end())
             yield network
     finally:
+        network._is_closing = True
         opening.cancel()
         keeping.cancel()
         try:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import cast
 
@@ -83,6 +83,33 @@ def test_the_work_goes_on_on_the_host_that_takes_the_place_of_a_dead_one(hosts: 
             assert len(hosts.opened) == 3 and len(worked_on) == 2
         assert hosts.opened[-1].is_closed
 
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("closes_after_s", [0.5, 1.5], ids=["old host ends", "new host starts"])
+def test_a_network_closes_while_its_host_is_replaced(
+    closes_after_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @asynccontextmanager
+    async def deaf_to_cancellation(_options: HostOptions) -> AsyncIterator[FakeHost]:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(1)
+        yield FakeHost()
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(1)
+
+    async def limit_and_close() -> Network:
+        async with running_network(lambda: OPTIONS, lambda: None) as network:
+            network.set_traffic_limited(True)
+            await asyncio.sleep(closes_after_s)
+        return network
+
+    async def main() -> None:
+        closing = asyncio.create_task(limit_and_close())
+        await asyncio.sleep(10)
+        assert closing.done() and closing.result().host is None
+
+    monkeypatch.setattr(networks, "open_host", deaf_to_cancellation)
     run_virtual(main())
 
 
