@@ -14,9 +14,11 @@ import psutil
 import pytest
 from swarm_processes import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
 
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.control.files import load_kept
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.own_paths import remembered_paths
 
 pytestmark = [
     pytest.mark.loopback,
@@ -119,6 +121,26 @@ def test_a_node_pauses_takes_a_limit_and_leaves(
     assert node.process.wait(LEAVE_S) == 0
     assert command(node, "join", "--unless-ended") == 0
     assert "Traceback" not in node.words()
+
+
+@pytest.mark.exhaustive
+def test_limits_that_replace_both_p2pd_and_the_node_are_taken_at_once(start: Start) -> None:
+    node = start()
+    contributes(node)
+    learner = node.learner()
+    assert command(node, "limit", "--upload", "50mbit", "--threads", "2") == 0
+    wait_until("another learner", lambda: node.learner() not in (None, learner))
+    assert "Traceback" not in node.words()
+
+
+@pytest.mark.exhaustive
+def test_a_node_that_starts_paused_remembers_its_data(start: Start, tmp_path: Path) -> None:
+    (mine := tmp_path / "mine.txt").write_text("my own words")
+    hour = time.localtime().tm_hour
+    later = f"{(hour + 3) % 24:02}:00-{(hour + 4) % 24:02}:00"
+    node = start("--data", str(mine), "--hours", later)
+    at_rest(node, "hours")
+    assert remembered_paths(RunFiles.in_directory(node.directory)) == [str(mine)]
 
 
 @pytest.mark.exhaustive

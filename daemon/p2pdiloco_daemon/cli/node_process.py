@@ -27,6 +27,7 @@ from p2pdiloco.limits.decision import Situation
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.protocol.names import checked_name
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import read_invite
 from p2pdiloco_daemon.admission import open_gate
@@ -44,10 +45,11 @@ from p2pdiloco_daemon.log import configure_logging
 from p2pdiloco_daemon.options import NodeOptions
 from p2pdiloco_daemon.rollouts.backends import require_backend
 from p2pdiloco_daemon.status.app import listen_for_page
-from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.own_paths import remember_paths
 
 _ENDED = {"left": "this node has left its run", "finished": "this node's run is finished"}
 
@@ -67,6 +69,9 @@ def run_join(arguments: argparse.Namespace) -> int:
         seat, kept = _take_seat(arguments, machine)
     with closing(seat):
         control = Controller(arguments.dir, kept, machine, spare=not arguments.attach)
+        if arguments.data and control.status.pause:  # It may end before it has read them.
+            with logging_store_errors():
+                remember_paths(RunFiles.in_directory(arguments.dir), arguments.data)
         start_anew = partial(hand_over, seat, kept, handover_options(arguments))
         step = _standby(arguments, seat, control).wait()
         if step is Next.EXEC:

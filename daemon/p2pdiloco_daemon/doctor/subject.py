@@ -1,10 +1,14 @@
 """What the doctor examines: an invite, a node's directory, and the node that may run in it."""
 
 import fcntl
+import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from p2pdiloco.data.paths import Search
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.invite import Invite
 from p2pdiloco_daemon.admission import CERTIFICATE_FILE
@@ -12,6 +16,7 @@ from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.files import read_small
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, joined_run
+from p2pdiloco_daemon.storage.own_paths import remembered_paths
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +36,8 @@ class Subject:
     """Why the node does not start by itself: "left" or "finished"."""
     upload_cap_bytes_per_s: float | None = None
     memory_cap_bytes: int | None = None
+    missing_data: str | None = None
+    """A path of `join --data` that names nothing any more."""
     problem: str | None = None
     """Why the directory or the running node could not be read, and what to do."""
 
@@ -57,11 +64,20 @@ def read_subject(directory: Path | None, invite: Invite | None) -> Subject:
 
 def _with_files(subject: Subject, node: NodeDirectory) -> Subject:
     signed, path = node.spec(), node.directory / CERTIFICATE_FILE
+    is_own = signed is not None and signed.spec.data.source == "own"
     return replace(
         subject,
         spec=signed.spec if signed else None,
         certificate=(read_small(path) if path.exists() else None) or b"",
+        missing_data=missing_data(node.directory) if is_own else None,
     )
+
+
+def missing_data(directory: Path) -> str | None:
+    for name in remembered_paths(RunFiles.in_directory(directory)):
+        if not os.path.exists(name) and not Search(DataReport(), "train").glob(name, directory):
+            return name
+    return None
 
 
 def _is_locked(directory: Path) -> bool:
@@ -81,6 +97,9 @@ def run_finding(subject: Subject, now: float) -> Finding:
     if subject.run is None:
         return Finding("run", Level.SKIPPED, "none is joined; `doctor INVITE` checks the rest")
     name = subject.spec.name if subject.spec else subject.run.run_id[:16]
+    if subject.missing_data:
+        text = f"{name}; without {subject.missing_data}, the node cannot start or end a pause"
+        return Finding("run", Level.PROBLEM, text, "put it back, or join with another --data")
     if subject.status:
         return _state_finding(name, subject.status)
     if subject.is_running:

@@ -13,17 +13,15 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.provision.job import Job, JobFailed, run_job
 from p2pdiloco_daemon.provision.report import ProvisionReport
-from p2pdiloco_daemon.storage.files import write_whole
-
-PATHS_FILE = "own-paths.json"
+from p2pdiloco_daemon.storage.own_paths import remember_paths, remembered_paths
 
 SILENCE_S = 1800.0
 """Listing a huge folder and writing the last shards report no progress."""
 
 
 def own_paths(files: RunFiles, given: Sequence[str]) -> list[str]:
-    """Returns the given paths, or else those that were last tokenized. Blocks."""
-    if paths := list(given) or _remembered(files):
+    """Returns the given paths, or else those that are remembered. Blocks."""
+    if paths := list(given) or remembered_paths(files):
         return paths
     raise UserError(
         "in this run each member trains on its own data, which never leaves its machine; "
@@ -54,16 +52,4 @@ async def tokenize(
             await run_job(job, progress, report.add_data_note)
     except JobFailed as error:
         raise UserError(f"--data: {error}") from error
-    await asyncio.to_thread(_remember, files, paths)
-
-
-def _remembered(files: RunFiles) -> list[str]:
-    try:
-        return [str(name) for name in json.loads((files.root / PATHS_FILE).read_bytes())]
-    except (OSError, ValueError, TypeError):
-        return []
-
-
-def _remember(files: RunFiles, paths: Sequence[str]) -> None:
-    if list(paths) != _remembered(files):  # a full disk must not keep a node from resuming
-        write_whole(files.root / PATHS_FILE, json.dumps(paths).encode(), ())
+    await asyncio.to_thread(remember_paths, files, paths)

@@ -79,6 +79,7 @@ def troubled(tone: str, advice: str) -> Subject:
         (NEWCOMER, 9000, PROBLEM, "expired 2 hours ago -> ask the run's owner"),
         (MEMBER, 9000, OK, "books; the node is stopped"),
         (replace(MEMBER, problem="x is damaged; remove it"), 0, PROBLEM, "damaged -> remove it"),
+        (replace(running("paused"), missing_data="/d"), 0, PROBLEM, "without /d, the node cannot"),
         (running("paused"), 0, OK, "It is paused."),
         (troubled("warn", ""), 0, WARNING, "It is error. -> see"),
         (troubled("bad", "Put the file back."), 0, PROBLEM, "-> Put the file back."),

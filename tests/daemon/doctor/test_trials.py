@@ -7,11 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco.run_files import RunFiles
 from p2pdiloco_daemon.doctor.computing import torch_finding, try_torch
 from p2pdiloco_daemon.doctor.deadline import within
 from p2pdiloco_daemon.doctor.dialing import dial_all
 from p2pdiloco_daemon.doctor.disk_check import examine_disk
 from p2pdiloco_daemon.doctor.finding import Level
+from p2pdiloco_daemon.doctor.subject import missing_data
+from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.system_memory import container_limit_bytes
 
 
@@ -45,6 +48,15 @@ def test_what_is_in_a_node_s_way_is_named(tmp_path: Path) -> None:
     (tmp_path / "node.json").write_text("mine")
     assert "already contains node.json" in examine_disk(tmp_path).obstacle
     assert "cannot be written: Not a directory" in examine_disk(tmp_path / "node.json").obstacle
+
+
+def test_own_data_that_is_gone_is_named(tmp_path: Path) -> None:
+    paths = [str(tmp_path / "a.txt"), str(tmp_path / "b*.txt")]
+    remember_paths(RunFiles.in_directory(tmp_path), paths)
+    for missing, name in zip(paths, ("a.txt", "b1.txt"), strict=True):
+        assert missing_data(tmp_path) == missing
+        (tmp_path / name).write_text("words")
+    assert missing_data(tmp_path) is None
 
 
 def test_each_address_says_how_far_it_got() -> None:

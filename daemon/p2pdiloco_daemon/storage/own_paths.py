@@ -1,0 +1,24 @@
+"""DIR/run-files/own-paths.json: the paths of `join --data`, for a later `join`. All block."""
+
+import json
+from collections.abc import Sequence
+
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco_daemon.storage.files import disk_access, write_whole
+
+PATHS_FILE = "own-paths.json"
+
+
+def remembered_paths(files: RunFiles) -> list[str]:
+    try:
+        return [str(name) for name in json.loads((files.root / PATHS_FILE).read_bytes())]
+    except (OSError, ValueError, TypeError):
+        return []
+
+
+def remember_paths(files: RunFiles, paths: Sequence[str]) -> None:
+    """Raises StoreError."""
+    if list(paths) != remembered_paths(files):  # a full disk must not keep a node from resuming
+        with disk_access(files.root):
+            files.root.mkdir(exist_ok=True)
+        write_whole(files.root / PATHS_FILE, json.dumps(list(paths)).encode(), ())
