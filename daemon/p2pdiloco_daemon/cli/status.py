@@ -5,15 +5,20 @@ import json
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from contextlib import suppress
 from http.client import HTTPException
+from pathlib import Path
 
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
+from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
+from p2pdiloco_daemon.control.files import page_port
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 _TIMEOUT_S = 5.0
 """A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
@@ -29,18 +34,23 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Asks the node on this machine what it is doing and prints it. The same is on "
         "its status page.",
     )
-    parser.add_argument(
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
         "--port",
         type=port_number,
-        default=STATUS_PORT,
-        help="port of the node's status page (default: %(default)s)",
+        help=f"port of the node's status page (default: {STATUS_PORT}, or if no node is there, "
+        "that of the node joined last)",
     )
+    which.add_argument("--dir", type=directory_path, help="directory of the node")
     parser.add_argument("--json", action="store_true", help="print the whole status as JSON")
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    status = read_status(arguments.port)
+    if arguments.port is not None:
+        status = read_status(arguments.port)
+    else:
+        status = _status_in(arguments.dir) if arguments.dir else _default_status()
     print(json.dumps(status) if arguments.json else "\n".join(summary(status)))
     return 0
 
@@ -72,6 +82,35 @@ def read_status(port: int) -> JsonObject:
     if not isinstance(status, dict) or "peer_id" not in status:
         raise UserError(_not_a_node(port, "its answer is not a node's status"))
     return status
+
+
+def _default_status() -> JsonObject:
+    try:
+        return read_status(STATUS_PORT)
+    except UserError:
+        with suppress(UserError):
+            return _status_in(last_node())
+        raise
+
+
+def _status_in(directory: Path) -> JsonObject:
+    """Does not try the directory's lock, which could turn away a `join` at that moment."""
+    if not (directory / JOIN_FILE).exists():
+        raise UserError(f"there is no node in {directory}")
+    if port := page_port(directory):
+        try:
+            status = read_status(port)
+        except UserError as error:
+            if isinstance(error.__cause__, TimeoutError):
+                raise
+        else:
+            with suppress(OSError):  # Since the note was written, another may have taken the port.
+                if status.get("directory") and directory.samefile(status["directory"]):
+                    return status
+    raise UserError(
+        f"the node in {directory} does not answer; start it with `p2pdiloco join`, or name the "
+        "port of its status page with --port"
+    )
 
 
 def summary(status: JsonObject) -> list[str]:
