@@ -81,6 +81,8 @@ def _text_of(value: object) -> str:
 
 def _with_limit(limits: Limits, name: str, text: str, machine: Machine | None) -> Limits:
     lifts = text.lower() in _NO_LIMIT
+    if text == "0" and name in ("upload", "memory", "traffic"):  # elsewhere often "no limit"
+        raise UserError("0 can mean no limit or nothing at all; write none, or pause the node")
     match name:
         case "upload":
             return replace(limits, upload_bits_per_s=None if lifts else _read_upload(text))

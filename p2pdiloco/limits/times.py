@@ -55,11 +55,15 @@ def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
     """Reads a length such as "1h30m", or a time such as "until 6pm", which means the next one."""
     words = " ".join(text.lower().split())
     rest = re.sub(r"^(?:until|till|for) ", "", words)
-    if re.fullmatch(NUMBER, rest) and not words.startswith(("until ", "till ")):
+    if words.startswith(("until ", "till ")):
+        _refuse_time_or_length(rest)
+    elif re.fullmatch(NUMBER, rest):
         raise UserError(f"{rest} has no unit; write {rest}h or {rest}min, or until 18:00")
     if re.fullmatch(r"[1-9]|1[0-2]", rest):
         raise UserError(f"until {rest} can mean {rest}am or {rest}pm; write one of those")
     if (minute := _read_clock(rest)) is not None:
+        if words.startswith("for "):
+            raise UserError(f"{rest} is a time of day; write until {rest}, or a length as in 1h30m")
         return _next_time(minute, now, zone)
     length_s = _read_length_s(rest)
     if length_s is None:
@@ -80,6 +84,15 @@ def instant_text(instant: float, now: float, zone: tzinfo | None) -> str:
     then, today = datetime.fromtimestamp(instant, zone), datetime.fromtimestamp(now, zone).date()
     day = {0: "", 1: " tomorrow"}.get((then.date() - today).days, f" on {then:%Y-%m-%d}")
     return f"{then:%H:%M}{day}"
+
+
+def _refuse_time_or_length(text: str) -> None:
+    """In French and German, 18h and 18h30 are times of day."""
+    if (found := re.fullmatch(r"([01]?[0-9]|2[0-4]) ?h ?([0-5][0-9])?", text)) is not None:
+        raise UserError(
+            f"until {text} can mean a time or a length; write until "
+            f"{int(found[1]):02}:{found[2] or '00'}, or for {text.replace(' ', '')}"
+        )
 
 
 def _read_span(text: str) -> tuple[int, int]:

@@ -46,6 +46,7 @@ def test_spellings_of_a_limit_mean_the_same(name: str, shown: str | None, spelli
     ("name", "value", "cause"),
     [
         ("upload", "5", "bits or bytes; write 5Mbit or 5MB/s"),
+        ("upload", "0", "no limit or nothing at all; write none"),
         ("upload", "5mb/s", "bits or bytes"),
         ("upload", "600k", "write 600kbit or 600kB/s"),
         ("upload", "5kbit", "at least 500kbit/s"),
@@ -115,6 +116,9 @@ def test_spellings_of_a_pause_mean_the_same(minutes: int, spellings: str) -> Non
     [
         ("2", "no unit"),
         ("until 6", "6am or 6pm"),
+        ("until 18h", "write until 18:00, or for 18h"),
+        ("till 7h30", "write until 07:30, or for 7h30"),
+        ("for 1:30", "1:30 is a time of day"),
         ("until 13pm", "not a time of day"),
         ("0h", "from a second"),
         ("999999d", "366 days"),
