@@ -78,9 +78,16 @@ def rebuild_model(
         adapter = None
     require_layout(parameter_shapes(model), spec)
     if listed(spec, f"model/{_GENERATION}"):
-        model.generation_config = GenerationConfig.from_pretrained(files.model)
+        model.generation_config = load_generation_config(files)
     load_fixed(_fixed_tensors(model, spec), spec, files)
     return RunModel(model, adapter)
+
+
+def load_generation_config(files: RunFiles) -> GenerationConfig:
+    """transformers would take a missing folder for a wrong name on the hub, and say that."""
+    if not (path := files.model / _GENERATION).exists():
+        raise UserError(f"{path} is missing; start the node anew, and it fetches the file again")
+    return GenerationConfig.from_pretrained(files.model)
 
 
 def save_fixed(tensors: Mapping[str, torch.Tensor], files: RunFiles) -> None:

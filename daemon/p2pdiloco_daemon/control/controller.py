@@ -93,10 +93,11 @@ class Controller:
         return self.limits.upload_bits_per_s and self.limits.upload_bits_per_s / 8
 
     def shown(self, status: Status) -> Status:
-        """Adds the limits, and a pause in place of whatever else the node would say."""
+        """Adds the limits, and a pause or a new start in place of whatever else it would say."""
         status = replace(status, control=self.status)
-        if pause := self.status.pause:
-            told = diagnose(Facts(pause=pause))
+        if (pause := self.status.pause) or self.comes_back:
+            facts = Facts(pause=pause) if pause else Facts(starting="Saving, to start anew.")
+            told = diagnose(facts)
             return replace(status, state=told.state, sentence=told.sentence, findings=told.findings)
         return status
 

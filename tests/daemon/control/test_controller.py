@@ -24,6 +24,7 @@ from p2pdiloco_daemon.control.files import (
     load_record,
     save_record,
 )
+from p2pdiloco_daemon.status.view import NodeState, Run, Status
 
 PATIENCE_S = 60.0
 
@@ -182,6 +183,29 @@ def test_above_its_memory_a_node_tries_its_smallest_fit_and_then_pauses(tmp_path
     asyncio.run(session(second := Controller(tmp_path, first.kept, sensors.this_machine())))
     assert cause(second) == "memory"
     assert load_record(tmp_path).standing.needed_bytes > 10_000_000
+
+
+def test_a_node_that_starts_anew_does_not_say_that_it_leaves(tmp_path: Path) -> None:
+    stopping = Status(
+        protocol_version=1,
+        app_version="0.2.0",
+        peer_id="peer",
+        node_name="lab",
+        run=Run(id="ab" * 16, name="kjv"),
+        state=NodeState.STOPPING,
+        sentence="Leaving.",
+        uptime_s=5.0,
+    )
+
+    async def scenario(control: Controller) -> None:
+        async with control.watching():
+            control.begin()
+            await control.act("limits", {"threads": "2"})
+            assert control.shown(stopping).sentence == "Saving, to start anew."
+            await control.act("leave", {})
+            assert control.shown(stopping).sentence == "Leaving."
+
+    asyncio.run(scenario(started(tmp_path)))
 
 
 def test_workers_share_the_spare_cores_but_not_a_number_that_was_given(tmp_path: Path) -> None:
