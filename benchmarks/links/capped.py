@@ -19,7 +19,7 @@ from pathlib import Path
 from benchmarks.harness.reporting import machine, table, write
 from benchmarks.lab import Host, Lab, Rate, open_lab
 from benchmarks.links.interface_watch import watching_interface
-from benchmarks.links.options import common_parser, new_run, working_directory
+from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import Member, Swarm, run_swarm
 from p2pdiloco.protocol.upload_cap import WINDOW_S
 from p2pdiloco.spec import ModelSpec, RunSpec
@@ -128,8 +128,7 @@ async def _limit(member: Member) -> None:
 
 def main() -> None:
     options = common_parser(__doc__, seconds=90).parse_args()
-    settings = ["security.robust=false", *options.set]  # a robust run leaves noise out
-    draft = new_run(RunSpec(name="capped", model=ModelSpec(preset="small")), settings)
+    draft = noise_run(RunSpec(name="capped", model=ModelSpec(preset="small")), options.set)
     with working_directory("capped", options.keep) as directory, open_lab() as lab:
         result = measure(draft, lab, directory, options.seconds)
     write(options.output / "upload_cap", result, report(result))

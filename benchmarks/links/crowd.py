@@ -8,7 +8,7 @@ NATs, through which no hole can be punched. The learners add noise to a small mo
 """
 
 from benchmarks.lab import Host, Lab, Rate, open_lab
-from benchmarks.links.options import common_parser, new_run, working_directory
+from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.report import store
 from benchmarks.links.swarm import Swarm, run_swarm
 from p2pdiloco.spec import ModelSpec, RunSpec
@@ -39,7 +39,7 @@ def main() -> None:
     name = "crowd_two_stages" if options.max_contributors else "crowd"
     if options.max_contributors:
         options.set.append(f"limits.max_contributors={options.max_contributors}")
-    draft = new_run(RunSpec(name="crowd", model=MODEL), options.set)
+    draft = noise_run(RunSpec(name="crowd", model=MODEL), options.set)
 
     async def script(swarm: Swarm) -> JsonObject:
         await swarm.start(hosts, [options.step_s] * len(hosts))

@@ -8,7 +8,7 @@ it was started.
 """
 
 from benchmarks.lab import Host, Rate, open_lab
-from benchmarks.links.options import common_parser, new_run, working_directory
+from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.report import store
 from benchmarks.links.swarm import Swarm, run_swarm
 from p2pdiloco.spec import ModelSpec, RunSpec
@@ -47,7 +47,7 @@ async def join_late(swarm: Swarm, host: Host, timeout_s: float) -> JsonObject:
 
 def main() -> None:
     options = common_parser(__doc__, seconds=240).parse_args()
-    draft = new_run(RunSpec(name="joiner", model=ModelSpec(preset="small")), options.set)
+    draft = noise_run(RunSpec(name="joiner", model=ModelSpec(preset="small")), options.set)
 
     async def script(swarm: Swarm) -> JsonObject:
         swarm.give_weights(hosts)

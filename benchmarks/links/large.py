@@ -7,7 +7,7 @@ weights beforehand, and their learners add noise in place of training.
 """
 
 from benchmarks.lab import Rate, open_lab
-from benchmarks.links.options import common_parser, new_run, working_directory
+from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.report import store
 from benchmarks.links.swarm import Swarm, run_swarm
 from p2pdiloco.spec import ModelSpec, RunSpec
@@ -33,7 +33,7 @@ def main() -> None:
     parser = common_parser(__doc__, seconds=180)
     parser.add_argument("--step-s", type=float, default=1.0, help="the pace")
     options = parser.parse_args()
-    draft = new_run(RunSpec(name="large", model=MODEL), options.set)
+    draft = noise_run(RunSpec(name="large", model=MODEL), options.set)
 
     async def script(swarm: Swarm) -> JsonObject:
         swarm.give_weights(hosts)

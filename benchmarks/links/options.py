@@ -42,6 +42,11 @@ def new_run(draft: RunSpec, settings: Sequence[str]) -> RunSpec:
     return RunSpec.model_validate_json(json.dumps(tables))
 
 
+def noise_run(draft: RunSpec, settings: Sequence[str]) -> RunSpec:
+    """A `new_run` for learners that add noise, whom robust merges would name as faulty."""
+    return new_run(draft, ["security.robust=false", *settings])
+
+
 @contextmanager
 def working_directory(name: str, keep: Path | None) -> Iterator[Path]:
     """A temporary directory whose logs are copied to `keep`/`name`, also after a failure."""

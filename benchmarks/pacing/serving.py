@@ -27,7 +27,7 @@ import psutil
 
 from benchmarks.harness.reporting import machine, read_json, write_json
 from benchmarks.lab import Rate, open_lab, why_not
-from benchmarks.links.options import common_parser, new_run, working_directory
+from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, STATUS_PORT, Member, Swarm, run_swarm
 from benchmarks.pacing.arms import ARMS, SERVER, paced_by
 from benchmarks.pacing.comparison import comparison
@@ -103,7 +103,7 @@ async def _ask(session: aiohttp.ClientSession, question: Question, due: float) -
 def measure(arm: str, seed: int, options: argparse.Namespace) -> JsonObject:
     schedule = Schedule.drawn(options.load, seed, options.warm_up + options.seconds)
     model = ModelSpec(preset=options.preset)
-    draft = new_run(RunSpec(name="serving", model=model, inner=INNER, sync=SYNC), options.set)
+    draft = noise_run(RunSpec(name="serving", model=model, inner=INNER, sync=SYNC), options.set)
 
     async def script(swarm: Swarm) -> JsonObject:
         swarm.give_weights(hosts)
