@@ -287,6 +287,9 @@ def test_a_stop_remembers_and_leaves_nothing(
 
     async def second_life() -> Ready:
         async with open_stage(tmp_path, SPEC) as stage:
+            stage.install_all(version=0)
+            await stage.steps(1)
+            assert not [event for event in stage.events if isinstance(event, Evaluated)]
             return await stage.next(Ready)
 
     last = asyncio.run(first_life())

@@ -158,7 +158,7 @@ def _lead(
         queued=queued_clock(),
         shares=trainer.shares if isinstance(trainer, RlLoop) else None,
         after_step=changes.report,
-        evaluates_first=True,
+        evaluates_first=trainer.num_steps == 0,  # a restarted learner gets back to work first
     )
     work_in_background()  # not before: importing torch is what everybody waits for
     process.run()
