@@ -73,10 +73,11 @@ def test_check_says_what_is_merged(tmp_path: Path, capsys: pytest.CaptureFixture
         ({}, "needs an invite"),
         ({"invite": ""}, "needs an invite"),
         ({"invite": "p2pdiloco:x", "start": "run.toml"}, "not both"),
-        ({"invite": "p2pdiloco:x", "join_options": "--dir bob's"}, "cannot be split"),
+        ({"directory": "node", "join_options": "--dir bob's"}, "cannot be split"),
         ({"directory": __file__}, "cannot be the node's directory"),
         ({"invite": "https://example.org"}, "an invite starts with"),
-        ({"invite": "p2pdiloco:x", "optimizer": "adam"}, "takes a torch.optim.Optimizer, got str"),
+        ({"invite": "p2pdiloco:x"}, "damaged on the way"),
+        ({"directory": "node", "optimizer": "adam"}, "takes a torch.optim.Optimizer, got str"),
         ({"invite": "p2pdiloco:x", "model": "gpt2"}, "takes an nn.Module first, got str"),
     ],
 )

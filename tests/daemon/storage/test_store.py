@@ -195,15 +195,15 @@ def test_two_daemons_in_one_directory_are_told_apart(store: Store, tmp_path: Pat
     Store(tmp_path, 2).close()
 
 
-def test_a_disk_that_gives_no_lock_is_a_store_error(
+def test_a_disk_that_fails_to_lock_is_a_store_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(file: object, operation: int) -> None:
-        raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patched:
         patched.setattr(fcntl, "flock", refuse)
-        with pytest.raises(StoreError, match="No locks available"):
+        with pytest.raises(StoreError, match="Input/output error"):
             lock_directory(tmp_path)
     lock_directory(tmp_path).close()
 
