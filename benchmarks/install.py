@@ -68,8 +68,11 @@ CASES = (
     Case("uv tool", "wheel", is_newest=True, is_cpu=False),
     Case("pipx", "wheel", is_newest=False, is_cpu=True),
     Case("pip", "git", is_newest=False, is_cpu=True),
+    Case("pipx", "git", is_newest=False, is_cpu=True),
+    Case("pip", "wheel", is_newest=False, is_cpu=True),
+    Case("uv tool", "git", is_newest=True, is_cpu=False),
 )
-"""Each tool, each source, both Pythons and both builds of torch."""
+"""Each tool with each source; between them, both Pythons and both builds of torch."""
 
 
 def main() -> None:
