@@ -1,6 +1,5 @@
 """What the doctor examines: an invite, a node's directory, and the node that may run in it."""
 
-import fcntl
 import os
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,6 +14,7 @@ from p2pdiloco_daemon.admission import CERTIFICATE_FILE
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.files import read_small
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, joined_run
 from p2pdiloco_daemon.storage.own_paths import remembered_paths
 
@@ -55,7 +55,7 @@ def read_subject(directory: Path | None, invite: Invite | None) -> Subject:
     try:
         if directory and (joined := joined_run(directory, invite.run_id if invite else None)):
             subject = replace(subject, run=subject.run or joined, has_joined=True)
-            subject = replace(subject, is_running=_is_locked(directory))
+            subject = replace(subject, is_running=is_in_use(directory))
             subject = _with_files(subject, joined)
     except UserError as error:
         return replace(subject, problem=str(error))
@@ -78,15 +78,6 @@ def missing_data(directory: Path) -> str | None:
         if not os.path.exists(name) and not Search(DataReport(), "train").glob(name, directory):
             return name
     return None
-
-
-def _is_locked(directory: Path) -> bool:
-    try:
-        with (directory / "lock").open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
 
 
 def run_finding(subject: Subject, now: float) -> Finding:

@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-from p2pdiloco_daemon.service.lock import is_in_use
 from p2pdiloco_daemon.service.notes import leave_note, open_log
 from p2pdiloco_daemon.signals import interruptible
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
 
 USAGE_ERROR = 2
 """The exit code of a problem that the person must mend."""
