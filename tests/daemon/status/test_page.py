@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from browser import opened, required_browser
+from full_disk import FullDisk
 from playwright.sync_api import Browser, Page, expect
 from protocol_builders import B, C
 
@@ -230,3 +231,14 @@ def test_a_restart_is_ridden_over_and_a_loss_is_told(browser: Browser, node: Ser
         expect(page.locator("#control-error")).to_contain_text("The node did not answer.")
         node.start()
         expect(page.locator("#lost")).to_be_hidden()
+
+
+def test_a_limit_that_a_full_disk_refuses_is_not_called_saved(
+    page: Page, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    FullDisk(monkeypatch).is_full = True
+    page.locator("summary").click()
+    page.get_by_label("Upload", exact=True).fill("5mbit")
+    button(page, "Save limits").tap()
+    expect(page.locator("#limits-note")).to_have_text("In force, but the disk has not taken it.")
+    expect(page.locator("#problems")).to_contain_text("No space left")

@@ -106,7 +106,8 @@ async function saveLimits() {
   if (control) {
     for (const [key, text] of Object.entries(sent)) if (read(key) === text) edited.delete(key);
     draw(control);
-    setText("limits-note", edited.size ? "Not saved yet." : "Saved.");
+    const outcome = control.problem ? "In force, but the disk has not taken it." : "Saved.";
+    setText("limits-note", edited.size ? "Not saved yet." : outcome);
     return;
   }
   const [, name = "", why] = error.match(/^([a-z_-]+): (.*)$/s) || [];
