@@ -17,9 +17,7 @@ from p2pdiloco_bootstrap.host import HostOptions
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon.admission import keeping_membership, open_gate
-from p2pdiloco_daemon.background_tasks import (
-    SettleRequest,
-)
+from p2pdiloco_daemon.background_tasks import SettleRequest
 from p2pdiloco_daemon.board import StatusBoard
 from p2pdiloco_daemon.control.controller import Controller
 from p2pdiloco_daemon.control.seat import Seat

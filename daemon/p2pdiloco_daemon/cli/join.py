@@ -42,18 +42,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="port of the status page, on this machine only (default: %(default)s)",
     )
     parser.add_argument(
-        "--listen",
-        type=host_and_port,
-        default=("0.0.0.0", 0),
-        metavar="HOST:PORT",
-        help="address for the other nodes (default: any address, any free port)",
-    )
-    parser.add_argument(
-        "--name",
-        help="what the other members see as this node's name; is remembered, and an empty one "
-        "takes it back (default: the end of its id)",
-    )
-    parser.add_argument(
         "--unless-ended",
         action="store_true",
         help="exit at once if the node has left or its run is finished; for a start at login",
@@ -62,15 +50,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--stay",
         action="store_true",
         help="when the run is finished, go on serving the final model and the page until Ctrl-C",
-    )
-    parser.add_argument(
-        "--via",
-        action="append",
-        default=[],
-        type=str.strip,
-        metavar="ADDRESS",
-        help="also try this member, for when the peers of the invite are down; its status page "
-        "and `p2pdiloco status` show its addresses; may be repeated",
     )
     parser.add_argument(
         "--attach",
@@ -87,6 +66,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="in a run whose rewards are its owner's Python code: agree to run the file with this "
         "SHA-256, of which the first 12 digits suffice; is remembered (default: ask on a terminal)",
     )
+    _add_network_options(parser)
     add_limit_flags(parser)
     _add_serving_options(parser)
     _add_device_options(parser)
@@ -95,6 +75,31 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     add_supervisor_option(parser)
     parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # see `control.seat`
     parser.set_defaults(run=run)
+
+
+def _add_network_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("among the other nodes")
+    group.add_argument(
+        "--listen",
+        type=host_and_port,
+        default=("0.0.0.0", 0),
+        metavar="HOST:PORT",
+        help="address for the other nodes (default: any address, any free port)",
+    )
+    group.add_argument(
+        "--name",
+        help="what the other members see as this node's name; is remembered, and an empty one "
+        "takes it back (default: the end of its id)",
+    )
+    group.add_argument(
+        "--via",
+        action="append",
+        default=[],
+        type=str.strip,
+        metavar="ADDRESS",
+        help="also try this member, for when the peers of the invite are down; its status page "
+        "and `p2pdiloco status` show its addresses; may be repeated",
+    )
 
 
 def _add_serving_options(parser: argparse.ArgumentParser) -> None:
