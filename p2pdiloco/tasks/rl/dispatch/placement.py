@@ -255,6 +255,9 @@ class Placement:
             self.expectations.trajectory_ended(trajectory.group, turn + 1)
             self._forget(trajectory)
             return
+        if turn == before + 1 and holding is Holding.READY:
+            length = min(held.num_tokens, self._rules.tokens_max)
+            self.expectations.grew(max(0, length - trajectory.prompt_tokens))
         trajectory.num_tokens = held.num_tokens
         if holding is not Holding.ACTING or turn > before:
             trajectory.prompt_tokens = held.num_tokens
@@ -414,6 +417,7 @@ class Placement:
             trajectory.num_tokens,
             self.expectations.new_tokens(group),
             self.expectations.turns_left(group, trajectory.turn),
+            self.expectations.later_tokens(group, trajectory.turn),
         )
 
     def _num_wanted(self, replica: Replica) -> int:

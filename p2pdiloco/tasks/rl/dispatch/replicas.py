@@ -35,6 +35,8 @@ class Need:
     """The expected length of one answer."""
     turns_left: float
     """The expected remaining turns, including this one."""
+    later_tokens: float = 0.0
+    """What the turns after this one are expected to add."""
 
     @property
     def own_tokens(self) -> float:
@@ -92,7 +94,7 @@ class Replica:
         self.memory = PrefixMemory()
         self.num_generating = 0
         self._active: dict[int, _Active] = {}
-        self._own_tokens = 0.0
+        self._own_tokens = self._later_tokens = 0.0
         self._groups: Counter[int] = Counter()
         """Active trajectories of each group that has any."""
         self._group_tokens = 0
@@ -120,21 +122,28 @@ class Replica:
             int(self.window.size) - self.num_active, self.load.num_rows - self.num_generating
         )
 
-    def fits(self, need: Need) -> bool:
-        """Whether the cache has room for this turn too. A single turn always fits."""
-        shared = 0 if self._groups[need.group] else need.group_tokens
-        more = (need.own_tokens + shared) / self.load.cache_tokens
-        return not self._active or self.use + more <= 1.0
+    def fits(self, need: Need, *, is_home: bool = False) -> bool:
+        """Whether the cache has room for this turn too. A single turn always fits.
+
+        A trajectory that arrives needs room for all to grow to their end. They would otherwise
+        evict each other's histories when those are longest.
+        """
+        more = need.own_tokens + (0 if self._groups[need.group] else need.group_tokens)
+        if not is_home:
+            more += self._later_tokens + need.later_tokens
+        return not self._active or self.use + more / self.load.cache_tokens <= 1.0
 
     def hit(self, need: Need) -> float:
         """Share of the prompt that is cached here."""
         return self.memory.num_cached(need) / need.num_tokens
 
-    def completion_s(self, need: Need, ahead: float, now: float) -> float:
+    def completion_s(self, need: Need, ahead: float, now: float, *, is_home: bool = False) -> float:
         """Seconds until the trajectory would end, were it not for its environment, if `ahead`
         others wait for a place here."""
         turn_s = self.rtt_s + need.new_tokens * self.token_s(self.num_generating + 1)
-        return self._wait_s(need, ahead) + self._prefill_s(need, now) + need.turns_left * turn_s
+        has_room = self.num_free > 0 and self.fits(need, is_home=is_home)
+        wait_s = 0.0 if has_room else self._wait_s(need, ahead)
+        return wait_s + self._prefill_s(need, now) + need.turns_left * turn_s
 
     def turn_s(self, need: Need, now: float) -> float:
         """Seconds until the turn would be generated, if it were placed now. Beyond the engine's
@@ -172,6 +181,7 @@ class Replica:
             self.window.observe(min(1.0, num_reused / active.computed), self.use)
             self.window.bound(num_wanted)
         self._own_tokens += need.own_tokens - active.need.own_tokens
+        self._later_tokens += need.later_tokens - active.need.later_tokens
         active.need = need
 
     def left(self, trajectory: int, now: float) -> None:
@@ -182,6 +192,7 @@ class Replica:
         group = active.need.group
         self.num_generating -= active.generating
         self._own_tokens -= active.need.own_tokens
+        self._later_tokens -= active.need.later_tokens
         self._groups[group] -= 1
         if not self._groups[group]:
             del self._groups[group]
@@ -201,13 +212,12 @@ class Replica:
             self._group_tokens += need.group_tokens
         self._groups[need.group] += 1
         self._own_tokens += need.own_tokens
+        self._later_tokens += need.later_tokens
         self.num_generating += active.generating
         self._active[need.trajectory] = active
 
     def _wait_s(self, need: Need, ahead: float) -> float:
         """Estimates the wait for a slot, which is freed when a trajectory ends."""
-        if self.num_free > 0 and self.fits(need):
-            return 0.0
         turn_s = need.new_tokens * self.token_s(max(1, self.num_generating))
         cycle_s = max(turn_s, self.cycle_s)
         return (1 + ahead) * need.turns_left * cycle_s / max(1, self.num_active)

@@ -12,8 +12,8 @@ The swarm's form ranks: turns that have waited too long come first, then those w
 this cache, since it will not for long, then those with a history elsewhere, then new trajectories;
 among them short ones while the cache is under pressure (memory comes free soon), long ones while it
 is not (a step ends with its longest trajectory: Seer, Heddle); then what is cached most. A turn
-fits only if the cache has room for all that is active, and suits a replica only if no other is
-expected to end the trajectory sooner, waiting included.
+fits only if the cache has room for all that is active, and for their growth if it is new there. It
+suits a replica only if no other is expected to end the trajectory sooner, waiting included.
 """
 
 from collections import deque
@@ -108,7 +108,7 @@ class Swarm:
         return candidate.overdue_s, resumes, turns_left, cached / need.num_tokens
 
     def fits(self, candidate: Candidate, replica: Replica) -> bool:
-        return replica.fits(candidate.need)
+        return replica.fits(candidate.need, is_home=candidate.home == replica.name)
 
     def suits(self, candidate: Candidate, replica: Replica) -> bool:
         """A trajectory leaves home for another replica only if it gains clearly."""
@@ -123,8 +123,8 @@ class Swarm:
         return here_s <= best_s
 
     def _completion_s(self, candidate: Candidate, replica: Replica) -> float:
-        ahead = self.num_waiting / len(self.replicas)
-        return replica.completion_s(candidate.need, ahead, self.now)
+        ahead, is_home = self.num_waiting / len(self.replicas), candidate.home == replica.name
+        return replica.completion_s(candidate.need, ahead, self.now, is_home=is_home)
 
 
 def pairs(

@@ -82,6 +82,7 @@ class Expectations:
     _new_tokens: dict[int, Average] = field(default_factory=dict)
     _all_turns: Average = field(default_factory=_average)
     _all_new_tokens: Average = field(default_factory=_average)
+    _growth: Average = field(default_factory=_average)
 
     def trajectory_ended(self, group: int, turns: int) -> None:
         self._turns.setdefault(group, _average()).add(turns)
@@ -90,6 +91,15 @@ class Expectations:
     def turn_finished(self, group: int, new_tokens: int) -> None:
         self._new_tokens.setdefault(group, _average()).add(new_tokens)
         self._all_new_tokens.add(new_tokens)
+
+    def grew(self, num_tokens: float) -> None:
+        """A turn and the environment's reply to it have added so many tokens."""
+        self._growth.add(num_tokens)
+
+    def later_tokens(self, group: int, turn: int) -> float:
+        """Estimates what the turns after this one will add. It is 0 until a second turn was seen,
+        so that a task of single turns fills the caches."""
+        return (self.turns_left(group, turn) - 1) * (self._growth.value or 0.0)
 
     def turns(self, group: int) -> float:
         """Estimates the turns of a whole trajectory of this group."""

@@ -31,6 +31,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     Step,
     TimePassed,
     TurnFailed,
+    TurnReady,
     TurnRevoked,
     Withdraw,
     WorkerLost,
@@ -330,3 +331,18 @@ def test_a_prompt_that_leaves_no_room_for_an_answer_is_given_up_at_once() -> Non
     assert actions == [Place(ALICE, turn(0))]
     after(placement, finished(ALICE, 0), ended(0, 0))
     assert placement.is_done
+
+
+@pytest.mark.parametrize(("observed", "num_begun"), [(10, 3), (200, 1), (400, 0)])
+def test_a_trajectory_begins_only_if_all_have_room_to_grow(observed: int, num_begun: int) -> None:
+    placement = Placement(step(1, 4), Rules(), 0.0)
+    after(placement, report(ALICE, load(cache=110)), finished(ALICE, 0))
+    grown = TurnReady(turn(0, 1), PROMPT + ANSWER + observed)
+    assert after(placement, grown) == [Place(ALICE, turn(0, 1))]
+    assert len(after(placement, report(ALICE, load(cache=1600)))) == num_begun
+
+
+def test_a_trajectory_goes_on_at_home_without_room_to_grow() -> None:
+    placement = Placement(step(1, 2), Rules(), 0.0)
+    after(placement, report(ALICE, load(cache=800)), finished(ALICE, 0))
+    assert after(placement, TurnReady(turn(0, 1), 500)) == [Place(ALICE, turn(0, 1))]
