@@ -11,6 +11,8 @@ from torch.nn.functional import scaled_dot_product_attention
 
 QUERIES_AT_ONCE = 256
 """Scores of so many queries take 16 MB per head in float64, at 8,000 keys."""
+FOLDED_WIDTH_MAX = 32
+"""With so few queries, as in a draft, reading the keys takes much of the time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,19 +51,22 @@ def attend(
     """[B, H, W, D]. The soft cap is Gemma 2's: cap * tanh(score / cap)."""
     batch, num_heads, width, head_size = query_BHWD.shape
     num_shared = num_heads // key_BKLD.shape[1]
-    if softcap is None and width > 1:
+    if softcap is None and width > FOLDED_WIDTH_MAX:
         return scaled_dot_product_attention(
             query_BHWD, key_BKLD, value_BKLD, mask_B1WL, scale=scaling, enable_gqa=num_shared > 1
         )
     # Heads that share their keys become further queries of one head, which reads the keys once.
     query = query_BHWD.reshape(batch, -1, num_shared * width, head_size)
+    mask = mask_B1WL
+    if mask is not None and width > 1:
+        mask = mask.repeat(1, 1, num_shared, 1)
     if softcap is None:
-        output = scaled_dot_product_attention(query, key_BKLD, value_BKLD, mask_B1WL, scale=scaling)
+        output = scaled_dot_product_attention(query, key_BKLD, value_BKLD, mask, scale=scaling)
     else:
         scores = (query @ key_BKLD.mT).mul_((scaling or head_size**-0.5) / softcap).tanh_()
         scores.mul_(softcap)
-        if mask_B1WL is not None:
-            scores += mask_B1WL.repeat(1, 1, num_shared, 1)
+        if mask is not None:
+            scores += mask
         output = scores.softmax(dim=-1) @ value_BKLD
     return output.reshape(batch, num_heads, width, -1)
 
