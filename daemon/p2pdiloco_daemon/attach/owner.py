@@ -1,6 +1,7 @@
 """Starts a run from a script: writes its spec from the model, and runs its first peer."""
 
 import argparse
+import math
 import os
 import re
 import secrets
@@ -28,6 +29,10 @@ from p2pdiloco_daemon.genesis import read_signed_spec
 
 SPARSE_PARAMETERS_MIN = 500_000
 """A smaller model is sent whole in under a second at 5 Mbit/s."""
+
+SPARSE_FRAGMENT_VALUES, DENSE_FRAGMENT_VALUES = 1_000_000, 200_000
+"""Either makes at most 200 kB. Smaller fragments would hardly be merged sooner, and each round
+costs the script a millisecond."""
 
 STEP_TOKENS_MAX = 1 << 20
 
@@ -97,18 +102,24 @@ def write_run(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> No
 def spec_text(path: Path, layout: ModuleLayout) -> str:
     """The name is unique, because it names the first peer's directory."""
     stem = re.sub("[^a-z0-9]+", "-", path.stem.lower()).strip("-")[:50] or "run"
-    trained = [layout.tensors[name] for name in layout.names("trained")]
-    num_embeddings = sum(tensor.is_embedding for tensor in trained)
-    most = len(trained) - num_embeddings + bool(num_embeddings) + bool(layout.names("buffer"))
     num_trained = layout.num_values("trained")
     is_dense = num_trained < max(SPARSE_PARAMETERS_MIN, layout.num_values("fixed"))
     text = _SPEC.format(
         name=f"{stem}-{secrets.token_hex(3)}",
         module=tomlkit.item(path.with_suffix(".safetensors").name).as_string(),
         step_tokens=STEP_TOKENS_MAX,
-        num_fragments=min(most, SyncSpec().num_fragments),
+        num_fragments=_num_fragments(layout, is_dense),
     )
     return text + _DENSE if is_dense else text
+
+
+def _num_fragments(layout: ModuleLayout, is_dense: bool) -> int:
+    """Embeddings and buffers have one each, and the other tensors as many as their size needs."""
+    trained = [layout.tensors[name] for name in layout.names("trained")]
+    sizes = [math.prod(tensor.shape) for tensor in trained if not tensor.is_embedding]
+    wanted = math.ceil(sum(sizes) / (DENSE_FRAGMENT_VALUES if is_dense else SPARSE_FRAGMENT_VALUES))
+    num_special = (len(sizes) < len(trained)) + bool(layout.names("buffer"))
+    return min(SyncSpec().num_fragments, num_special + min(len(sizes), wanted))
 
 
 class FirstPeer:

@@ -43,6 +43,13 @@ def test_a_large_model_is_sent_sparsely(tmp_path: Path) -> None:
     assert signed(nn.Linear(1000, 600), tmp_path).sync.wire == "sparse"
 
 
+@pytest.mark.parametrize(("width", "num_fragments"), [(10, 1), (200, 2), (350, 1), (1000, 6)])
+def test_only_large_payloads_are_cut_up(width: int, num_fragments: int, tmp_path: Path) -> None:
+    model = nn.Sequential(*(nn.Linear(width, width) for _ in range(8)))
+    p2pdiloco.new_run(model, tmp_path / "run.toml")
+    assert p2pdiloco.read_spec_file(tmp_path / "run.toml").sync.num_fragments == num_fragments
+
+
 def test_a_strategy_that_would_make_scripts_wait_is_refused(tmp_path: Path) -> None:
     with pytest.raises(p2pdiloco.UserError, match="makes learners wait"):
         signed(nn.Linear(3, 1), tmp_path, 'strategy = "factored"')
