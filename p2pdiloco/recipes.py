@@ -21,8 +21,10 @@ from p2pdiloco.spec import (
 ADAPTIVE: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Mapping[str, Any] = {"wire": "sparse", "merge": "senders"}
 SPARSE_INNER_STEPS = 6
-NEW_MODEL_STEPS = 4
+NEW_MODEL_STEPS = 3
 """H and P for a model that starts from random weights, where learners drift apart fastest."""
+NEW_VISION_STEPS = 4
+"""Image classifiers did worse with 3."""
 NEW_MODEL_LOOKAHEAD = 0.25
 ERROR_FEEDBACK: Mapping[str, Any] = {"error_decay": 0.97, "error_lookahead": 0.5}
 SPARSE_OUTER: Mapping[str, Any] = {"learning_rate": 0.7, "momentum": 0.0}
@@ -110,9 +112,10 @@ def _rounds(draft: RunSpec) -> dict[str, float]:
         return {}
     if sync.strategy != "quorum" or draft.model.checkpoint or draft.model.module:
         return {"inner_steps": max(SPARSE_INNER_STEPS, sync.num_fragments, sync.overlap_steps + 1)}
-    fragments = sync.num_fragments if "num_fragments" in sync.model_fields_set else NEW_MODEL_STEPS
+    steps = NEW_VISION_STEPS if draft.data_format == "images" else NEW_MODEL_STEPS
+    fragments = sync.num_fragments if "num_fragments" in sync.model_fields_set else steps
     return {
-        "inner_steps": max(NEW_MODEL_STEPS, fragments, sync.overlap_steps + 1),
+        "inner_steps": max(steps, fragments, sync.overlap_steps + 1),
         "num_fragments": fragments,
         "error_lookahead": NEW_MODEL_LOOKAHEAD,
     }

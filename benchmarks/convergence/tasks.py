@@ -1,6 +1,6 @@
 """How much of the gap between one learner and data parallel a swarm of four closes, by task.
 
-python -m benchmarks.convergence.tasks        50 minutes, one core; stored runs are not repeated
+python -m benchmarks.convergence.tasks        55 minutes, one core; stored runs are not repeated
 python -m benchmarks.convergence.tasks --cells "text, dense" --seeds --set sync.density=0.125
 
 The swarm is `benchmarks.harness.virtual_swarm` with the settings of a new run. `--set` departs from

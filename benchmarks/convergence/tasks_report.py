@@ -35,8 +35,8 @@ mixture has 4 experts, of which a token uses 2.
 *Mean of the learners* scores the average of their own weights, with their last unmerged steps.
 
 The runs are short and the models small. The defaults of a new run were chosen with seed
-{TUNING_SEED} of these cells. Those of vision were revised twice after its other seeds had been
-seen."""
+{TUNING_SEED} of these cells. They were revised after the other seeds had been seen: once for text,
+and three times for vision."""
 
 
 def report(stored: Mapping[str, Sequence[Run]]) -> str:
@@ -59,7 +59,7 @@ def report(stored: Mapping[str, Sequence[Run]]) -> str:
             for cell, runs in sorted(stored.items())
             for row in rows_of([run for run in runs if ("steps" in run) == (rows_of is _longer)])
         ]
-        parts += [f"## {title}", table(columns, rows)]
+        parts += [f"## {title}", table(columns, rows)] if rows else []
     return "\n\n".join(parts) + "\n"
 
 

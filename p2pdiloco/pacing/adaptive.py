@@ -13,8 +13,11 @@ from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.schedule import SyncTimes
 
 SYNCS_PER_PERIOD = 4
-"""A quarter of the steps are then made in flight, and most of those are kept."""
+"""A quarter of the steps are then made in flight, and most of those are kept. The period is one
+step less than that, which matters only where it is short and each step of drift costs most."""
 SYNCS_PER_PERIOD_MIN = 2
+LEAD_STEPS = 1
+"""A round opens during the last step of its period, because snapshots are taken between steps."""
 PERIOD_LONG_S = 40.0
 """Slow links lengthen the period up to this. Beyond it payloads become sparser instead, because
 frequent sparse merges train better than rare dense ones."""
@@ -104,13 +107,14 @@ class RoundPlan:
         return self.slow_step_s + GRACE_MARGIN_S
 
     def is_due(self, fragment: int, version: int, learners: Sequence[tuple[int, float]]) -> bool:
-        """Whether learners with half of the throughput have made H steps, given (steps, step time)
+        """Whether learners with half of the throughput are in step H, given (steps, step time)
         of each. The median learner suffices too, so that a false claim of speed blocks nothing."""
-        due = schedule.steps_due(self.times, fragment, version)
+        due = schedule.window(self.times, fragment, version, LEAD_STEPS).opens
         done = sum(_speed(step_s) for steps, step_s in learners if steps >= due)
         if done and 2 * done >= sum(_speed(step_s) for _, step_s in learners):
             return True
-        return schedule.is_due(self.median_times, fragment, version, [n for n, _ in learners])
+        counts = [steps for steps, _ in learners]
+        return schedule.is_due(self.median_times, fragment, version, counts, LEAD_STEPS)
 
 
 def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
@@ -121,7 +125,8 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     if least.slack_steps:
         period_reason = "fixed, because the run paces its merges"
     else:
-        period_s, period_reason = max((period_s, period_reason), *_bounds(payloads, measured))
+        bounds = _bounds(payloads, measured, pace_s)
+        period_s, period_reason = max((period_s, period_reason), *bounds)
     budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
     density, density_reason = _density(payloads, measured, budget_s)
 
@@ -158,10 +163,11 @@ def _speed(step_s: float) -> float:
     return 1 / max(step_s, STEP_MIN_S)
 
 
-def _bounds(payloads: Payloads, measured: Measurements) -> list[tuple[float, str]]:
+def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[tuple[float, str]]:
     """Returns the lower bounds on the period, each with its reason."""
     sync_s = measured.sync_s
-    hidden_s = max(min(SYNCS_PER_PERIOD * sync_s, PERIOD_LONG_S), SYNCS_PER_PERIOD_MIN * sync_s)
+    usual_s = min(SYNCS_PER_PERIOD * sync_s - pace_s, PERIOD_LONG_S)
+    hidden_s = max(usual_s, SYNCS_PER_PERIOD_MIN * sync_s)
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
     if payloads.density and measured.uplinks:
         uplink = max(UPLINK_MIN, statistics.median_high(measured.uplinks))

@@ -8,7 +8,7 @@ from enum import Enum
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing import schedule
-from p2pdiloco.pacing.adaptive import Payloads, RoundPlan
+from p2pdiloco.pacing.adaptive import LEAD_STEPS, Payloads, RoundPlan
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import Clocks, SyncTimes
@@ -309,4 +309,5 @@ class CoreState:
     def window(self, register: Register) -> schedule.Window:
         """Returns the range of steps in which the next round should open."""
         times, p = self.times, register.index
-        return schedule.window(times, p, register.version, self.offset(register))
+        early = LEAD_STEPS if self.plan and not times.slack_steps else self.offset(register)
+        return schedule.window(times, p, register.version, early)

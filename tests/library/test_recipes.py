@@ -79,7 +79,7 @@ def test_the_optimizer_follows_a_model_that_is_edited_into_the_written_file() ->
         ('# merge = "senders"', 'merge = "mean"', "int8", "mean"),
         ("adaptive = true", "adaptive = false", "int8", "rda"),
         ("# inner_steps = ", "inner_steps = 3", "sparse", "senders"),
-        ("# num_fragments = 4", "num_fragments = 12", "sparse", "senders"),
+        ("# num_fragments = 3", "num_fragments = 12", "sparse", "senders"),
     ],
 )
 def test_one_edit_of_the_written_file_gives_settings_that_belong_together(
@@ -93,10 +93,14 @@ def test_one_edit_of_the_written_file_gives_settings_that_belong_together(
     assert (spec.outer == draft().outer) == (wire != "sparse")
 
 
+IMAGES = 'task = "vision"\ndata = {source = "files", paths = ["photos"]}\n'
+
+
 @pytest.mark.parametrize(
     ("keys", "rounds"),
     [
-        ("", (4, 4, 0.25)),
+        ("", (3, 3, 0.25)),
+        (IMAGES + 'model.preset = "tiny-vit"', (4, 4, 0.25)),
         ("sync.num_fragments = 8", (8, 8, 0.25)),
         ('model.checkpoint = "some/model"', (6, 6, 0.5)),
     ],
@@ -104,9 +108,6 @@ def test_one_edit_of_the_written_file_gives_settings_that_belong_together(
 def test_a_new_model_gets_the_shortest_rounds(keys: str, rounds: tuple[int, int, float]) -> None:
     sync = with_defaults(draft(keys)).sync
     assert (sync.inner_steps, sync.num_fragments, sync.error_lookahead) == rounds
-
-
-IMAGES = 'task = "vision"\ndata = {source = "files", paths = ["photos"]}\n'
 
 
 @pytest.mark.parametrize(

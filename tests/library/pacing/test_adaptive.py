@@ -26,7 +26,7 @@ def test_links_that_keep_up_leave_the_settings_of_the_spec() -> None:
 
 def test_a_slow_merge_lengthens_h_and_tau_and_leaves_the_grace_window() -> None:
     slow = plan(sync_s=8.0)
-    assert (slow.times.inner_steps, slow.times.overlap_steps) == (32, 8)
+    assert (slow.times.inner_steps, slow.times.overlap_steps) == (31, 8)
     assert slow.grace_s == plan().grace_s > 2 * slow.pace_s
     assert "a merge takes 8.0 s" in slow.period_reason
 
@@ -46,8 +46,8 @@ def test_one_slow_link_thins_its_own_payloads_and_changes_nothing_for_others() -
 def test_the_learner_with_most_of_the_throughput_sets_the_pace() -> None:
     chosen = plan(steps_s=(10.0, 10.0, 3.0, 1.0))
     assert chosen.pace_s == 1.0
-    assert chosen.is_due(0, 1, [(1, 10.0), (1, 10.0), (4, 3.0), (12, 1.0)])
-    assert not chosen.is_due(0, 1, [(1, 10.0), (1, 10.0), (4, 3.0), (11, 1.0)])
+    assert chosen.is_due(0, 1, [(1, 10.0), (1, 10.0), (4, 3.0), (11, 1.0)])
+    assert not chosen.is_due(0, 1, [(1, 10.0), (1, 10.0), (4, 3.0), (10, 1.0)])
 
 
 def test_a_member_that_claims_speed_and_makes_no_steps_blocks_no_round() -> None:

@@ -1,7 +1,7 @@
 """With the settings of a new run, nearly every token counts on slow links and unlike machines."""
 
 from dataclasses import replace
-from statistics import median
+from statistics import mean
 
 import pytest
 from seeds import seeds
@@ -46,6 +46,14 @@ def test_a_weak_member_contributes_and_holds_up_nobody(steps_s, mbit) -> None:
     assert len(world.records) > 0.85 * len(equals.records)
 
 
+def test_on_fast_links_a_period_is_no_longer_than_the_run_says() -> None:
+    world = World(1, replace(Swarm(num_machines=4).with_defaults(10**6), inner_steps=12))
+    world.start_all()
+    world.run(60)
+    later = [record for record in world.records.values() if record.version > 1]
+    assert 11 <= mean(part.steps for record in later for part in record.contributors) <= 12
+
+
 def test_a_frozen_learner_does_not_make_rounds_wait() -> None:
     world = trained(10, [1] * 4, [5] * 4, seconds=30)
     world.up[0].learner.stalled += 1
@@ -71,7 +79,7 @@ def test_an_outage_does_not_pass_for_a_slow_link() -> None:
 def test_large_merges_have_several_synchronizers_and_are_passed_on() -> None:
     world = trained(135, [1] * 6, [5] * 6, seconds=200)
     assert len({r.synchronizer for r in world.records.values() if r.version == 2}) > 1
-    assert median(world.errands.copies.values()) <= 3  # of five
+    assert mean(world.errands.copies.values()) < 3.5  # of five
     assert min(register.version for register in world.up[0].node.state.registers) >= 3
 
 
