@@ -8,12 +8,14 @@ divided by its neighbour. On loopback merges come as often as the run allows, so
 case. A turn includes the hook, with every snapshot and install. The first peer, which a member does
 not have beside it, does not follow the merges.
 
-"On a core" is the CPU time of the training thread, which other programs disturb less.
+"On a core" is the CPU time of the training thread, which other programs disturb less. Models that
+are not named keep their stored results.
 """
 
 import argparse
 import copy
 import json
+import math
 import tempfile
 import time
 import urllib.request
@@ -27,7 +29,7 @@ import torch
 from torch import Tensor, nn
 
 import p2pdiloco
-from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.spec import ModelSpec
 
 OUTPUT = RESULTS / "attach_step_time"
@@ -125,7 +127,9 @@ def _status(swarm: p2pdiloco.Swarm) -> dict[str, Any]:
 
 
 def _with_error(ratios: list[float]) -> str:
-    return f"{mean(ratios):.3f} ± {stdev(ratios) / len(ratios) ** 0.5:.3f}"
+    """The arithmetic mean of noisy ratios would exceed 1 even for two equal loops."""
+    logs = list(map(math.log, ratios))
+    return f"{math.exp(mean(logs)):.3f} ± {stdev(logs) / len(logs) ** 0.5:.3f}"
 
 
 def report(results: dict[str, dict[str, Any]]) -> str:
@@ -142,7 +146,7 @@ def report(results: dict[str, dict[str, Any]]) -> str:
         )
         for name, each in results.items()
     ]
-    legend = "An attached step divided by a plain one: mean and standard error over pairs of turns."
+    legend = "Attached step over plain step: geometric mean and standard error over pairs of turns."
     return f"{legend}\n\n{table(columns, rows)}"
 
 
@@ -153,7 +157,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    load, results = machine(), {}
+    load, results = machine(), read_json(arguments.output).get("models", {})
     for name in arguments.models:
         workload = WORKLOADS[name]
         with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
