@@ -1,4 +1,4 @@
-"""Compares policies with matched random and with the oracle, paired by seed."""
+"""Compares policies with matched random and with the oracle, paired by seed or by span of time."""
 
 import random
 from collections.abc import Mapping, Sequence
@@ -7,8 +7,8 @@ from statistics import fmean, quantiles
 from benchmarks.harness.reporting import table
 
 RESAMPLES = 4000
-SEEDS_MIN = 5
-"""A bootstrap over fewer seeds says nothing."""
+PAIRS_MIN = 5
+"""A bootstrap over fewer says nothing."""
 
 Interval = tuple[float, float, float]
 """An estimate, and the ends of its 95 % confidence interval."""
@@ -30,9 +30,9 @@ def share_of_oracle(
 
 
 def comparison(late: Mapping[str, Sequence[float]], merges: Mapping[str, Sequence[float]]) -> str:
-    """`late` has each policy's percentage of late answers, for the same seeds in the same order."""
-    if len(late["random"]) < SEEDS_MIN:
-        return f"Seeds with all arms: {len(late['random'])}. A comparison needs {SEEDS_MIN}."
+    """`late` has each policy's percentage of late answers, for the same loads in the same order."""
+    if len(late["random"]) < PAIRS_MIN:
+        return f"Loads with all arms: {len(late['random'])}. A comparison needs {PAIRS_MIN}."
     rows = []
     for name, each in late.items():
         share = share_of_oracle(each, late["random"], late["oracle"])

@@ -7,7 +7,8 @@ Two real daemons merge a model of 10.7 M parameters over shaped links. One of th
 itself and its children, and answers completions for a client on its machine. The learners add noise
 in place of training. For one seed, all arms get the same requests and the same windows.
 
-It needs root and an idle machine. Each run is stored on its own, so it can be stopped at any time.
+It needs root and an otherwise idle core. Each run is stored on its own, so it can be stopped at any
+time. The gate is measured only if `--arms` names it.
 """
 
 import argparse
@@ -16,6 +17,8 @@ import json
 import os
 import random
 import time
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -38,6 +41,9 @@ from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 
 FIRST_SEED = 1000
+NEEDED_ARMS = ("random", "calibrated", "oracle")
+SPAN_S = 120
+"""About four merges. Spans are taken to be independent, since bursts and windows are far shorter."""
 STEP_S = 0.25
 PROMPT_TOKENS, ANSWER_TOKENS = (4, 32), (2, 16)
 ANSWER_TIMEOUT_S = 60.0
@@ -155,37 +161,48 @@ def _pin(process_ids: Sequence[int], cores: Sequence[int]) -> None:
                 os.sched_setaffinity(thread.id, cores)
 
 
-def late_percent(runs: dict[str, JsonObject]) -> dict[str, float]:
-    """All arms of a seed get one target, from the random arm. A failed request is late."""
-    target_s = TARGET_FACTOR * median(s for s in runs["random"]["token_s"] if s is not None)
-    return {
-        arm: 100 * sum(s is None or s > target_s for s in run["token_s"]) / len(run["token_s"])
-        for arm, run in runs.items()
-    }
+def late_percent(run: JsonObject, target_s: float, starts: Sequence[float]) -> list[float]:
+    """For each span, its late answers over the answers of a mean span. A failed one is late."""
+    answers = zip(run["asked_at"], run["token_s"], strict=True)
+    late = _per_span([at for at, s in answers if s is None or s > target_s], starts)
+    return [100 * num * len(starts) / len(run["token_s"]) for num in late]
+
+
+def _per_span(times: Sequence[float], starts: Sequence[float]) -> list[int]:
+    counts = Counter(bisect_right(starts, at) for at in times)
+    return [counts[1 + index] for index in range(len(starts))]
 
 
 def report(directory: Path) -> str:
-    """Compares the seeds for which all arms are stored."""
-    seeds = sorted({path.name.partition("-")[0] for path in directory.glob("*-*.json")})
-    stored = [{arm: read_json(directory / f"{seed}-{arm}") for arm in ARMS} for seed in seeds]
-    complete = [runs for runs in stored if all(runs.values())]
-    late = [late_percent(runs) for runs in complete]
-    compared = comparison(
-        {arm: [each[arm] for each in late] for arm in ARMS},
-        {arm: [len(runs[arm]["merged_at"]) for runs in complete] for arm in ARMS},
-    )
+    """Compares the seeds for which all arms are stored, span by span."""
+    setting = read_json(directory / "setting")
+    if not setting:
+        return "Nothing is stored yet."
+    names = [path.stem.partition("-") for path in directory.glob("*-*.json")]
+    arms = [arm for arm in ARMS if arm in {*NEEDED_ARMS, *(name for _, _, name in names)}]
+    starts = [setting["warm_up"] + SPAN_S * n for n in range(int(setting["seconds"] // SPAN_S))]
+    late: dict[str, list[float]] = {arm: [] for arm in arms}
+    merges: dict[str, list[float]] = {arm: [] for arm in arms}
+    for seed in sorted({seed for seed, _, _ in names}):
+        runs = {arm: read_json(directory / f"{seed}-{arm}") for arm in arms}
+        if all(runs.values()):
+            target_s = TARGET_FACTOR * median(s for s in runs["random"]["token_s"] if s is not None)
+            for arm, run in runs.items():
+                late[arm] += late_percent(run, target_s, starts)
+                merges[arm] += _per_span(run["merged_at"], starts)
     return (
-        f"# Pacing a node's own completions, live\n\n{len(complete)} seeds of "
-        f"`{json.dumps(read_json(directory / 'setting'))}`. In brackets: 95 % confidence, by a "
-        f"bootstrap over paired seeds.\n\n{compared}\n"
+        f"# Pacing a node's own completions, live\n\n{len(late['random'])} spans of {SPAN_S} s from"
+        f" runs of `{json.dumps(setting)}`. An answer is late at {TARGET_FACTOR:g} times the median"
+        " of the random arm. Merges are per span. In brackets: 95 % confidence, by a bootstrap over"
+        f" paired spans.\n\n{comparison(late, merges)}\n"
     )
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = common_parser(__doc__, seconds=480)
+    parser = common_parser(__doc__, seconds=1200)
     parser.add_argument("--warm-up", type=float, default=120, help="seconds that do not count")
-    parser.add_argument("--seeds", type=int, default=10)
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
+    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=NEEDED_ARMS)
     parser.add_argument("--load", choices=KINDS, default="bursty")
     parser.add_argument("--mbit", type=float, default=50, help="of each link, each way")
     parser.add_argument("--preset", default="small", help="the model")

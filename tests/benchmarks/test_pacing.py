@@ -5,6 +5,7 @@ import pytest
 from benchmarks.pacing.comparison import share_of_oracle
 from benchmarks.pacing.parts import BURST_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Outcome, Replay, Trace
+from benchmarks.pacing.serving import late_percent
 from benchmarks.pacing.simulated import TARGET_S, modelled_trace
 
 TRACE = Trace(quiet=[(0.13, 0.02)], syncing=[(0.2, 0.1)], sync_s=[3.2], step_s=0.25)
@@ -37,3 +38,8 @@ def test_calibrated_beats_the_gate_where_the_load_has_a_rhythm() -> None:
         for name in ("pressure gate", "calibrated")
     )
     assert calibrated < gate
+
+
+def test_the_spans_of_a_live_run_average_to_its_share_of_late_answers() -> None:
+    run = {"asked_at": [10.0, 11.0, 12.0, 130.0], "token_s": [0.1, 0.3, None, 0.1]}
+    assert late_percent(run, 0.2, [10.0, 130.0]) == [100, 0]
