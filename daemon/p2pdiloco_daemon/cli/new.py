@@ -246,7 +246,7 @@ def draft_text(draft: RunSpec) -> str:
     ]
     unused: tuple[str, ...] = TEXT_KEYS if draft.data_format == "images" else IMAGE_KEYS
     unused += () if draft.model.module else _SCRIPT_KEYS
-    unused += ("environment",) if draft.rl and draft.rl.code else ()
+    unused += ("environment", "source", "paths", "dataset") if draft.rl and draft.rl.code else ()
     for name, comment in _SECTION_COMMENTS.items():
         section = getattr(draft, name)
         text = f"[{name}]\n# {comment}\n{_table_text(section or _OPTIONAL_TABLES[name], unused)}"
