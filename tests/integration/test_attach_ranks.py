@@ -83,6 +83,7 @@ def test_a_killed_rank_of_the_sharded_example_stops_nobody_else(tmp_path: Path) 
         (tmp_path / default).parent.mkdir(parents=True)
         group_node = run.node(default)  # where the example looks for a node
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
+        torchrun.append(f"--log-dir={tmp_path / 'torchrun'}")  # else it leaves one in /tmp
         loopback = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
         environment = {"HOME": str(tmp_path / "home"), "GLOO_SOCKET_IFNAME": "lo"}
         command = [*torchrun, *loopback, str(EXAMPLES / "sharded.py"), invite]
