@@ -19,7 +19,8 @@ _INTRODUCTION = f"""# Text and vision, dense and with experts
 Made by `python -m benchmarks.convergence.tasks`. The swarm is four of the daemon's cores, with
 handlers and storage, on a virtual clock, and has the settings of a new run: sparse, adaptive and
 robust. It plans for uplinks of 20 Mbit/s, on which models this small are sent at a density of 1/4.
-With `link.mbit_s=0` it measures none, and the density stays at 1/32.
+With `link.mbit_s=0` it measures none, and the density stays at 1/32. Those rows were measured
+with rounds that opened one step later than they do now.
 
 Every learner takes {STEPS} steps, with a cosine decay to a tenth. Data parallel joins the four
 learners' batches; the learner alone has one of them. All models are 64 wide and have 2 layers. A

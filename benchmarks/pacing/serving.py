@@ -43,7 +43,7 @@ from p2pdiloco_daemon.status.view import JsonObject
 FIRST_SEED = 1000
 NEEDED_ARMS = ("random", "calibrated", "oracle")
 SPAN_S = 120
-"""About four merges. Spans are taken to be independent, since bursts and windows are far shorter."""
+"""About four merges. Spans are taken to be independent, since bursts and windows are shorter."""
 STEP_S = 0.25
 PROMPT_TOKENS, ANSWER_TOKENS = (4, 32), (2, 16)
 ANSWER_TIMEOUT_S = 60.0
