@@ -150,6 +150,8 @@ class SimulatedEngine:
             self._clock = now
         self._waiting.append(job)
         self._next = self._scheduled()
+        if self.next_s < now:  # the step under way was replaced by a shorter one
+            self._clock = now
 
     def advance(self, now: float) -> list[Finished]:
         finished: list[Finished] = []
