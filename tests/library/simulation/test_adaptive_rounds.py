@@ -1,11 +1,12 @@
 """With the settings of a new run, nearly every token counts on slow links and unlike machines."""
 
 from dataclasses import replace
-from statistics import mean
+from statistics import mean, median
 
 import pytest
 from seeds import seeds
 
+from p2pdiloco import recipes
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.register import Offer
 from p2pdiloco.simulation.network import Link
@@ -81,6 +82,12 @@ def test_large_merges_have_several_synchronizers_and_are_passed_on() -> None:
     assert len({r.synchronizer for r in world.records.values() if r.version == 2}) > 1
     assert mean(world.errands.copies.values()) < 3.5  # of five
     assert min(register.version for register in world.up[0].node.state.registers) >= 3
+
+
+def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypatch) -> None:
+    monkeypatch.setattr(recipes, "NEW_MODEL_STEPS", 4)
+    world = trained(135, [1] * 6, [5] * 6, seconds=200)
+    assert median(world.errands.copies.values()) <= 3  # of five
 
 
 def test_two_stages_merge_more_members_than_one_admits() -> None:
