@@ -60,7 +60,7 @@ def report(stored: Mapping[str, Sequence[Run]]) -> str:
             for cell, runs in sorted(stored.items())
             for row in rows_of([run for run in runs if ("steps" in run) == (rows_of is _longer)])
         ]
-        parts += [f"## {title}", table(columns, rows)] if rows else []
+        parts += [f"## {title}", table(columns, rows)]
     return "\n\n".join(parts) + "\n"
 
 
