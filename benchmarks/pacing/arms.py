@@ -11,9 +11,9 @@ from functools import cache
 from unittest.mock import patch
 
 from benchmarks.links.probe import Probe, wait_for
-from benchmarks.pacing.parts import Oracle, Schedule
+from benchmarks.pacing.loads import InformedOracle, Schedule
 from p2pdiloco import node
-from p2pdiloco.pacing.outlook import SyncLength
+from p2pdiloco.pacing.outlook import SyncProfile
 from p2pdiloco.pacing.pacer import Pacer, Served, policy_called
 from p2pdiloco.pacing.policies import Fixed, Policy, Pressure
 
@@ -39,14 +39,15 @@ def paced_by(arm: str, schedule: Schedule) -> Iterator[None]:
 
 
 class _OraclePacer(Pacer):
-    """Knows the schedule, and measures how long a merge takes."""
+    """Knows the schedule, and measures which seconds of a merge disturb."""
 
     def __init__(self, schedule: Schedule, probe: Probe) -> None:
-        self._sync = SyncLength()
+        self._sync = SyncProfile()
         started = cache(lambda: float(wait_for(probe.directory / "start")))
-        oracle = Oracle(schedule, lambda: time.monotonic() - started(), lambda: self._sync.seconds)
+        oracle = InformedOracle(schedule, lambda: time.monotonic() - started(), self._sync.weights)
         super().__init__(oracle)
 
     def measured(self, pressure: Pressure, served: Served | None) -> None:
         super().measured(pressure, served)
-        self._sync.add(served is not None and served.syncing)
+        if served:
+            self._sync.add(served.syncing, len(served.answers), served.num_late)

@@ -27,7 +27,7 @@ from typing import Any
 from benchmarks.harness.reporting import RESULTS, table, write_json
 from benchmarks.lab import Rate, open_lab
 from benchmarks.pacing import progress
-from benchmarks.pacing.parts import BURST_RATE, QUIET_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Schedule
+from benchmarks.pacing.loads import BURST_RATE, QUIET_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Schedule
 from benchmarks.pacing.replay import (
     POLICIES,
     Outcome,

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from statistics import fmean, stdev
 from typing import Any
 
-from benchmarks.pacing.parts import BURST_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Oracle, Schedule
+from benchmarks.pacing.loads import BURST_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Oracle, Schedule
 from p2pdiloco.pacing.calibration import LatencySample
 from p2pdiloco.pacing.outlook import Outlook
 from p2pdiloco.pacing.pacer import Pacer, Served

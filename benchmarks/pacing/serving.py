@@ -34,7 +34,7 @@ from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, STATUS_PORT, Member, Swarm, run_swarm
 from benchmarks.pacing.arms import ARMS, SERVER, paced_by
 from benchmarks.pacing.comparison import comparison
-from benchmarks.pacing.parts import BURST_RATE, KINDS, SLACK_STEPS, STEPS_PER_PERIOD, Schedule
+from benchmarks.pacing.loads import BURST_RATE, KINDS, SLACK_STEPS, STEPS_PER_PERIOD, Schedule
 from p2pdiloco.pacing.completions import PROMPT_TOKEN_WEIGHT, TARGET_FACTOR
 from p2pdiloco.spec import InnerSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.status.app import COMPLETIONS_PATH

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.harness.reporting import RESULTS, write
 from benchmarks.pacing.comparison import comparison
-from benchmarks.pacing.parts import BURST_RATE, KINDS, QUIET_RATE, Schedule
+from benchmarks.pacing.loads import BURST_RATE, KINDS, QUIET_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Replay, Trace
 
 ARMS = ("random", "pressure gate", "calibrated, no outlook", "calibrated", "oracle")

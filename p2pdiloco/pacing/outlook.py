@@ -8,10 +8,10 @@ predicted cost of going on.
 """
 
 from bisect import bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from math import exp
 from operator import mul
 from statistics import fmean
@@ -32,6 +32,8 @@ SYNCS_KEPT = 8
 SYNC_GUESSED_S = 3
 GAP_S = 2
 """A sync may pause this long, such as between its upload and its download."""
+EVEN_ANSWERS = 10
+"""The prior is that a sync disturbs evenly, with the weight of this many answers a second."""
 
 
 class Prospect(NamedTuple):
@@ -63,6 +65,40 @@ class SyncLength:
     def seconds(self) -> int:
         return round(fmean(self._lengths_s)) if self._lengths_s else SYNC_GUESSED_S
 
+    @property
+    def elapsed_s(self) -> int:
+        """Of the sync in flight, with the last second; 0 if there is none."""
+        return self._current_s + self._pause_s
+
+
+class SyncProfile:
+    """Which seconds of a sync make answers late. Waiting for peers costs nothing, for example,
+    while installing the merged weights stops every answer."""
+
+    def __init__(self) -> None:
+        self.length = SyncLength()
+        self._seconds: deque[tuple[int, int, int]] = deque(maxlen=SECONDS_KEPT)
+        """(second of its sync, answers, late answers)"""
+
+    def add(self, syncing: bool, num_answers: int, num_late: int) -> None:
+        self.length.add(syncing)
+        if self.length.elapsed_s:
+            self._seconds.append((self.length.elapsed_s - 1, num_answers, num_late))
+
+    def weights(self) -> list[float]:
+        """The relative share of late answers in each second of a usual sync. Their mean is 1."""
+        answers, late = Counter[int](), Counter[int]()
+        for second, num_answers, num_late in self._seconds:
+            answers[second] += num_answers
+            late[second] += num_late
+        overall = (late.total() + 1) / (answers.total() + 1)
+        shares = [
+            (late[second] + EVEN_ANSWERS * overall) / (answers[second] + EVEN_ANSWERS)
+            for second in range(self.length.seconds)
+        ]
+        mean = fmean(shares)
+        return [share / mean for share in shares]
+
 
 class _Second(NamedTuple):
     level: int
@@ -78,24 +114,33 @@ class Outlook:
     def __init__(self) -> None:
         self._seconds: deque[_Second] = deque(maxlen=SECONDS_KEPT)
         self._averages: list[float] = []
-        self._sync = SyncLength()
+        self._sync = SyncProfile()
         self._weights: list[list[float]] = []
         """For each of the first `WAITS_S`, the coefficients of the cost of waiting up to then."""
         self._unfitted_s = 0
 
-    def add(self, level: int, rate: float, active: float, syncing: bool) -> None:
+    def add(
+        self,
+        level: int,
+        rate: float,
+        active: float,
+        syncing: bool,
+        num_answers: int = 0,
+        num_late: int = 0,
+    ) -> None:
+        """`rate` counts the requests that came in this second, `num_answers` those that ended."""
         before = self._averages or [rate] * len(MEMORIES_S)
         self._averages = [
             rate + exp(-1 / memory_s) * (average - rate)
             for memory_s, average in zip(MEMORIES_S, before, strict=True)
         ]
         self._seconds.append(_Second(level, rate, active, (1.0, active, *self._averages)))
-        self._sync.add(syncing)
+        self._sync.add(syncing, num_answers, num_late)
         self._unfitted_s += 1
 
     @property
     def needs_fit(self) -> bool:
-        return self._unfitted_s >= REFIT_S and len(self._seconds) >= 2 * self._sync.seconds
+        return self._unfitted_s >= REFIT_S and len(self._seconds) >= 2 * self._sync.length.seconds
 
     def fit(self, extra_late: Sequence[float]) -> None:
         """`extra_late` is the share of answers that a sync makes late, for each level of load."""
@@ -126,11 +171,13 @@ class Outlook:
 
     def _costs(self, extra_late: Sequence[float]) -> list[float]:
         """In hindsight, the late answers of a sync that began at each second but the last few."""
-        arrived = list(accumulate(extra_late[s.level] * s.rate for s in self._seconds))
+        weights = self._sync.weights()
+        arrived = [extra_late[s.level] * s.rate for s in self._seconds]
         return [
-            extra_late[second.level] * second.active + after - before
-            for second, before, after in zip(
-                self._seconds, arrived, arrived[self._sync.seconds :], strict=False
+            weights[0] * extra_late[second.level] * second.active
+            + _dot(weights, arrived[first : first + len(weights)])
+            for first, second in zip(
+                range(1, len(arrived) - len(weights) + 1), self._seconds, strict=False
             )
         ]
 

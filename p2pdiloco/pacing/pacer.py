@@ -43,6 +43,10 @@ class Served:
     syncing: bool = False
     """Whether a sync was in flight in this second."""
 
+    @property
+    def num_late(self) -> int:
+        return sum(answer.latency_s > self.target_s for answer in self.answers)
+
 
 def policy_called(name: str, rng: random.Random, tokens: int = TOKENS_FULL) -> Policy:
     """Returns the policy that a run spec names. Only the policy "tokens" uses `tokens`."""
@@ -94,7 +98,14 @@ class Pacer:
         if isinstance(self.policy, Calibrated) and (forecast := self.forecast):
             self.policy.history.add(forecast.cost)
             outlook = self.policy.outlook
-            outlook.add(level_of(served.load), served.rate, served.active, served.syncing)
+            outlook.add(
+                level_of(served.load),
+                served.rate,
+                served.active,
+                served.syncing,
+                len(served.answers),
+                served.num_late,
+            )
             if outlook.needs_fit:
                 outlook.fit(self.model.extra_late_by_level(served.target_s))
 

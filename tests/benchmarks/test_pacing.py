@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.pacing.comparison import share_of_oracle
-from benchmarks.pacing.parts import BURST_RATE, Schedule
+from benchmarks.pacing.loads import BURST_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Outcome, Replay, Trace
 from benchmarks.pacing.serving import late_percent
 from benchmarks.pacing.simulated import TARGET_S, modelled_trace

@@ -1,10 +1,11 @@
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import cycle
 
 import pytest
 
 from p2pdiloco.pacing.calibration import LatencySample
-from p2pdiloco.pacing.outlook import Outlook, Prospect, SyncLength
+from p2pdiloco.pacing.outlook import Outlook, Prospect, SyncLength, SyncProfile
 from p2pdiloco.pacing.pacer import Pacer, Served
 from p2pdiloco.pacing.policies import Calibrated, Moment, Pressure
 
@@ -42,6 +43,33 @@ def test_the_length_of_a_sync_includes_its_short_pauses() -> None:
     for second in "..##..###.....#######....":
         length.add(second == "#")
     assert length.seconds == 7
+
+
+def test_a_profile_is_even_until_answers_show_which_seconds_disturb() -> None:
+    profile = SyncProfile()
+    assert profile.weights() == [1.0] * 3
+    for second in "--.-#....." * 20:
+        profile.add(second != ".", 10, 10 * (second == "#"))
+    assert profile.weights() == pytest.approx([0, 0, 0, 0, 5], abs=0.3)
+
+
+@pytest.mark.parametrize(("sync", "is_burst_better"), [("##------", False), ("------##", True)])
+def test_a_sync_that_disturbs_only_at_its_end_begins_in_a_burst(
+    sync: str, is_burst_better: bool
+) -> None:
+    def cost_after(rates: list[float]) -> float:
+        outlook = Outlook()
+        pacer = Pacer(Calibrated(outlook=outlook))
+        for rate, second in zip(rates, cycle(sync + "." * 11), strict=False):
+            answer = LatencySample(0.5 if second == "#" else 0.1, rate, second != ".")
+            served = Served(0.2, rate, rate, (answer,) * int(rate), syncing=answer.syncing)
+            pacer.measured(Pressure(), served)
+        prospect = outlook.prospect(15.0)
+        assert prospect
+        return prospect.now
+
+    in_burst, in_pause = cost_after(CYCLES[:-4]), cost_after(CYCLES + [1.0] * 7)
+    assert (in_burst < in_pause) == is_burst_better
 
 
 def test_a_sync_waits_for_a_long_answer_although_no_request_arrives() -> None:
