@@ -180,7 +180,6 @@ class Node:
                 self._peers_found(peers)
             case events.StepsDone():
                 self._steps_done(event)
-                strategy.handle(event)
             case events.MachineMeasured(pressure, served):
                 state.pacer.measured(pressure, served)
                 strategy.handle(event)
@@ -272,6 +271,7 @@ class Node:
         before = [r.steps for r in state.registers]
         learner.steps_done(state, event)
         learner.update_speed_and_loss(state, event)
+        self.strategy.handle(event)  # first, so that an announcement has any request for time
         for register, steps in zip(state.registers, before, strict=True):
             if steps < state.window(register).opens <= register.steps:
                 self.strategy.announce_due(register)

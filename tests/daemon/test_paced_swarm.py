@@ -101,6 +101,25 @@ def test_a_machine_that_is_always_busy_is_merged_all_the_same(tmp_path: Path) ->
     play_swarm(tmp_path, scenario)
 
 
+@pytest.mark.parametrize("busy_one", [A, B])
+def test_a_busy_machine_gets_its_time_whoever_is_the_synchronizer(
+    tmp_path: Path, busy_one: str
+) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(2)
+        busy = swarm.nodes[busy_one]
+        busy.tasks.create_task(press(busy, (0.9, 1.0)))
+        await swarm.train(10)
+        state, offsets = busy.node.state, set[int]()
+        for _ in range(60):
+            await swarm.train(1)
+            offsets.update(map(state.offset, state.registers))
+        assert offsets == {SLACK}
+
+    play_swarm(tmp_path, scenario)
+
+
 def test_the_page_says_what_the_next_sync_waits_for(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)

@@ -177,3 +177,16 @@ def test_a_round_is_opened_to_all_when_it_is() -> None:
     script.beat(B, local_steps=(6, 6))
     done = step(script, 5)
     assert any(isinstance(a, Send) and isinstance(a.message, RoundOpened) for a in done)
+
+
+@pytest.mark.parametrize("steps_at_once", [1, 2, 5])
+def test_no_heartbeat_of_a_busy_node_reports_its_steps_without_its_request(
+    steps_at_once: int,
+) -> None:
+    script = paced(B, leads=False)
+    script.do(BUSY)
+    opens, closes = script.node.state.window(script.node.state.registers[0])
+    done = events.StepsDone(steps_at_once, 100, 0.1)
+    told = [h for _ in range(closes) for h in heartbeats(script.everything(done), B)]
+    in_window = [h for h in told if opens <= h.local_steps[0] < closes]
+    assert in_window and all(0 in h.asks_for_time for h in in_window)
