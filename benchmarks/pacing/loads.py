@@ -83,7 +83,7 @@ class Oracle:
 
 
 class InformedOracle(Oracle):
-    """Also knows how much each second of a sync disturbs."""
+    """Weighs the seconds of a sync by an estimate of how much each disturbs."""
 
     def __init__(
         self,

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from math import exp
 from operator import mul
-from statistics import fmean
+from statistics import fmean, median
 from typing import NamedTuple
 
 SECONDS_KEPT = 900
@@ -63,7 +63,7 @@ class SyncLength:
 
     @property
     def seconds(self) -> int:
-        return round(fmean(self._lengths_s)) if self._lengths_s else SYNC_GUESSED_S
+        return round(median(self._lengths_s)) if self._lengths_s else SYNC_GUESSED_S
 
     @property
     def elapsed_s(self) -> int:

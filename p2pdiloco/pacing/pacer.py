@@ -5,7 +5,7 @@ that decides to wait asks the others for time; `schedule.is_put_off` says whethe
 """
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pdiloco.pacing.calibration import Forecast, LatencyModel, LatencySample, level_of
 from p2pdiloco.pacing.outlook import Outlook
@@ -112,6 +112,14 @@ class Pacer:
     def decide(self, moment: Moment) -> Decision:
         decision = self.decisions[moment.fragment] = decide(self.policy, moment)
         return decision
+
+    def asks_for_time(self, moment: Moment) -> bool:
+        """Decides, and returns whether a round should wait. A learner asks before its own window
+        opens, too, since faster ones may make the round due."""
+        decision = self.decide(moment)
+        if moment.steps < moment.opens:
+            decision = decide(self.policy, replace(moment, steps=moment.opens))
+        return not decision.sync
 
     def _change_source(self) -> None:
         self._per_token = not self._per_token

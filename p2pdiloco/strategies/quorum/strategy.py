@@ -89,6 +89,7 @@ class QuorumStrategy(Strategy):
                 contributor.learner_stopped(state, reason)
             case events.FragmentInstalled():
                 contributor.installed(state, event)
+                self._pace()  # the steps that were kept may reach the window
             case events.ContributionPrepared():
                 self._contribution_prepared(event)
             case events.ContributionFailed():
@@ -202,12 +203,15 @@ class QuorumStrategy(Strategy):
             learner.hand_over(self.state, register)
 
     def _pace(self) -> None:
-        """Updates our requests for time, and tells the synchronizer at once when one ends."""
-        state = self.state
+        """Updates our requests for time. In the window, the synchronizer hears of it at once."""
+        state, news = self.state, []
         for register in state.registers if state.config.times.slack_steps else ():
             asked, register.asks_for_time = register.asks_for_time, self._asks_for_time(register)
-            if asked and not register.asks_for_time:
-                self.announce_due(register)
+            is_open = state.local_steps(register) >= state.window(register).opens
+            if is_open and asked != register.asks_for_time:
+                news.append(register)
+        for register in news:  # a heartbeat has the requests of all fragments
+            self.announce_due(register)
 
     def _asks_for_time(self, register: QuorumRegister) -> bool:
         state, (opens, closes) = self.state, self.state.window(register)
@@ -226,7 +230,7 @@ class QuorumStrategy(Strategy):
             pressure=state.pacer.pressure,
             forecast=state.pacer.forecast,
         )
-        return not state.pacer.decide(moment).sync and register.steps >= opens
+        return state.pacer.asks_for_time(moment)
 
     def _reports(self) -> bool:
         """Whether to report our counters this time; a random `REPORTERS_MAX` give the median."""

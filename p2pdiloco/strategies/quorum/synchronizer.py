@@ -190,8 +190,11 @@ class Synchronizer:
     def _why_none(
         self, free: Sequence[QuorumRegister], ready: Sequence[tuple[Member, Heartbeat]]
     ) -> str:
-        learners = [each for r in free for each in self.node.learners(r, ready)]
-        asking = sum(asks for _, asks in learners)
+        node, asking = self.node, 0
+        for register in free:
+            learners = node.learners(register, ready)
+            if any(steps >= node.window(register).opens for steps, _ in learners):
+                asking += sum(asks for _, asks in learners)
         return f"learners ask for time, {asking} times" if asking else "no fragment is due yet"
 
     def _open(self, register: QuorumRegister) -> None:

@@ -45,6 +45,13 @@ def test_the_length_of_a_sync_includes_its_short_pauses() -> None:
     assert length.seconds == 7
 
 
+def test_one_endless_sync_does_not_change_the_usual_length() -> None:
+    length = SyncLength()
+    for second in "#####..." * 4 + "#" * 3600 + "...":
+        length.add(second == "#")
+    assert length.seconds == 5
+
+
 def test_a_profile_is_even_until_answers_show_which_seconds_disturb() -> None:
     profile = SyncProfile()
     assert profile.weights() == [1.0] * 3

@@ -113,10 +113,47 @@ def test_the_others_hear_that_a_node_asks_and_at_once_that_it_no_longer_does() -
     script.everything(events.StepsDone(5, 500, 0.1))
     script.now = 2.0
     asked = heartbeats(script.everything(events.Woke()), B)
-    assert [h.asks_for_time for h in asked] == [(0,)]
+    assert [h.asks_for_time for h in asked] == [(0, 1)]
     told = heartbeats(script.everything(CALM), B)
     assert [h.asks_for_time for h in told] == [()]
     assert unpack(pack(asked[0])) == asked[0]
+
+
+def test_a_request_that_begins_in_the_window_is_announced_at_once() -> None:
+    script = paced(B, leads=False)
+    script.do(CALM)
+    step(script, 5)
+    [told] = heartbeats(script.everything(BUSY), B)
+    assert 0 in told.asks_for_time
+
+
+def test_before_the_window_a_change_of_load_sends_nothing() -> None:
+    script = paced(B, leads=False)
+    script.everything(events.Woke())
+    assert not heartbeats(script.everything(BUSY) + script.everything(CALM), B)
+
+
+@pytest.mark.parametrize("own_steps", [1, 5, 6, 9])
+def test_a_busy_learner_is_waited_for_until_the_median_one_ends_the_window(own_steps: int) -> None:
+    script = paced(B, C)
+    script.do(BUSY)
+    for _ in range(own_steps - 1):
+        step(script)
+    for steps in range(6, 6 + SLACK + 1):
+        assert not opened_for_0(script)
+        script.now += 0.1
+        script.beat(B, C, local_steps=(steps, steps))
+    assert opened_for_0(script)
+
+
+def test_steps_that_an_install_keeps_do_not_open_a_round_on_a_busy_machine() -> None:
+    script = paced(B)
+    state, register = script.node.state, script.node.state.registers[0]
+    script.do(BUSY)
+    assert register.chain
+    register.chain.append(make_record(tokens={B: 900, C: 900}))
+    script.do(events.FragmentInstalled(0, 1, state.ledger.pending[0], kept_steps=H - 3))
+    assert register.steps > state.window(register).opens and register.asks_for_time
 
 
 def test_a_run_without_slack_asks_nobody() -> None:
@@ -169,7 +206,7 @@ def test_a_learner_that_is_paced_by_tokens_asks_for_time_until_it_has_done_so_ma
     for _ in range(8):
         step(script)
         asked.append(script.node.state.registers[0].asks_for_time)
-    assert asked == [False] * 4 + [True] * 2 + [False] * 2
+    assert asked == [True] * 6 + [False] * 2
 
 
 def test_a_round_is_opened_to_all_when_it_is() -> None:
