@@ -3,7 +3,8 @@
 The defaults of the spec itself never change, since signed runs rely on them.
 """
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pdiloco.inner_defaults import MUON_LEARNING_RATE, pretraining
@@ -57,6 +58,13 @@ VISION_OUTER: Mapping[str, Any] = {"learning_rate": 0.5, "momentum": 0.0}
 """For AdamW, with whose longer memory the usual outer step overshoots."""
 FINE_TUNING_IMAGES = 16
 """Per step: few, since pretrained models are slow, but enough for batch normalization."""
+
+SPARSE_PARAMETERS_MIN = 500_000
+"""A smaller model is sent whole in under a second at 5 Mbit/s."""
+
+SPARSE_FRAGMENT_VALUES, DENSE_FRAGMENT_VALUES = 1_000_000, 200_000
+"""Either makes at most 200 kB. Smaller fragments would hardly be merged sooner, and each round
+costs the script a millisecond."""
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
@@ -173,6 +181,18 @@ def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
     return RunSpec(
         **{**draft.model_dump(exclude_unset=True), "inner": inner, "sync": RL_SYNC, "rl": rl}
     )
+
+
+def is_sent_whole(num_trained: int, num_fixed: int) -> bool:
+    """Whether a script's model is so small, or so much of it frozen, that it gets a dense codec."""
+    return num_trained < max(SPARSE_PARAMETERS_MIN, num_fixed)
+
+
+def num_script_fragments(sizes: Sequence[int], num_special: int, *, is_dense: bool) -> int:
+    """P for a script's model. Embeddings and buffers take `num_special` fragments; the other
+    tensors, of these sizes, take as many as they need."""
+    wanted = math.ceil(sum(sizes) / (DENSE_FRAGMENT_VALUES if is_dense else SPARSE_FRAGMENT_VALUES))
+    return min(SyncSpec().num_fragments, num_special + min(len(sizes), wanted))
 
 
 def learning_rate_warning(spec: RunSpec) -> str | None:

@@ -15,7 +15,7 @@ from torch import distributed as dist
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_file import ModuleLayout, describe, write_module_file
-from p2pdiloco.spec import SyncSpec
+from p2pdiloco.recipes import is_sent_whole, num_script_fragments
 from p2pdiloco.spec_file import read_spec_file
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
@@ -26,13 +26,6 @@ from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.messages import INVITE_DAYS
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.genesis import read_signed_spec
-
-SPARSE_PARAMETERS_MIN = 500_000
-"""A smaller model is sent whole in under a second at 5 Mbit/s."""
-
-SPARSE_FRAGMENT_VALUES, DENSE_FRAGMENT_VALUES = 1_000_000, 200_000
-"""Either makes at most 200 kB. Smaller fragments would hardly be merged sooner, and each round
-costs the script a millisecond."""
 
 STEP_TOKENS_MAX = 1 << 20
 
@@ -102,8 +95,7 @@ def write_run(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> No
 def spec_text(path: Path, layout: ModuleLayout) -> str:
     """The name is unique, because it names the first peer's directory."""
     stem = re.sub("[^a-z0-9]+", "-", path.stem.lower()).strip("-")[:50] or "run"
-    num_trained = layout.num_values("trained")
-    is_dense = num_trained < max(SPARSE_PARAMETERS_MIN, layout.num_values("fixed"))
+    is_dense = is_sent_whole(layout.num_values("trained"), layout.num_values("fixed"))
     text = _SPEC.format(
         name=f"{stem}-{secrets.token_hex(3)}",
         module=tomlkit.item(path.with_suffix(".safetensors").name).as_string(),
@@ -114,12 +106,10 @@ def spec_text(path: Path, layout: ModuleLayout) -> str:
 
 
 def _num_fragments(layout: ModuleLayout, is_dense: bool) -> int:
-    """Embeddings and buffers have one each, and the other tensors as many as their size needs."""
     trained = [layout.tensors[name] for name in layout.names("trained")]
     sizes = [math.prod(tensor.shape) for tensor in trained if not tensor.is_embedding]
-    wanted = math.ceil(sum(sizes) / (DENSE_FRAGMENT_VALUES if is_dense else SPARSE_FRAGMENT_VALUES))
     num_special = (len(sizes) < len(trained)) + bool(layout.names("buffer"))
-    return min(SyncSpec().num_fragments, num_special + min(len(sizes), wanted))
+    return num_script_fragments(sizes, num_special, is_dense=is_dense)
 
 
 class FirstPeer:
