@@ -55,7 +55,7 @@ VISION_INNER: Mapping[str, Any] = {"batch_size": 32, "learning_rate": 1e-3, "wei
 VIT_INNER: Mapping[str, Any] = {"optimizer": "muon", "muon_learning_rate": MUON_LEARNING_RATE}
 """Nearly all of a ViT is matrices. Muon would leave a convolutional model to AdamW."""
 VISION_OUTER: Mapping[str, Any] = {"learning_rate": 0.5, "momentum": 0.0}
-"""For AdamW, with whose longer memory the usual outer step overshoots."""
+"""The usual outer step overshoots: by far with AdamW, and a little with Muon."""
 FINE_TUNING_IMAGES = 16
 """Per step: few, since pretrained models are slow, but enough for batch normalization."""
 
@@ -109,8 +109,7 @@ def _vision_inner(draft: RunSpec) -> Mapping[str, Any]:
 def _sparse_outer(draft: RunSpec) -> Mapping[str, Any]:
     if draft.sync.gossips:
         return GOSSIP_OUTER
-    is_vision_with_adam = draft.data_format == "images" and draft.inner.optimizer == "adamw"
-    return VISION_OUTER if is_vision_with_adam else SPARSE_OUTER
+    return VISION_OUTER if draft.data_format == "images" else SPARSE_OUTER
 
 
 def _rounds(draft: RunSpec) -> dict[str, float]:

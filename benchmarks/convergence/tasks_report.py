@@ -37,7 +37,7 @@ mixture has 4 experts, of which a token uses 2.
 
 The runs are short and the models small. The defaults of a new run were chosen with seed
 {TUNING_SEED} of these cells. They were revised after the other seeds had been seen: once for text,
-and three times for vision."""
+and four times for vision."""
 
 
 def report(stored: Mapping[str, Sequence[Run]]) -> str:

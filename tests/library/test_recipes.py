@@ -113,8 +113,8 @@ def test_a_new_model_gets_the_shortest_rounds(keys: str, rounds: tuple[int, int,
 @pytest.mark.parametrize(
     ("keys", "optimizer", "outer_rate"),
     [
-        ('model.preset = "tiny-vit"', "muon", 0.7),
-        ('model.config = {model_type = "vit"}', "muon", 0.7),
+        ('model.preset = "tiny-vit"', "muon", 0.5),
+        ('model.config = {model_type = "vit"}', "muon", 0.5),
         ('model.preset = "tiny-resnet"', "adamw", 0.5),
         ('model.preset = "tiny-vit"\ninner.learning_rate = 0.002', "adamw", 0.5),
     ],
