@@ -39,7 +39,6 @@ import asyncio, os, sys
 from p2pdiloco_daemon.children import forkserver
 from p2pdiloco_daemon.children.child import start_child
 
-forkserver.PRELOADED = ["child_module"]
 memory_fd = os.memfd_create("test")
 os.ftruncate(memory_fd, 7)
 
@@ -60,7 +59,7 @@ async def main(server):
             print(child.last_words(), flush=True)
             child.writer.close()
 
-with forkserver.running_forkserver() as server:
+with forkserver.running_forkserver(["child_module"]) as server:
     asyncio.run(main(server))
 """
 
@@ -126,7 +125,6 @@ def test_it_ends_as_one_that_was_executed(tmp_path: Path, order: str, how: str) 
         assert words.endswith("RuntimeError: it was told to fail") == (order == "fail")
 
 
-@pytest.mark.exhaustive
 def test_none_outlives_the_daemon(tmp_path: Path) -> None:
     with running(tmp_path) as daemon:
         _name, pid, *_ = daemon.ask("wait")

@@ -325,6 +325,7 @@ def test_a_learner_that_cannot_start_says_why_and_is_tried_again(tmp_path: Path)
     assert died.restart_in_s == 1.0
 
 
+@pytest.mark.exhaustive
 def test_no_orphan_is_left_when_the_daemon_is_killed(tmp_path: Path) -> None:
     """A daemon in a process of its own, killed while its learner trains."""
     daemon = subprocess.Popen(
