@@ -15,7 +15,7 @@ from benchmarks.pacing.loads import InformedOracle, Schedule
 from p2pdiloco import node
 from p2pdiloco.pacing.outlook import SyncProfile
 from p2pdiloco.pacing.pacer import Pacer, Served, policy_called
-from p2pdiloco.pacing.policies import Fixed, Policy, Pressure
+from p2pdiloco.pacing.policies import Fixed, Moment, Policy, Pressure
 
 ARMS = ("random", "pressure-gate", "calibrated", "oracle")
 SERVER = "server"
@@ -31,14 +31,14 @@ def paced_by(arm: str, schedule: Schedule) -> Iterator[None]:
         if probe.name != SERVER:
             return Pacer(Fixed())
         if arm == "oracle":
-            return _OraclePacer(schedule, probe)
+            return OraclePacer(schedule, probe)
         return Pacer(policy_called(arm, random.Random(f"moments {schedule.seed}")))
 
     with patch.object(node, "Pacer", pacer):
         yield
 
 
-class _OraclePacer(Pacer):
+class OraclePacer(Pacer):
     """Knows the schedule, and measures which seconds of a merge disturb."""
 
     def __init__(self, schedule: Schedule, probe: Probe) -> None:
@@ -46,6 +46,10 @@ class _OraclePacer(Pacer):
         started = cache(lambda: float(wait_for(probe.directory / "start")))
         oracle = InformedOracle(schedule, lambda: time.monotonic() - started(), self._sync.weights)
         super().__init__(oracle)
+
+    def asks_for_time(self, moment: Moment) -> bool:
+        """It plans once for each window, from the present on, so not before the window opens."""
+        return moment.steps < moment.opens or super().asks_for_time(moment)
 
     def measured(self, pressure: Pressure, served: Served | None) -> None:
         super().measured(pressure, served)

@@ -19,7 +19,7 @@ import random
 import time
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -161,11 +161,27 @@ def _pin(process_ids: Sequence[int], cores: Sequence[int]) -> None:
                 os.sched_setaffinity(thread.id, cores)
 
 
-def late_percent(run: JsonObject, target_s: float, starts: Sequence[float]) -> list[float]:
-    """For each span, its late answers over the answers of a mean span. A failed one is late."""
-    answers = zip(run["asked_at"], run["token_s"], strict=True)
-    late = _per_span([at for at, s in answers if s is None or s > target_s], starts)
+def late_percent(
+    run: JsonObject, starts: Sequence[float], usual_s: float | None = None
+) -> list[float]:
+    """For each span, its late answers over the answers of a mean span. A failed one is late.
+
+    Without `usual_s`, each span is judged by its own median, as a node judges by its recent one.
+    That takes out the drift of a shared machine's speed between the arms."""
+    spans: list[list[float | None]] = [[] for _ in starts]
+    for at, token_s in zip(run["asked_at"], run["token_s"], strict=True):
+        spans[bisect_right(starts, at) - 1].append(token_s)
+    targets_s = [TARGET_FACTOR * (usual_s or _median(span)) for span in spans]
+    late = [
+        sum(s is None or s > target_s for s in span)
+        for span, target_s in zip(spans, targets_s, strict=True)
+    ]
     return [100 * num * len(starts) / len(run["token_s"]) for num in late]
+
+
+def _median(token_s: Iterable[float | None]) -> float:
+    """Of the answers that came."""
+    return median([s for s in token_s if s is not None] or [0.0])
 
 
 def _per_span(times: Sequence[float], starts: Sequence[float]) -> list[int]:
@@ -182,28 +198,31 @@ def report(directory: Path) -> str:
     arms = [arm for arm in ARMS if arm in {*NEEDED_ARMS, *(name for _, _, name in names)}]
     starts = [setting["warm_up"] + SPAN_S * n for n in range(int(setting["seconds"] // SPAN_S))]
     late: dict[str, list[float]] = {arm: [] for arm in arms}
+    late_by_random: dict[str, list[float]] = {arm: [] for arm in arms}
     merges: dict[str, list[float]] = {arm: [] for arm in arms}
     for seed in sorted({seed for seed, _, _ in names}):
         runs = {arm: read_json(directory / f"{seed}-{arm}") for arm in arms}
         if all(runs.values()):
-            target_s = TARGET_FACTOR * median(s for s in runs["random"]["token_s"] if s is not None)
             for arm, run in runs.items():
-                late[arm] += late_percent(run, target_s, starts)
+                late[arm] += late_percent(run, starts)
+                late_by_random[arm] += late_percent(run, starts, _median(runs["random"]["token_s"]))
                 merges[arm] += _per_span(run["merged_at"], starts)
     return (
         f"# Pacing a node's own completions, live\n\n{len(late['random'])} spans of {SPAN_S} s from"
-        f" runs of `{json.dumps(setting)}`. An answer is late at {TARGET_FACTOR:g} times the median"
-        " of the random arm. Merges are per span. In brackets: 95 % confidence, by a bootstrap over"
-        f" paired spans.\n\n{comparison(late, merges)}\n"
+        f" runs of `{json.dumps(setting)}`. Merges are per span. In brackets: 95 % confidence, by a"
+        f" bootstrap over paired spans.\n\n## Late at {TARGET_FACTOR:g} times the median of its own"
+        f" span\n\n{comparison(late, merges)}\n\n## Late at {TARGET_FACTOR:g} times the median of"
+        " the random arm\n\nThe arms run one after the other, so this also counts changes in the"
+        f" machine's speed.\n\n{comparison(late_by_random, merges)}\n"
     )
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = common_parser(__doc__, seconds=1200)
+    parser = common_parser(__doc__, seconds=840)
     parser.add_argument("--warm-up", type=float, default=120, help="seconds that do not count")
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=NEEDED_ARMS)
-    parser.add_argument("--load", choices=KINDS, default="bursty")
+    parser.add_argument("--load", choices=KINDS, default="wave")
     parser.add_argument("--mbit", type=float, default=50, help="of each link, each way")
     parser.add_argument("--preset", default="small", help="the model")
     return parser
