@@ -1,36 +1,43 @@
-"""What drafts bring an instruct model at low load, on long trajectories with a tool.
+"""What drafts bring an instruct model at low load, on long trajectories with tools.
 
-    python -m benchmarks.rollouts.drafts [--seeds 3] [--temperature 1.0] [--group-size 2]
+    python -m benchmarks.rollouts.drafts [--workloads agent review] [--seeds 3] [--group-size 2]
 
-One group plays `review.py` on two engines, one with drafts and one without. They take steps in
-turns, so a machine that changes its speed affects both alike. The drafter starts empty, as in the
-first step of a run. Both engines must give the same tokens.
+One group plays on two engines, one with drafts and one without. They take steps in turns, so a
+machine that changes its speed affects both alike. The drafter starts empty, as in the first step of
+a run. Both engines must give the same tokens. Stored runs are not repeated.
+
+    agent    `coding_agent.py`: the model, with a LoRA adapter, calls the tools itself
+    review   `review.py`: the unmodified model writes prose and code about scripted tool results
 """
 
 import argparse
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from statistics import geometric_mean
+from functools import partial
+from pathlib import Path
+from statistics import fmean, geometric_mean
 from typing import Any
 
 import torch
+from transformers import PreTrainedModel
 
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
-from benchmarks.rollouts.review import MODEL, Reviews, load
-from p2pdiloco.learn.text import HubTokenizer
+from benchmarks.rollouts.agent_policy import load_agent
+from benchmarks.rollouts.coding_agent import Renames
+from benchmarks.rollouts.review import MODEL, Reviews, load, rules_of
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl import conversation
-from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
 from p2pdiloco.tasks.rl.checks import Rulebook
-from p2pdiloco.tasks.rl.model_formats import ChatFormat
 
 OUTPUT = RESULTS / "rollout_drafts"
 KINDS = ("prefill", "decode", "float64")
-LIMITS = conversation.Limits(turns_max=4, answer_tokens_max=64, tokens_max=4096)
+WORKLOADS = ("agent", "review")
+REVIEW_LIMITS = conversation.Limits(turns_max=4, answer_tokens_max=64, tokens_max=4096)
 
 
 @dataclass(slots=True)
@@ -71,28 +78,15 @@ class Player:
         return "prefill" if has_prompts else "decode"
 
 
-def rules_of(
-    source: str, prompter: Prompter, seed: int, group_size: int, temperature: float
-) -> Rulebook:
-    ends = prompter.end_tokens
-    return Rulebook(
-        tasks=StepTasks("drafts", seed, SHARED, 1, group_size),
-        task=Reviews(),
-        tokenizer=HubTokenizer(source),
-        policy=conversation.Policy(
-            temperature=temperature, stop_token=min(ends), more_stop_tokens=ends
-        ),
-        limits=LIMITS,
-        versions=frozenset({0}),
-        format=ChatFormat(prompter),
-    )
-
-
-def compare(source: str, seed: int, group_size: int, temperature: float) -> dict[str, Any]:
+def compare(
+    loader: Callable[[], tuple[PreTrainedModel, Prompter]],
+    rules_for: Callable[[Prompter], Rulebook],
+    group_size: int,
+) -> dict[str, Any]:
     players = []
     for drafter in (None, SuffixDrafter()):
-        model, prompter = load(source)
-        rules = rules_of(source, prompter, seed, group_size, temperature)
+        model, prompter = loader()
+        rules = rules_for(prompter)
         engine = Engine(model, Limits(num_rows_max=group_size), time.process_time, drafter=drafter)
         engine.calibrate()
         players.append(Player(engine, [rules.conversation(i) for i in range(group_size)]))
@@ -108,6 +102,7 @@ def compare(source: str, seed: int, group_size: int, temperature: float) -> dict
     return {
         "machine": machine(),
         "lengths": [len(each) for each in tokens[0]],
+        "reward": fmean(each.episode.reward for each in plain.conversations if each.episode),
         "generated": plain.num_tokens,
         "plain_s": plain.seconds,
         "drafting_s": drafting.seconds,
@@ -121,16 +116,18 @@ def report(result: dict[str, Any]) -> str:
     head = (
         "# Drafts on long trajectories\n\nCommand: `python -m benchmarks.rollouts.drafts`. CPU time"
         " on one thread, in float32. Both engines gave the same tokens. A step counts as prefill if"
-        " it has prompt tokens, and as float64 if the referee decided a near tie in it."
+        " it has prompt tokens, and as float64 if the referee decided a near tie in it. The agent's"
+        " reward is the share of its edits that are exactly right, which is 0 by chance."
     )
     parts = [head]
-    columns = ["seed", "lengths", "generated", "accepted of drafted"]
+    columns = ["seed", "lengths", "reward", "generated", "accepted of drafted"]
     columns += ["s without drafts: prefill, decode, float64", "s with drafts", "speedup"]
     for setting, runs in result.items():
         rows = [
             [
                 seed,
                 ", ".join(map(str, run["lengths"])),
+                f"{run['reward']:.2f}" if setting.startswith("agent") else "",
                 run["generated"],
                 f"{run['held']} of {run['drafted']}",
                 _seconds(run["plain_s"]),
@@ -152,21 +149,41 @@ def _speedup(run: dict[str, Any]) -> float:
     return float(sum(run["plain_s"].values()) / sum(run["drafting_s"].values()))
 
 
+def _run(given: argparse.Namespace, workload: str, seed: int, adapter: Path) -> dict[str, Any]:
+    rules_for = partial(
+        rules_of, given.model, seed=seed, group_size=given.group_size, temperature=given.temperature
+    )
+    if workload == "agent":
+        loader, rules = (
+            partial(load_agent, given.model, adapter),
+            partial(rules_for, task=Renames()),
+        )
+    else:
+        loader = partial(load, given.model)
+        rules = partial(rules_for, task=Reviews(), limits=REVIEW_LIMITS)
+    return compare(loader, rules, given.group_size)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default=MODEL)
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=WORKLOADS)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--temperature", type=float, default=1.0)
     parser.add_argument("--group-size", type=int, default=2)
+    parser.add_argument("--adapter", type=Path, metavar="FILE", help="keeps the agent's adapter")
     given = parser.parse_args()
     torch.set_num_threads(1)
     result = read_json(OUTPUT)
     setting = f"{given.model}, {given.group_size} at once, temperature {given.temperature:g}"
-    runs = result.setdefault(setting, {})
-    for seed in range(given.seeds):
-        if str(seed) not in runs:
-            runs[str(seed)] = compare(given.model, seed, given.group_size, given.temperature)
-            write(OUTPUT, result, report(result))
+    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
+        adapter = given.adapter or Path(directory) / "adapter.safetensors"
+        for workload in given.workloads:
+            runs = result.setdefault(f"{workload}: {setting}", {})
+            for seed in range(given.seeds):
+                if str(seed) not in runs:
+                    runs[str(seed)] = _run(given, workload, seed, adapter)
+                    write(OUTPUT, result, report(result))
 
 
 if __name__ == "__main__":

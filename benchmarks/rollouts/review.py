@@ -18,13 +18,19 @@ from pydantic import JsonValue
 from transformers import AutoTokenizer, PreTrainedModel
 
 from p2pdiloco.data.records import Message
+from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.rollout.prompting import Prompter, end_tokens_of
-from p2pdiloco.tasks.rl.environments import Completion, Ended, Replied
+from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
+from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.conversation import Limits, Policy
+from p2pdiloco.tasks.rl.environments import Completion, Ended, Replied, Task
+from p2pdiloco.tasks.rl.model_formats import ChatFormat
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MODULES = ("base64", "calendar", "fnmatch", "heapq", "posixpath", "shlex", "shutil", "statistics")
 REQUESTS = ("Explain what this function does.", "Write this function again, with type hints.")
+LIMITS = Limits(turns_max=48, answer_tokens_max=256, tokens_max=4096)
 TOOL: JsonValue = {
     "type": "function",
     "function": {
@@ -43,7 +49,8 @@ class Reviews:
     num_turns: int = 4
 
     def begin(self, seed: int) -> "Review":
-        functions = random.Random(seed).sample(_functions(), len(_functions()))
+        known = functions_of(MODULES)
+        functions = random.Random(seed).sample(known, len(known))
         shown, file = functions[: self.num_turns], "\n\n".join(functions[self.num_turns :])
         turns = [_turn(source, REQUESTS[i % 2]) for i, source in enumerate(shown)]
         user: Message = {"role": "user", "content": "Help me to review helpers.py."}
@@ -69,11 +76,33 @@ def load(source: str) -> tuple[PreTrainedModel, Prompter]:
     return model, Prompter(tokenizer, end_tokens_of(tokenizer, model.generation_config))
 
 
+def rules_of(
+    source: str,
+    prompter: Prompter,
+    task: Task,
+    seed: int,
+    group_size: int = 1,
+    temperature: float = 1.0,
+    limits: Limits = LIMITS,
+) -> Rulebook:
+    """For one group of trajectories."""
+    ends = prompter.end_tokens
+    return Rulebook(
+        tasks=StepTasks("drafts", seed, SHARED, 1, group_size),
+        task=task,
+        tokenizer=HubTokenizer(source),
+        policy=Policy(temperature=temperature, stop_token=min(ends), more_stop_tokens=ends),
+        limits=limits,
+        versions=frozenset({0}),
+        format=ChatFormat(prompter),
+    )
+
+
 def source_text(rng: random.Random, num_chars: int) -> str:
     """At least so many characters of functions."""
     text = ""
     while len(text) < num_chars:
-        text += rng.choice(_functions()) + "\n\n"
+        text += rng.choice(functions_of(MODULES)) + "\n\n"
     return text
 
 
@@ -94,8 +123,9 @@ def _read(name: str, result: str) -> list[Message]:
 
 
 @cache
-def _functions() -> list[str]:
-    trees = (ast.parse(inspect.getsource(import_module(name))) for name in MODULES)
+def functions_of(modules: tuple[str, ...]) -> list[str]:
+    """The sources of their short functions."""
+    trees = (ast.parse(inspect.getsource(import_module(name))) for name in modules)
     sources = (
         ast.unparse(n) for tree in trees for n in tree.body if isinstance(n, ast.FunctionDef)
     )
