@@ -22,7 +22,8 @@ LINE_BYTES_MAX = 1 << 14
 WARNINGS_MAX = 20
 """Kinds of warnings that a script's user is shown. The status page has all that still apply."""
 
-_WARNING = re.compile(r"[\d:]+ (?:WARNING|ERROR) (.*)")
+_WARNING = re.compile(r"[\d:]+ (?:WARN|WARNING|ERROR|CRITICAL) (.*)")
+"""Importing hivemind renames the level WARNING to WARN."""
 _ERROR_PREFIXES = ("p2pdiloco: ", "p2pdiloco join: ", "p2pdiloco bootstrap: ")
 
 logger = logging.getLogger("p2pdiloco.daemon")

@@ -1,4 +1,21 @@
+import subprocess
+import sys
+
 from p2pdiloco_daemon.attach.daemons import WARNINGS_MAX, OwnDaemon
+
+LOGGING = """
+import logging
+from p2pdiloco_daemon.log import configure_logging
+
+def say(when):
+    for level in ("info", "warning", "error", "critical"):
+        getattr(logging.getLogger("p2pdiloco"), level)(f"{level} {when}")
+
+configure_logging()
+say("before")
+import hivemind
+say("after")
+"""
 
 
 def test_a_daemon_names_its_error_and_each_kind_of_warning_once() -> None:
@@ -13,3 +30,15 @@ def test_a_daemon_names_its_error_and_each_kind_of_warning_once() -> None:
     for length in range(2 * WARNINGS_MAX):
         daemon._take(f"10:00:09 WARNING {'x' * length}")
     assert len(daemon.take_warnings()) == WARNINGS_MAX - 1
+
+
+def test_warnings_are_recognized_as_a_daemon_logs_them_with_and_without_hivemind() -> None:
+    daemon = OwnDaemon(["--version"])
+    while daemon.why_ended() is None:
+        daemon._reader.join()
+    logged = subprocess.run([sys.executable, "-c", LOGGING], capture_output=True, check=True)
+    for line in logged.stderr.decode().splitlines():
+        daemon._take(line)
+    levels = ("warning", "error", "critical")
+    expected = [f"{level} {when}" for when in ("before", "after") for level in levels]
+    assert daemon.take_warnings() == expected
