@@ -58,12 +58,12 @@ def measure(
     if arm == "swarm":
         trainers = [workload.trainer(copy.deepcopy(model), spec, [name]) for name in LEARNERS]
         anchors, facts = _train_as_swarm(spec, trainers, steps, uplink)
-        _install(
-            trainers[0], [np.mean(each, axis=0) for each in zip(*map(_read, trainers), strict=True)]
+        install(
+            trainers[0], [np.mean(each, axis=0) for each in zip(*map(read, trainers), strict=True)]
         )
         model = trainers[0].model
         facts["loss_of_mean"] = round(workload.score(model)["loss"], 4)
-        _install(trainers[0], anchors)
+        install(trainers[0], anchors)
     else:
         names = LEARNERS if arm == "data parallel" else LEARNERS[:1]
         spec = _changed(spec, {"inner.batch_size": len(names) * spec.inner.batch_size})
@@ -106,18 +106,19 @@ def _train_as_swarm(
         return [each.copy() for each in swarm.anchors(LEARNERS[0])], _facts(swarm)
 
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
-        swarm = VirtualSwarm(Path(directory), spec, _read(trainers[0]), spec.seed)
+        swarm = VirtualSwarm(Path(directory), spec, read(trainers[0]), spec.seed)
         return swarm.play(scenario)
 
 
-def _read(trainer: LocalModel) -> list[Vector]:
+def read(trainer: LocalModel) -> list[Vector]:
+    """The values of all fragments."""
     vectors = [np.empty(fragment.size, np.float32) for fragment in trainer.fragments]
     for p, vector in enumerate(vectors):
         trainer.read_fragment(p, vector)
     return vectors
 
 
-def _install(trainer: LocalModel, vectors: Sequence[Vector]) -> None:
+def install(trainer: LocalModel, vectors: Sequence[Vector]) -> None:
     for p, vector in enumerate(vectors):
         trainer.overwrite_fragment(p, vector)
 

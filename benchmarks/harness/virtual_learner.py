@@ -1,7 +1,7 @@
 """A learner without a process: it steps a real trainer at a fixed pace on a virtual clock.
 
-It follows `p2pdiloco_daemon.learner.process`: after each step it installs what has arrived, then
-answers snapshots. It takes no part in the rounds of gossip.
+It follows `p2pdiloco_daemon.learner.process`: after each step it installs what has arrived, ends
+rounds of gossip, and then answers snapshots.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco_daemon.learner import learner as learners
@@ -56,6 +57,7 @@ class VirtualLearner:
         self._arrivals: dict[int, Delivery] = {}
         self._requests: dict[int, tuple[int, int, bool]] = {}
         """Fragment -> request id, base version, and whether to stand still afterwards."""
+        self._endings: dict[int, tuple[int, Continuation]] = {}
         self._held: set[int] = set()
         self._num_requests = 0
         self._is_paused = False
@@ -67,6 +69,7 @@ class VirtualLearner:
         while True:
             self._commanded.clear()
             self._take_arrivals()
+            self._end_rounds()
             self._answer_snapshots()
             if self._is_paused or self._held or len(self._versions) < len(trainer.fragments):
                 await self._commanded.wait()
@@ -107,6 +110,7 @@ class VirtualLearner:
             since = Weights(offered.values) if offered else self._starts[fragment]
             delivery = Delivery(Install(fragment, version, 0, keep, *counters), start, since)
         self._starts[fragment], self._arrivals[fragment] = start, delivery
+        self._endings.pop(fragment, None)
         self._commanded.set()
         return True
 
@@ -116,7 +120,9 @@ class VirtualLearner:
         return True
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
-        raise NotImplementedError
+        self._endings[fragment] = (version, Continuation(base, share))
+        self._commanded.set()
+        return True
 
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int:
         self._num_requests += 1
@@ -159,6 +165,15 @@ class VirtualLearner:
                     trainer.add_to_fragment(p, values)
                 self._on_event(learners.Blended(p, is_current))
         self._arrivals.clear()
+
+    def _end_rounds(self) -> None:
+        for p, (version, continuation) in sorted(self._endings.items()):
+            if self._trainer.steps[p]:
+                left = self._snapshot(0, p)
+                self._trainer.rebase_fragment(p, continuation.start(left.values), 0.0, 0, 0)
+                self._versions[p] = version
+                del self._endings[p]
+                self._on_event(learners.RoundLeft(p, version, left.steps, left.tokens, left.values))
 
     def _answer_snapshots(self) -> None:
         for p, (request_id, base_version, hold) in sorted(self._requests.items()):

@@ -1,12 +1,13 @@
 """Runs the nodes of a spec in one process, on a virtual clock.
 
 Core, shell, handlers, storage, disk and signatures are the daemon's. Peers call each other without
-HTTP, with 20 ms of latency and no limit on bandwidth. Nothing runs in a thread, so a seed gives one
-history.
+HTTP, over the links of `virtual_links` with 20 ms of latency each way. Nothing runs in a thread, so
+a seed gives one history.
 """
 
 import asyncio
 import hashlib
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -18,9 +19,11 @@ from typing import ParamSpec, TypeVar, cast
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from benchmarks.harness.virtual_learner import Trainer, VirtualLearner
+from benchmarks.harness.virtual_links import GOODPUT, Link, ShapedExchange
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.capacity import CAPACITY_MAX
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
@@ -34,7 +37,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import genesis, replica_of
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.strategies.selection import handlers_of
-from tests.support.memory_network import MemoryExchange, MemoryNetwork
+from tests.support.memory_network import MemoryNetwork
 from tests.support.virtual_clock import run_virtual
 
 P = ParamSpec("P")
@@ -46,11 +49,12 @@ SETTLE_S = 8.0
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """`tamper` is given the node's shell before it runs. The node plans with `uplink_mbit_s` as if
-    it had measured that; the network does not enforce it."""
+    """Without a `trainer` it follows the merges, as a first peer does. `step_s` is the time for the
+    spec's batch. `tamper` is given the node's shell before it runs. The node knows its uplink as if
+    it had measured it; one of 0 is unknown and unlimited."""
 
     name: str
-    trainer: Trainer
+    trainer: Trainer | None
     step_s: float = 1.0
     tamper: Callable[[NodeShell], None] = lambda shell: None
     uplink_mbit_s: float = 0.0
@@ -72,6 +76,8 @@ class VirtualSwarm:
         self._signed = SignedSpec(packed, self.owner.public_key, signature)
         self.network = MemoryNetwork()
         self.shells: dict[str, NodeShell] = {}
+        self.links: dict[str, Link] = {}
+        """By peer id."""
         self._names: dict[str, str] = {}
         self._lives: dict[str, asyncio.Task[None]] = {}
 
@@ -156,19 +162,25 @@ class VirtualSwarm:
         identity, now = self.identity(member.name), asyncio.get_running_loop().time()
         self._names[identity.peer_id] = member.name
         no_first_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
-        node = restore_node(storage, self._signed, identity, no_first_peer, now, self.order_log())
+        orders, is_observer = self.order_log(), member.trainer is None
+        node = restore_node(
+            storage, self._signed, identity, no_first_peer, now, orders, is_observer
+        )
         node.state.rng.seed(identity.peer_id)
-        node.state.uplink_mb_s = member.uplink_mbit_s / 8
-        exchange = MemoryExchange(identity.peer_id, self.network)
+        rate = member.uplink_mbit_s * 1e6 / 8
+        node.state.uplink_mb_s = min(CAPACITY_MAX, GOODPUT * rate) / 1e6
+        self.links[identity.peer_id] = Link(rate or math.inf)
+        exchange = ShapedExchange(identity.peer_id, self.network, self.links)
         shell = NodeShell(node, storage, exchange, tasks, partial(handlers_of, self.spec))
         member.tamper(shell)
         return shell
 
     async def _run(self, member: Member, shell: NodeShell, tasks: asyncio.TaskGroup) -> None:
-        learner = VirtualLearner(member.trainer, member.step_s, shell.strategy.on_learner)
-        shell.learner = learner
         tasks.create_task(shell.run(), name="owner of the core")
-        tasks.create_task(learner.run(), name="learner")
+        if member.trainer:
+            learner = VirtualLearner(member.trainer, member.step_s, shell.strategy.on_learner)
+            shell.learner = learner
+            tasks.create_task(learner.run(), name="learner")
         await asyncio.sleep(0)  # the others that start now are listed too
         shell.post(events.PeersFound(tuple(map(PeerId, self.network.shelves))))
         while True:

@@ -1,0 +1,79 @@
+"""The workloads and cells of `benchmarks.worth`, and the tuned rungs of their ladders."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from benchmarks.convergence.tasks import FASHION_MNIST
+from benchmarks.convergence.tasks_runs import Workload
+from benchmarks.convergence.tasks_text import DENSE, LENGTH, TextWorkload
+from benchmarks.convergence.tasks_vision import VisionWorkload
+
+TOKENS_S = 2048
+"""The speed of one machine."""
+FIRST_PEER_MBIT_S = 1000.0
+
+
+@dataclass(frozen=True)
+class Rung:
+    """Data parallel with the run's inner optimizer: the examples that each machine adds to a step,
+    and the factor on the run's learning rates."""
+
+    batch_size: int
+    rate_factor: float
+
+
+@dataclass(frozen=True)
+class Job:
+    """One machine has the time for `tokens`. An image is `example_tokens` patches."""
+
+    workload: Workload
+    tokens: int
+    example_tokens: int
+    ladder: dict[int, Rung]
+
+
+@dataclass(frozen=True)
+class Cell:
+    """Every member has an uplink of `bits` for each token that the fastest one trains."""
+
+    job: str
+    speeds: tuple[float, ...]
+    bits: float
+    goal: float | None
+    settings: dict[str, Any] = field(default_factory=dict)
+    first_peer_is_at_home: bool = False
+
+    @property
+    def uplink_mbit_s(self) -> float:
+        return self.bits * TOKENS_S / 1e6
+
+
+_TEXT = TextWorkload(DENSE)
+_WIDER = {"hidden_size": 128, "intermediate_size": 352, "num_hidden_layers": 5}
+_TEXT_1M = TextWorkload(DENSE | _WIDER | {"num_attention_heads": 4, "num_key_value_heads": 4})
+_VISION = VisionWorkload(FASHION_MNIST, has_experts=False)
+
+JOBS = {
+    "text": Job(_TEXT, 614_400, LENGTH, {k: Rung(4, 1.0) for k in (1, 2, 4, 8, 16)}),
+    "short text": Job(_TEXT, 61_440, LENGTH, {k: Rung(4, 1.0) for k in (1, 2, 4)}),
+    "text, 1 M": Job(_TEXT_1M, 5_120_000, LENGTH, {k: Rung(16, 1.0) for k in (2, 4)}),
+    "vision": Job(_VISION, 614_400, 4, {k: Rung(32, 1.0) for k in (1, 2, 4)}),
+}
+"""5 tokens per parameter, and a tenth of that for the short run."""
+
+_FOUR = (1.0,) * 4
+CELLS = {
+    "4-at-60": Cell("text", _FOUR, 60, 2),
+    "4-at-250": Cell("text", _FOUR, 250, 3),
+    "4-at-5000": Cell("text", _FOUR, 5000, 3.5),
+    "16-at-250": Cell("text", 4 * _FOUR, 250, 6),
+    "16-at-5000": Cell("text", 4 * _FOUR, 5000, 10),
+    "64-at-250": Cell("text", 16 * _FOUR, 250, 6),
+    "gossip": Cell("text", _FOUR, 250, 2, {"sync.strategy": "gossip"}),
+    "factored": Cell("text", _FOUR, 250, 2, {"sync.strategy": "factored"}),
+    "unequal": Cell("text", (1.0, 3 / 50, 1 / 50, 1 / 50), 250, 1),
+    "short": Cell("short text", _FOUR, 250, 1),
+    "1m": Cell("text, 1 M", _FOUR, 250, 2.5),
+    "vision": Cell("vision", _FOUR, 250, 2.5),
+    "first-peer-at-home": Cell("text", _FOUR, 250, None, first_peer_is_at_home=True),
+}

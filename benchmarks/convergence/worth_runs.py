@@ -1,0 +1,106 @@
+"""One run of `benchmarks.worth`: a rung of data parallel, or a swarm from its start to its end."""
+
+import asyncio
+import copy
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from benchmarks.convergence.tasks_runs import LEARNERS, install, read
+from benchmarks.convergence.worth_cells import FIRST_PEER_MBIT_S, JOBS, TOKENS_S, Cell, Job, Rung
+from benchmarks.harness.unsigned_run import with_layout_of
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import RunSpec
+
+FIRST_PEER = "first peer"
+LOOK_S = 0.25
+TIME_SHARE_MAX = 3.0
+"""A swarm that has not ended after this multiple of its time has failed."""
+
+
+def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[str, Any]:
+    """One optimizer on the batches of all machines. Its rates fall linearly to zero."""
+    spec = with_defaults(job.workload.draft(seed))
+    peaks = spec.inner.learning_rate, spec.inner.muon_learning_rate
+    changes = {"batch_size": num_machines * rung.batch_size, "schedule": "constant"}
+    spec = spec.model_copy(update={"inner": spec.inner.model_copy(update=changes)})
+    model = job.workload.model(spec)
+    trainer = job.workload.trainer(model, with_layout_of(model, spec), _names(num_machines))
+    steps = job.tokens // (rung.batch_size * job.example_tokens)
+    for step in range(steps):
+        trainer.set_peaks(*(peak * rung.rate_factor * (1 - step / steps) for peak in peaks))
+        trainer.step()
+    return {"loss": round(job.workload.score(model)["loss"], 4), "rung": vars(rung)}
+
+
+def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The owner sets the end, and nothing else but `settings`, with keys like "sync.wire"."""
+    job = JOBS[cell.job]
+    spec = _spec(cell, seed, {**cell.settings, **settings})
+    model = job.workload.model(spec)
+    spec, names = with_layout_of(model, spec), _names(len(cell.speeds))
+    trainers = [job.workload.trainer(copy.deepcopy(model), spec, [name]) for name in names]
+    step_s = spec.inner.batch_size * job.example_tokens / TOKENS_S
+    members = [
+        Member(name, trainer, step_s / speed, uplink_mbit_s=cell.uplink_mbit_s)
+        for name, trainer, speed in zip(names, trainers, cell.speeds, strict=True)
+    ]
+    uplink = cell.uplink_mbit_s if cell.first_peer_is_at_home else FIRST_PEER_MBIT_S
+    members.append(Member(FIRST_PEER, None, uplink_mbit_s=uplink))
+    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
+        nodes = VirtualSwarm(Path(directory), spec, read(trainers[0]), seed)
+
+        async def scenario() -> dict[str, Any]:
+            nodes.start(*members)
+            facts = await _until_the_end(nodes, names[0], job.tokens / TOKENS_S)
+            install(trainers[0], [each.copy() for each in nodes.anchors(names[0])])
+            return facts
+
+        facts = nodes.play(scenario)
+    return {"loss": round(job.workload.score(trainers[0].model)["loss"], 4), **facts}
+
+
+def _names(num: int) -> list[str]:
+    return [*LEARNERS, *(f"m{i}" for i in range(len(LEARNERS), num))][:num]
+
+
+def _spec(cell: Cell, seed: int, settings: Mapping[str, Any]) -> RunSpec:
+    job = JOBS[cell.job]
+    draft = job.workload.draft(seed)
+    tokens = job.tokens * sum(cell.speeds)
+    counted = tokens / job.example_tokens if draft.data_format == "images" else tokens
+    tree = draft.model_dump(exclude_unset=True) | {"end": {"tokens": round(counted)}}
+    for path, value in settings.items():
+        table, key = path.split(".")
+        tree.setdefault(table, {})[key] = value
+    return with_defaults(RunSpec(**tree))
+
+
+async def _until_the_end(nodes: VirtualSwarm, name: str, allowed_s: float) -> dict[str, Any]:
+    """The time runs from the start until the member holds its final model."""
+    now, heads, changed_at, plan = asyncio.get_running_loop().time, None, 0.0, None
+    while name not in nodes.shells or not nodes.shells[name].finished.is_set():
+        if now() > TIME_SHARE_MAX * allowed_s + 300:
+            raise RuntimeError(f"the run has not ended after {now():.0f} s")
+        await nodes.train(LOOK_S)
+        state = nodes.shells[name].node.state
+        if state.heads != heads:
+            heads, changed_at = state.heads, now()
+            sent = [link.sent_bytes / link.rate for link in nodes.links.values()][:-1]
+        if now() <= allowed_s / 2:
+            plan = state.plan
+    ledgers = [shell.node.state.ledger.totals() for shell in nodes.shells.values()]
+    return {
+        "time_share": round(changed_at / allowed_s, 3),
+        "link_share": round(float(np.mean(sent)) / changed_at, 2),
+        "merged_share": round(
+            sum(e.merged for e in ledgers) / sum(e.processed for e in ledgers), 3
+        ),
+        "merges": min(head.version for head in state.heads),
+        "density": plan and plan.density and round(plan.density, 4),
+        "named": sorted({peer for each in nodes.shells for peer in nodes.named_by(each)}),
+    }

@@ -1,0 +1,155 @@
+"""How many machines is a swarm worth, with default settings, on links as scarce as a GPU's at home?
+
+A swarm is worth k machines if tuned data parallel on k, with a free network, reaches its held-out
+loss in the same time. Worth is interpolated between the rungs of that ladder, linearly in log k. A
+swarm that takes longer than the ladder's time is divided by the excess.
+
+The swarm is the daemon's own code on a virtual clock (`benchmarks.harness.virtual_swarm`), with
+enforced uplinks and a first peer. It runs until `end.tokens`, and a member's final model is scored.
+Settings are tuned on seed 0. Seeds 1 to 3 are reported, and seed 1 alone from 16 members on.
+
+    python -m benchmarks.worth 4-at-250 gossip     these cells and their ladder
+    python -m benchmarks.worth 4-at-250 --try sync.merge='"mean"'       seed 0, not stored
+    python -m benchmarks.worth --try-rung text 4 8 1.5                  the same for a rung
+"""
+
+import argparse
+import fcntl
+import json
+import math
+import statistics
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from benchmarks.convergence import worth_runs
+from benchmarks.convergence.worth_cells import CELLS, JOBS, Rung
+from benchmarks.harness.reporting import REPOSITORY, RESULTS, read_json, table, write_json
+
+TUNING_SEED, SEEDS = 0, (1, 2, 3)
+ONE_SEED_FROM = 16
+
+
+def worth(loss: float, ladder: Mapping[int, float]) -> float:
+    """Beyond the ends of the ladder, its first or last step is continued."""
+    steps = list(pairwise(sorted(ladder.items())))
+    (k, above), (more, below) = next((s for s in steps if loss >= s[1][1]), steps[-1])
+    return k * math.pow(more / k, (above - loss) / (above - below))
+
+
+def ladder_of(stored: Mapping[str, Any], job: str) -> dict[int, float]:
+    """The mean loss of each rung that has been measured."""
+    rungs = {k: stored.get(f"{job} on {k}") for k in JOBS[job].ladder}
+    return {
+        k: statistics.mean(r["loss"] for r in runs.values()) for k, runs in rungs.items() if runs
+    }
+
+
+def worth_of(run: Mapping[str, Any], ladder: Mapping[int, float]) -> float:
+    return worth(run["loss"], ladder) / max(1.0, float(run["time_share"]))
+
+
+def report(stored: Mapping[str, Any]) -> str:
+    rungs, rows = [], []
+    for job in JOBS:
+        for k, loss in ladder_of(stored, job).items():
+            runs = stored[f"{job} on {k}"]
+            rungs.append((job, k, f"{loss:.3f}", len(runs), *runs["1"]["rung"].values()))
+    for name, cell in CELLS.items():
+        runs, ladder = list(stored.get(name, {}).values()), ladder_of(stored, cell.job)
+        figures = (
+            _figures(runs, ladder) if runs and len(ladder) > 1 else ["not measured", *7 * [""]]
+        )
+        rows.append((name, cell.goal or "", *figures))
+    columns = ("cell", "goal", "worth", "by seed", "loss", "time", "uplink used", "tokens merged")
+    return "\n\n".join(
+        [
+            "# Worth\n\nMade by `python -m benchmarks.worth`, whose docstring has the method.",
+            table((*columns, "merges", "commit"), rows),
+            "Tuned data parallel:",
+            table(("job", "machines", "loss", "seeds", "batch of each", "factor on rates"), rungs),
+        ]
+    )
+
+
+def _figures(runs: Sequence[Mapping[str, Any]], ladder: Mapping[int, float]) -> list[str]:
+    worths = [worth_of(run, ladder) for run in runs]
+    formats = {"loss": ".3f", "time_share": ".2f", "link_share": ".0%", "merged_share": ".0%"}
+    return [
+        f"**{statistics.mean(worths):.1f}**",
+        ", ".join(f"{each:.2f}" for each in worths),
+        *(
+            format(statistics.mean(run[key] for run in runs), how)
+            for key, how in (formats | {"merges": ".0f"}).items()
+        ),
+        ", ".join(sorted({run["commit"] for run in runs})),
+    ]
+
+
+def _measure(output: Path, name: str, seed: int, run: Callable[..., Any], *args: object) -> None:
+    """Skips what is stored. Several processes may fill one file."""
+    if str(seed) in read_json(output).get(name, {}):
+        return
+    git = ["git", "-C", str(REPOSITORY), "rev-parse", "--short", "HEAD"]
+    commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
+    result = run(*args) | {"commit": commit}
+    print(name, seed, result, flush=True)
+    with Path(__file__).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        stored = read_json(output)
+        stored.setdefault(name, {})[str(seed)] = result
+        write_json(output, stored)
+        output.with_suffix(".md").write_text(report(stored) + "\n")
+
+
+def _seeds(num_machines: int, wanted: Sequence[int]) -> Sequence[int]:
+    return wanted[:1] if num_machines >= ONE_SEED_FROM else wanted
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.worth",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(CELLS))
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--only", choices=("ladder", "swarm"))
+    parser.add_argument("--try", dest="settings", nargs="*", metavar="TABLE.KEY=JSON")
+    parser.add_argument("--try-rung", nargs=4, metavar=("JOB", "MACHINES", "BATCH", "FACTOR"))
+    parser.add_argument("--output", type=Path, default=RESULTS / "worth")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.cells) - CELLS.keys():
+        parser.error(f"there is no cell {min(unknown)}; choose from {', '.join(CELLS)}")
+    return arguments
+
+
+def main() -> None:
+    arguments = _arguments()
+    torch.set_num_threads(1)
+    if arguments.try_rung:
+        name, k, batch, factor = arguments.try_rung
+        rung = Rung(int(batch), float(factor))
+        print(name, k, worth_runs.data_parallel(JOBS[name], int(k), rung, TUNING_SEED))
+        return
+    for name in arguments.cells or CELLS:
+        cell, job = CELLS[name], JOBS[CELLS[name].job]
+        if arguments.settings is not None:
+            pairs = (each.split("=", 1) for each in arguments.settings)
+            settings = {key: json.loads(value) for key, value in pairs}
+            print(name, settings, worth_runs.swarm(cell, TUNING_SEED, settings), flush=True)
+            continue
+        for k, rung in job.ladder.items() if arguments.only != "swarm" else ():
+            for seed in _seeds(k, arguments.seeds) if k <= len(cell.speeds) else ():
+                run = worth_runs.data_parallel, job, k, rung, seed
+                _measure(arguments.output, f"{cell.job} on {k}", seed, *run)
+        for seed in _seeds(len(cell.speeds), arguments.seeds) if arguments.only != "ladder" else ():
+            _measure(arguments.output, name, seed, worth_runs.swarm, cell, seed, {})
+
+
+if __name__ == "__main__":
+    main()
