@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
-from p2pdiloco.protocol import events, learner, order_gossip, verdicts
+from p2pdiloco.protocol import events, learner, order_gossip, steering, verdicts
 from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
@@ -39,6 +39,7 @@ JOIN_PATIENCE_S = 5.0
 FAREWELLS_MAX = 64
 """This bounds the connections that a node opens to announce that it leaves."""
 STOPPED = "the node was stopped before they were merged"
+_STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInstalled, events.Woke)
 
 
 class Node:
@@ -90,6 +91,8 @@ class Node:
         if not state.gone:
             self.ending.update()
             learner.follow_amendments(state)
+            if isinstance(event, _STEERING_EVENTS):
+                steering.steer(state, self.strategy.tokens_merged)
             self.strategy.after_event(event)
             self._poll()
         actions, state.out = state.out, []

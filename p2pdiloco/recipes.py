@@ -85,6 +85,8 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     if is_new_text_model and "learning_rate" not in inner.model_fields_set:
         keys = {key: getattr(inner, key) for key in _OPTIMIZER_KEYS}
         draft = _filled(draft, "inner", keys | pretraining(draft.model, draft.data, inner), started)
+    if not (draft.model.module or draft.rl):
+        draft = _filled(draft, "inner", {"schedule": "linear"}, started)
     return _filled(draft, "sync", ADAPTIVE, started)
 
 

@@ -38,6 +38,9 @@ ORDERS_PROTOCOL_VERSION = 4
 POLICY_PROTOCOL_VERSION = 5
 """The same for an rl run that knows end tokens, or has an adapter or a task of its own."""
 
+STEERING_PROTOCOL_VERSION = 6
+"""The same for a run whose rates decay towards its end, or that scales its settings."""
+
 CLASSES_MAX = 10_000
 """Every node downloads at least one held-out image of each class before its first step."""
 
@@ -180,12 +183,16 @@ class InnerSpec(Section):
     """Decoupled from the gradient; matrices only."""
     warmup_steps: int = Field(default=20, ge=0)
     """Steps of linear warm-up. With sync.adaptive they are the run's, otherwise each node's own."""
-    schedule: Literal["constant", "cosine"] = "constant"
-    """What comes after the warm-up."""
+    schedule: Literal["constant", "cosine", "linear"] = "constant"
+    """What comes after the warm-up. `linear` falls to zero at the run's end, also an amended one,
+    and is constant in a run without an end."""
     decay_steps: int = Field(default=4000, ge=1)
     """Steps after which `cosine` has come down to a tenth of the learning rate, and stays."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
     """Sequences, conversations or images per step and node, in as many micro-batches as needed."""
+    autoscale: bool = added(False)
+    """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
+    with the outer step, to suit the period and the number of members. It needs sync.adaptive."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -533,6 +540,11 @@ class RunSpec(Section):
         return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
 
     @property
+    def steers_learners(self) -> bool:
+        """Whether the draft uses something that protocol 5 does not have."""
+        return self.inner.schedule == "linear" or self.inner.autoscale
+
+    @property
     def stores_momentum(self) -> bool:
         """Whether states have an outer momentum. Before protocol 3 all do, used or not."""
         return self.outer.momentum > 0 or self.sync.gossips or not self.needs_protocol_3
@@ -540,7 +552,7 @@ class RunSpec(Section):
     @property
     def takes_orders(self) -> bool:
         """Whether the run needs protocol 4, so that every member obeys the owner's orders."""
-        return self.security != SecuritySpec() or self.end != EndSpec()
+        return self.security != SecuritySpec() or self.end != EndSpec() or self.steers_learners
 
     @property
     def end_tokens(self) -> int | None:
@@ -558,4 +570,6 @@ class RunSpec(Section):
             version = ORDERS_PROTOCOL_VERSION
         if genesis.manifest and genesis.manifest.end_tokens is not None:
             version = POLICY_PROTOCOL_VERSION
+        if self.steers_learners:
+            version = STEERING_PROTOCOL_VERSION
         return RunSpec(**{**dict(self), "genesis": genesis, "protocol_version": version})

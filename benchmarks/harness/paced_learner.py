@@ -65,6 +65,9 @@ class PacedTrainer:
     def follow(self, step: int) -> None:
         pass
 
+    def steer(self, rate_factor: float, batch_factor: int) -> None:
+        """Its steps stay as they are."""
+
     def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
         pass
 

@@ -38,6 +38,7 @@ class Trainer(Protocol):
 
     def step(self) -> Step: ...
     def follow(self, step: int) -> None: ...
+    def steer(self, rate_factor: float, batch_factor: int) -> None: ...
     def read_fragment(self, p: int, out: Vector) -> None: ...
     def add_to_fragment(self, p: int, values: Vector) -> None: ...
     def rebase_fragment(
@@ -61,6 +62,7 @@ class VirtualLearner:
         self._held: set[int] = set()
         self._num_requests = 0
         self._is_paused = False
+        self._steering = (1.0, 1)
         self._commanded = asyncio.Event()
 
     async def run(self) -> None:
@@ -74,14 +76,16 @@ class VirtualLearner:
             if self._is_paused or self._held or len(self._versions) < len(trainer.fragments):
                 await self._commanded.wait()
                 continue
-            await asyncio.sleep(self._step_s)
+            trainer.steer(*self._steering)
+            _, steps = self._steering
+            await asyncio.sleep(steps * self._step_s)
             result = trainer.step()
             self._on_event(
                 learners.StepsDone(
                     step=trainer.num_steps,
-                    steps=1,
+                    steps=steps,
                     tokens=result.tokens,
-                    step_s=self._step_s,
+                    step_s=steps * self._step_s,
                     stall_s=0.0,
                     loss=result.loss,
                 )
@@ -139,6 +143,9 @@ class VirtualLearner:
 
     def amend(self, amendment: Amendment) -> None:
         """The inner learning rates stay as they are."""
+
+    def steer(self, rate_factor: float, batch_factor: int) -> None:
+        self._steering = (rate_factor, batch_factor)
 
     def pause(self) -> None:
         self._is_paused = True

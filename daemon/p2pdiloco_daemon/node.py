@@ -149,6 +149,9 @@ class NodeShell:
                 self._save_orders()
             case actions.InstallFragment():
                 self.strategy.install(action)
+            case actions.SteerLearner(rate_factor, batch_factor):
+                if self.learner:
+                    self.learner.steer(rate_factor, batch_factor)
             case actions.PauseLearner() | actions.AmendLearner():
                 self._command_learner(action)
             case _:

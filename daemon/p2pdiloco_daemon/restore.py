@@ -94,6 +94,8 @@ def restore_node(
         is_robust=spec.security.robust,
         step_tokens_max=step_tokens_max(spec),
         end_tokens=spec.end_tokens,
+        decays=spec.inner.schedule == "linear",
+        autoscales=spec.inner.autoscale,
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
     storage.store.save_json(SAVED_NODE, saved(node))

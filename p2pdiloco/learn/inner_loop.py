@@ -74,13 +74,13 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         while (loss := self._accumulate(examples)) is None:
             self._shrink()
         loss = self.parallelism.combine(self._parameters.values(), loss)
-        return StepResult(loss, self._end_step(self._num_targets(examples)))
+        return StepResult(loss, self._end_step(self._num_targets(examples)), self._batch_factor)
 
     def _draw(self) -> Sequence[E]:
         """The next batch, which is the same on every rank."""
         start = self.cursor
         for _ in range(DRAWS_MAX):
-            examples = self._next_examples(self._spec.batch_size)
+            examples = self._next_examples(self._batch_factor * self._spec.batch_size)
             if self.parallelism.all_have(self.cursor):
                 return examples
             self.cursor = start

@@ -34,6 +34,8 @@ class StepResult:
 
     loss: float
     tokens: int
+    steps: int = 1
+    """How many batches of the spec it took. All counters of steps count these."""
 
 
 class LocalModel(LocalFragments):
@@ -61,6 +63,7 @@ class LocalModel(LocalFragments):
         self._device = torch.device(device)
         self._steps_behind = 0
         """By how many steps the schedule is ahead of `num_steps`."""
+        self._rate_factor, self._batch_factor = 1.0, 1
         self._parameters = trained_parameters(model)
         merged = {slot.name for each in fragments for slot in each.slots if slot.is_buffer}
         buffers = {name: each for name, each in model.named_buffers() if name in merged}
@@ -82,10 +85,16 @@ class LocalModel(LocalFragments):
         peaks = {"learning_rate": learning_rate, "muon_learning_rate": muon_learning_rate}
         self._spec = self._optimizer.spec = self._spec.model_copy(update=peaks)
 
+    def steer(self, rate_factor: float, batch_factor: int) -> None:
+        """Multiplies the scheduled rates, and the spec's batch, from the next step on."""
+        self._rate_factor, self._batch_factor = rate_factor, batch_factor
+
     def _begin_step(self) -> None:
         """Sets the learning rate and clears the gradients."""
-        self.learning_rate = learning_rate_at(self._spec, self.num_steps + self._steps_behind)
-        self.num_steps += 1
+        step = self.num_steps + self._steps_behind
+        scheduled = learning_rate_at(self._spec, step, self._batch_factor)
+        self.learning_rate = self._rate_factor * scheduled
+        self.num_steps += self._batch_factor
         self._optimizer.zero_grad()
 
     def _end_step(self, num_tokens: int) -> int:
@@ -96,7 +105,7 @@ class LocalModel(LocalFragments):
             return 0
         self._optimizer.step(self.learning_rate)
         self._optimizer.zero_grad()  # leaves their memory to snapshots
-        self.count_step(num_tokens)
+        self.count_step(num_tokens, self._batch_factor)
         return num_tokens
 
     def save(self, path: Path) -> None:
@@ -133,10 +142,11 @@ class LocalModel(LocalFragments):
         self.num_steps, self.cursor = num_steps, cursor
 
 
-def learning_rate_at(spec: InnerSpec, step: int) -> float:
-    """Returns the rate of a step, counted from 0: linear warm-up, then constant or cosine."""
-    warmup = min(1.0, (step + 1) / spec.warmup_steps) if spec.warmup_steps else 1.0
-    if spec.schedule == "constant":
+def learning_rate_at(spec: InnerSpec, step: int, batch_factor: int = 1) -> float:
+    """Returns the rate of a step, counted from 0: linear warm-up, then constant or cosine. The
+    decay of `linear` comes by `steer`. The warm-up has as many updates with any batch."""
+    warmup = min(1.0, (step / batch_factor + 1) / spec.warmup_steps) if spec.warmup_steps else 1.0
+    if spec.schedule != "cosine":
         return spec.learning_rate * warmup
     progress = (step - spec.warmup_steps) / (spec.decay_steps - spec.warmup_steps)
     cosine = 0.5 * (1 + math.cos(math.pi * min(1.0, max(0.0, progress))))

@@ -91,6 +91,9 @@ class RoundPlan:
     period_reason: str
     density: float | None
     density_reason: str
+    batch_factor: int = 1
+    rate_factor: float = 1.0
+    """The factors on this learner's batch and rates, in a run that scales them."""
 
     @property
     def period_s(self) -> float:

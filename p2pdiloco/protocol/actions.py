@@ -125,6 +125,15 @@ class AmendLearner:
 
 
 @dataclass(frozen=True, slots=True)
+class SteerLearner:
+    """From the next step on, multiply the learning rates and the batch of the spec by these. A step
+    of `batch_factor` batches counts as that many steps."""
+
+    rate_factor: float = 1.0
+    batch_factor: int = 1
+
+
+@dataclass(frozen=True, slots=True)
 class MergeGroup:
     """Merge what was pulled and encode it, for the synchronizer to pull. Answer: GroupMerged or
     MergeFailed."""
@@ -263,7 +272,7 @@ ContributionAction = PrepareContribution | DropContribution | PullContribution
 AuditAction = ScreenContributions | AuditMerge | DropProof
 QuorumAction = ContributionAction | AuditAction | MergeRound | MergeGroup | DropRound | CommitRecord
 MixAction = OpenMix | FetchMix | CutRound | FinishRound | TakeValues | BlendValues
-LearnerAction = InstallFragment | PauseLearner | AmendLearner
+LearnerAction = InstallFragment | PauseLearner | AmendLearner | SteerLearner
 Action = (
     Send | Note | SaveOrders | FetchRecords | CatchUp | LearnerAction | QuorumAction | MixAction
 )

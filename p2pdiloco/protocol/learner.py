@@ -3,7 +3,7 @@
 from math import isfinite
 
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.actions import AmendLearner, InstallFragment, PauseLearner
+from p2pdiloco.protocol.actions import AmendLearner, InstallFragment, PauseLearner, SteerLearner
 from p2pdiloco.protocol.orders import Amendment, amendment_of
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import CoreState
@@ -23,7 +23,7 @@ def steps_done(node: CoreState, event: events.StepsDone) -> None:
 
 
 def learner_started(node: CoreState) -> None:
-    node.learner_alive = True
+    node.learner_alive, node.steering = True, SteerLearner()
     if node.is_ending:
         node.do(PauseLearner(True))
     if node.amendment != Amendment():

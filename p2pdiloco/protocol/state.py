@@ -12,7 +12,7 @@ from p2pdiloco.pacing.adaptive import LEAD_STEPS, Payloads, RoundPlan
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import Clocks, SyncTimes
-from p2pdiloco.protocol.actions import Action, Note, Send
+from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
@@ -80,6 +80,10 @@ class NodeConfig:
     step_tokens_max: int = TOKENS_MAX
     """The most tokens that the spec allows an inner step to have."""
     end_tokens: int | None = None
+    decays: bool = False
+    """Whether the learning rates fall to zero at the run's end."""
+    autoscales: bool = False
+    """Whether batch, rates and outer step follow the plan and the number of members."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
 
@@ -169,6 +173,11 @@ class CoreState:
     """For each member that is proven faulty, a false record that it has signed."""
     amendment: Amendment = field(default_factory=Amendment)
     """The amendment whose inner learning rates are in force."""
+    steering: SteerLearner = field(default_factory=SteerLearner)
+    """What the running learner was last told."""
+    tokens_trained: float = 0.0
+    """In a run that steers its learners: the merged tokens, and an estimate of those on their way.
+    """
     tally: Tally = field(default_factory=Tally)
     """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
 

@@ -31,10 +31,11 @@ from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
 """What a run asks for unless it uses something newer. A node speaks the version of its run."""
-PROTOCOL_VERSION_MAX = 5
+PROTOCOL_VERSION_MAX = 6
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
-version 5 has rl with end tokens, chats and tasks of the owner's."""
+version 5 has rl with end tokens, chats and tasks of the owner's; version 6 has rates that
+decay towards the end, and settings that follow the swarm."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """A heartbeat of a run with `FRAGMENTS_MAX` fragments and `SIGHTINGS_MAX` sightings fits."""
 SIGHTINGS_MAX = 64

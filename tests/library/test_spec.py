@@ -199,10 +199,10 @@ def test_lists_become_tuples() -> None:
             "run.toml: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table",
         ),
         (
-            'name = "a"\nprotocol_version = 6',
+            'name = "a"\nprotocol_version = 7',
             (
-                "run.toml: protocol_version: the run needs version 6, this p2pdiloco speaks "
-                "versions up to 5; update p2pdiloco on this machine"
+                "run.toml: protocol_version: the run needs version 7, this p2pdiloco speaks "
+                "versions up to 6; update p2pdiloco on this machine"
             ),
         ),
     ],

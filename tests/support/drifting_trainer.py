@@ -50,6 +50,9 @@ class DriftingTrainer:
         self.tokens = [num + TOKENS_PER_STEP for num in self.tokens]
         return Step(1.0, TOKENS_PER_STEP)
 
+    def steer(self, rate_factor: float, batch_factor: int) -> None:
+        assert batch_factor == 1
+
     def follow(self, step: int) -> None:
         pass
 

@@ -134,6 +134,9 @@ class FakeLearner:
     def amend(self, amendment: Amendment) -> None:
         self.amendment = amendment
 
+    def steer(self, rate_factor: float, batch_factor: int) -> None:
+        """It has neither rates nor batches."""
+
     def pause(self) -> None:
         self.paused = True
 

@@ -39,6 +39,7 @@ class _Signal(IntEnum):
     SAVE = 3
     SCORE = 4
     PREDICT = 5
+    STEER = 6
 
 
 def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
@@ -102,7 +103,7 @@ class Group(LocalFragments):
         self._ranks.send(_Signal.STEP)
         result = self._trainer.step()
         if result.tokens:
-            self.count_step(result.tokens)
+            self.count_step(result.tokens, result.steps)
         return result
 
     def follow(self, step: int) -> None:
@@ -113,6 +114,10 @@ class Group(LocalFragments):
         for rate in (learning_rate, muon_learning_rate):
             self._ranks.send(_Signal.SET_PEAKS, value=rate)
         self._trainer.set_peaks(learning_rate, muon_learning_rate)
+
+    def steer(self, rate_factor: float, batch_factor: int) -> None:
+        self._ranks.send(_Signal.STEER, batch_factor, rate_factor)
+        self._trainer.steer(rate_factor, batch_factor)
 
     def save(self, path: Path) -> None:
         self._send_if_sharded(_Signal.SAVE)
@@ -137,6 +142,8 @@ class Group(LocalFragments):
                     self._trainer.follow(index)
                 case _Signal.SET_PEAKS:
                     self._trainer.set_peaks(value, self._ranks.receive()[2])
+                case _Signal.STEER:
+                    self._trainer.steer(value, index)
                 case _Signal.SAVE:
                     self._trainer.help_to_save()
                 case _Signal.SCORE:

@@ -55,6 +55,7 @@ from p2pdiloco_daemon.learner.messages import (
     SnapshotRefused,
     SnapshotTaken,
     Start,
+    Steer,
     StepsDone,
     Stop,
     TakeSnapshot,
@@ -272,6 +273,11 @@ class Learner(ChildKeeper[Command, Message]):
             adamw = amendment.inner_learning_rate or inner.learning_rate
             muon = amendment.muon_learning_rate or inner.muon_learning_rate
             child.send(SetPeaks(float(adamw), float(muon)))
+
+    def steer(self, rate_factor: float, batch_factor: int) -> None:
+        """Scales the rates and the batch of this process. The next one starts with the spec's."""
+        if child := self._ready_child():
+            child.send(Steer(float(rate_factor), batch_factor))
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
         """Has the learner go on from base + share * local at its next boundary after a step;

@@ -121,6 +121,8 @@ class LearnerProcess:
                 self._trainer.follow(command.step)
             case messages.SetPeaks():
                 self._trainer.set_peaks(command.learning_rate, command.muon_learning_rate)
+            case messages.Steer():
+                self._trainer.steer(command.rate_factor, command.batch_factor)
             case messages.Evaluate():
                 self._evaluation_wanted = True
             case messages.Learn():
@@ -192,7 +194,7 @@ class LearnerProcess:
         self._control.post(
             messages.StepsDone(
                 step=self._trainer.num_steps,
-                steps=1,
+                steps=result.steps,
                 tokens=result.tokens,
                 step_s=step_s,
                 stall_s=stall_s,

@@ -97,6 +97,14 @@ class SetPeaks:
 
 
 @dataclass(frozen=True, slots=True)
+class Steer:
+    """The factors on the scheduled rates and on the spec's batch, from the next step on."""
+
+    rate_factor: float
+    batch_factor: int
+
+
+@dataclass(frozen=True, slots=True)
 class EndRound:
     """`incoming[fragment]` holds the base from which the next round starts: at the first boundary
     after a step, `outgoing` takes the local values, which become base + share * local, this
@@ -165,7 +173,7 @@ class Stop:
     """Makes the learner save the inner checkpoint and exit."""
 
 
-TrainingCommand = SetProgress | SetPeaks | Evaluate | Learn
+TrainingCommand = SetProgress | SetPeaks | Steer | Evaluate | Learn
 """The commands that concern the trainer and not the exchange of fragments."""
 
 Command = (

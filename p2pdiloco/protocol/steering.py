@@ -1,0 +1,47 @@
+"""Steers the learner's batch and learning rates by the run's progress and its plan.
+
+The progress is in tokens, so the decay ends with the run however many members come and go.
+"""
+
+import math
+
+from p2pdiloco.protocol.actions import SteerLearner
+from p2pdiloco.protocol.state import CoreState
+
+DECAY_SHARE = 0.8
+"""The rates fall linearly to zero over this last share of the run."""
+DECAY_LEVELS = 256
+"""They take this many values, so that a fast learner is not sent a command at each step."""
+
+
+def decay_at(tokens: float, end_tokens: int | None) -> float:
+    """The factor on the peak rates. It stays above zero, so that a last step changes something."""
+    left = (1 - tokens / end_tokens) / DECAY_SHARE if end_tokens else 1.0
+    return max(1, math.ceil(DECAY_LEVELS * min(1.0, left))) / DECAY_LEVELS
+
+
+def steer(node: CoreState, tokens_merged: int) -> None:
+    """Updates `node.tokens_trained`, and tells the learner what has changed."""
+    if not (node.config.decays or node.config.autoscales):
+        return
+    node.tokens_trained = tokens_merged + _tokens_unmerged(node)
+    decay = decay_at(node.tokens_trained, node.end_tokens) if node.config.decays else 1.0
+    wanted = SteerLearner(decay)
+    if node.config.autoscales and node.plan:
+        wanted = SteerLearner(decay * node.plan.rate_factor, node.plan.batch_factor)
+    if node.learner_alive and wanted != node.steering:
+        node.steering = wanted
+        node.do(wanted)
+
+
+def _tokens_unmerged(node: CoreState) -> float:
+    """Estimates the whole swarm's from ours, and from our part in the last merge. The speeds in
+    heartbeats are not used, since one false claim would end everybody's learning."""
+    current = [r for r in node.registers if r.chain and r.installed == r.version]
+    if not current:
+        return 0.0
+    register = max(current, key=lambda r: node.ledger.pending[r.index])
+    head, ours = register.chain and register.chain.head, node.ledger.pending[register.index]
+    if head and len(head.contributors) > 1 and (merged := head.tokens_of(node.me)):
+        return ours * head.tokens / merged
+    return ours * (1.0 + len(node.membership.ready(node.now)))
