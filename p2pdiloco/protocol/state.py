@@ -23,7 +23,13 @@ from p2pdiloco.protocol.orders import Amendment, OrderLog
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
-from p2pdiloco.protocol.wire import NO_HEAD, PROTOCOL_VERSION, Head, Message
+from p2pdiloco.protocol.wire import (
+    NO_HEAD,
+    PROTOCOL_VERSION,
+    THRIFTY_PROTOCOL_VERSION,
+    Head,
+    Message,
+)
 
 ROUNDS_KEPT = 20
 """Ended rounds that the page shows."""
@@ -87,6 +93,11 @@ class NodeConfig:
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
 
+    @property
+    def is_thrifty(self) -> bool:
+        """Whether nodes measure their uplinks, and all of them know how to spare a slow one."""
+        return self.adaptive is not None and self.protocol_version >= THRIFTY_PROTOCOL_VERSION
+
 
 class Condition(Enum):
     """What the node is doing, in one word."""
@@ -148,6 +159,8 @@ class CoreState:
     idle: Backoff = field(default_factory=lambda: Backoff(IDLE_S, IDLE_MAX_S))
     """The synchronizers that timed out although they were alive."""
     unhelpful: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_MAX_S))
+    failed_spreaders: Backoff = field(default_factory=lambda: Backoff(RETRY_MAX_S, IDLE_MAX_S))
+    """The peers that were asked to pass on a merge of ours, and did not."""
     out: list[Action] = field(default_factory=list)
     _whole: bool = False
     """Whether we have held every fragment; a state may be replaced, but is never dropped."""

@@ -36,6 +36,8 @@ PROTOCOL_VERSION_MAX = 6
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
 version 5 has rl with end tokens, chats and tasks of the owner's; version 6 has rates that
 decay towards the end, and settings that follow the swarm."""
+THRIFTY_PROTOCOL_VERSION = 6
+"""From this version on, nodes spare slow uplinks in ways that earlier releases do not know."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """A heartbeat of a run with `FRAGMENTS_MAX` fragments and `SIGHTINGS_MAX` sightings fits."""
 SIGHTINGS_MAX = 64
@@ -196,6 +198,9 @@ class Committed:
 
     record: Record
     kind: Literal["committed"] = "committed"
+    route: Annotated[Literal["pass_on", "passed_on"] | None, OMITTED_IF_EMPTY] = None
+    """pass_on: the synchronizer asks the receiver to tell and serve everybody else. passed_on: the
+    sender is doing so, and the receiver need tell nobody."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from p2pdiloco_bootstrap.probe_route import add_probe
 from p2pdiloco_daemon.background_tasks import (
     OBSERVER_ROLE,
     discover,
+    report_uplink_capacity,
     save_periodically,
     tell_of_sleep,
 )
@@ -97,6 +98,11 @@ class Observer:
             "curves": self._write_curves(),
             "the end": self._tell_of_end(),
         }
+        if shell.node.state.config.is_thrifty:
+            peer = self._peer
+            background["uplink"] = report_uplink_capacity(
+                shell, peer.exchange, peer.traffic, peer.network
+            )
         if not self.why_unscored:
             score = partial(held_out_score, options.signed.spec, options.directory)
             background["evaluation"] = self._evaluator.run(score)

@@ -4,19 +4,26 @@ A member fetches the payload from the first node that tells it of the record. In
 holder tells a few random members. In a small one the synchronizer tells all at once, unless their
 downloads would queue on its uplink. Then every holder tells one member at a time, and the number of
 holders doubles with each copy.
+
+If there is a spreader, the synchronizer tells only that peer, which then tells and serves all
+others. The synchronizer tells those whose heartbeats still lack the merge after a while.
 """
 
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.wire import Committed
+from p2pdiloco.protocol.wire import Committed, Heartbeat
+from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 COPY_SHORT_S = 0.25
 """A copy that takes less is sent sooner than another member could apply it and pass it on."""
 COPY_WAIT_MAX_S = 8.0
 """This bounds the delay that a wrong measurement of an uplink can cause."""
+SPREAD_S = 3.0
+"""A spreader has this long to pass a merge on, and the time of three uploads of it: the
+synchronizer's link carries other bodies too."""
 
 
 @dataclass(slots=True)
@@ -26,17 +33,70 @@ class _Announcement:
     next_at: float
 
 
+@dataclass(slots=True)
+class _Handover:
+    """A merge of ours that `spreader` should have passed on by `due_at`."""
+
+    record: Record
+    spreader: PeerId
+    due_at: float
+    unconfirmed: set[PeerId]
+    has_spread: bool = False
+
+
 class Announcer:
     def __init__(self, node: QuorumState):
         self.node = node
         self._under_way: dict[int, _Announcement] = {}
+        self._handovers: dict[int, _Handover] = {}
+        self._routed: dict[int, Committed] = {}
+        """By fragment, the last message that came with a route."""
 
     @property
     def deadline(self) -> float | None:
         return min((each.next_at for each in self._under_way.values()), default=None)
 
+    def committed(self, sender: PeerId, message: Committed) -> None:
+        """Notes the route of a record, for when its merge has been applied."""
+        is_allowed = message.route == "passed_on" or sender == message.record.synchronizer
+        if message.route and is_allowed and self.node.config.is_thrifty:
+            self._routed[message.record.fragment] = message
+
     def announce(self, record: Record, source: PeerId) -> None:
         """Tells others of a merge that we have made, or have just applied from `source`."""
+        node, routed = self.node, self._routed.get(record.fragment)
+        if source == node.me and (spreader := spreader_for(node, node.uplink_of(node.me))):
+            self._hand_over(record, spreader)
+        elif routed is None or routed.record != record:
+            self._tell(record, source)
+        elif routed.route == "pass_on":
+            for member in node.membership.alive(node.now):
+                if member.peer != record.synchronizer:
+                    node.send(member.peer, Committed(record, route="passed_on"))
+
+    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Tells a member of the merges that a spreader should have brought it by now."""
+        node = self.node
+        for fragment, each in self._handovers.items():
+            if sender not in each.unconfirmed:
+                continue
+            if heartbeat.heads[fragment].version >= each.record.version:
+                each.unconfirmed.remove(sender)
+                each.has_spread = True
+            elif node.now > each.due_at:
+                each.unconfirmed.remove(sender)
+                node.send(sender, Committed(each.record))
+                if not each.has_spread and heartbeat.ready:
+                    node.failed_spreaders.begin(each.spreader, node.now)
+
+    def _hand_over(self, record: Record, spreader: PeerId) -> None:
+        node = self.node
+        node.send(spreader, Committed(record, route="pass_on"))
+        others = {member.peer for member in node.membership.alive(node.now)} - {spreader}
+        due_at = node.now + SPREAD_S + 3 * record.payload_bytes / node.uplink_of(node.me)
+        self._handovers[record.fragment] = _Handover(record, spreader, due_at, others)
+
+    def _tell(self, record: Record, source: PeerId) -> None:
         node, is_ours = self.node, source == self.node.me
         is_small = node.membership.tells_all(node.now)
         in_turns = is_small and self._copy_s(record, record.synchronizer) > COPY_SHORT_S

@@ -124,9 +124,11 @@ class QuorumStrategy(Strategy):
                 if self.heartbeats.receive(sender, message):
                     self.fetcher.heartbeat(sender, message)
                     self.synchronizer.heartbeat(sender, message)
+                    self.synchronizer.announcer.heartbeat(sender, message)
             case Committed(record):
                 state.check_fragment(record.fragment)
                 self.fetcher.committed(sender, record)
+                self.synchronizer.announcer.committed(sender, message)
             case Disputed(record):
                 state.check_fragment(record.fragment)
                 self.fetcher.auditor.disputed(sender, record)

@@ -1,0 +1,30 @@
+"""Finds the spreader: a peer with enough uplink to serve every merge to everybody."""
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import CoreState
+
+ROOM_PER_COPY = 3.0
+"""For each copy that it serves, a spreader has this many times the synchronizer's uplink. Members
+fill their links with contributions, and the merges of a period are about three times as large."""
+COPIES_MAX = 128
+"""This is half of the requests that a peer serves at once."""
+
+
+def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
+    """Returns who passes on the merges of a synchronizer with `uplink` bytes per second, which then
+    uploads each merge once. It may be this node. None if nobody has the room."""
+    members = node.membership.members
+    if not uplink or not node.config.is_thrifty or len(members) > 2 * COPIES_MAX:
+        return None
+    alive = [member for member in members.values() if member.alive(node.now)]
+    offers = [
+        (member.uplink_mb_s, member.peer)
+        for member in alive
+        if (member.ready or (member.heartbeat and member.heartbeat.is_observer))
+        and node.cooled_down(member.peer)
+        and node.failed_spreaders.over(member.peer, node.now)
+    ]
+    mb_s, peer = max([(node.uplink_mb_s, node.me), *offers])
+    num_copies = len(alive) - 1
+    has_room = 0 < num_copies <= COPIES_MAX and 1e6 * mb_s >= ROOM_PER_COPY * num_copies * uplink
+    return peer if has_room else None
