@@ -36,7 +36,7 @@ from p2pdiloco_bootstrap.reachability import Reachability
 from p2pdiloco_bootstrap.redial import Redialer
 from p2pdiloco_bootstrap.relay import running_relay, stop_relaying
 from p2pdiloco_bootstrap.serving import MAX_REQUESTS, MAX_REQUESTS_PER_PEER, counted, current_sender
-from p2pdiloco_bootstrap.streams import attach, new_session
+from p2pdiloco_bootstrap.streams import PackedStream, attach, new_session
 from p2pdiloco_bootstrap.tcp_meter import TcpMeter
 from p2pdiloco_bootstrap.throttle import Throttle
 from p2pdiloco_bootstrap.visits import VISIT_HEADER
@@ -44,6 +44,9 @@ from p2pdiloco_bootstrap.visits import VISIT_HEADER
 log = logging.getLogger(__name__)
 
 HTTP_PROTOCOL = "/p2pdiloco/http/1"
+PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
+HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
+"""The preferred one comes first. Earlier releases speak only the last."""
 
 PING_PROTOCOL = "/ipfs/ping/1.0.0"
 PING = bytes(32)
@@ -226,16 +229,18 @@ class Host:
                 return
             current_sender.set(peer)
             with counted(open_streams, peer):
-                await attach(server(), stream, self._options.throttle).ended
+                await attach(server(), _marked(info.proto, stream), self._options.throttle).ended
 
         try:
             async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                await translated(self._p2p.add_binary_stream_handler(HTTP_PROTOCOL, on_stream))
+                for protocol in HTTP_PROTOCOLS:
+                    await translated(self._p2p.add_binary_stream_handler(protocol, on_stream))
             yield
         finally:
             with suppress(OSError):  # p2pd may be gone
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                    await translated(self._p2p.remove_binary_stream_handler(HTTP_PROTOCOL))
+                    for protocol in HTTP_PROTOCOLS:
+                        await translated(self._p2p.remove_binary_stream_handler(protocol))
             await runner.cleanup()
 
     async def watch(self) -> NoReturn:
@@ -275,7 +280,7 @@ class Host:
 
     async def _open_to_member(self, peer: str) -> Stream:
         await self._require_member(peer)
-        return await self._control.open_stream(peer, HTTP_PROTOCOL)
+        return _marked(*await self._control.negotiate(peer, HTTP_PROTOCOLS))
 
     async def _require_member(self, peer: str) -> None:
         if self._handshakes:
@@ -371,6 +376,10 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         await host._neighbours.refresh()
         maintain(host._maintain(), "host")
         yield host
+
+
+def _marked(protocol: str, stream: Stream) -> Stream:
+    return PackedStream(*stream) if protocol == PACKED_PROTOCOL else stream
 
 
 def _members_only(handshakes: Handshakes) -> Middleware:

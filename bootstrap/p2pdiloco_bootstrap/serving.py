@@ -126,7 +126,7 @@ async def send_body(
     source = await _open(body)
     try:
         start, stop = _asked_range(request, source.num_bytes)
-        response = web.StreamResponse(status=206 if "Range" in request.headers else 200)
+        response = _BodyResponse(status=206 if "Range" in request.headers else 200)
         response.headers.update(headers or {})
         response.content_type = "application/octet-stream"
         response.content_length = stop - start
@@ -195,6 +195,12 @@ def _asked_range(request: web.Request, num_bytes: int) -> tuple[int, int]:
     if "Range" in request.headers and start >= stop:
         raise web.HTTPRequestRangeNotSatisfiable(headers={"Content-Range": f"bytes */{num_bytes}"})
     return start, stop
+
+
+class _BodyResponse(web.StreamResponse):
+    """Its headers leave with the first chunk, which saves a packet and an acknowledgement."""
+
+    _send_headers_immediately = False
 
 
 class _Buffer:

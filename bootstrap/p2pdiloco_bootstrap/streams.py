@@ -7,7 +7,7 @@ that socket is exchanged for aiohttp's; nothing is copied twice and back-pressur
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
@@ -15,6 +15,7 @@ from yarl import URL
 
 from p2pdiloco_bootstrap.control import Stream
 from p2pdiloco_bootstrap.identity import base58_decode, base58_encode
+from p2pdiloco_bootstrap.packing import Packing
 from p2pdiloco_bootstrap.throttle import Throttle
 from p2pdiloco_bootstrap.throttled_stream import ThrottledStream
 
@@ -28,6 +29,13 @@ that messages need not wait for those. Earlier releases accept no more."""
 
 _KEEP_ALIVE_S = 15.0
 """Shorter than the server keeps idle connections, so that it is not the one to hang up."""
+
+
+class PackedStream(NamedTuple):
+    """A stream whose two ends have agreed on `packing.py`."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
 
 
 class InvalidPeerId(ValueError, ConnectionError):
@@ -87,8 +95,9 @@ def attach(
     """Hands an open stream over to `inner`, with what asyncio had already read from it."""
     reader, writer = stream
     transport: Any = writer.transport
-    if throttle:
-        inner = ThrottledStream(inner, throttle)
+    packing = Packing() if isinstance(stream, PackedStream) else None
+    if throttle or packing:
+        inner = ThrottledStream(inner, throttle or Throttle(), packing)
     attached = AttachedStream(inner, writer)
     transport.set_protocol(attached)
     transport.resume_reading()  # the reader pauses it when it is full
@@ -151,4 +160,5 @@ def new_session(
         connector=StreamConnector(open_stream, on_silence, throttle),
         cookie_jar=aiohttp.DummyCookieJar(),  # peers leave nothing with us
         auto_decompress=False,  # nor do they choose how big an answer grows
+        skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
     )

@@ -2,15 +2,19 @@
 
 Under a cap, writes wait here and leave in turns, and reading pauses until the acknowledgements are
 paid for. aiohttp sees only the usual back-pressure. Without a cap, bytes pass straight through.
+On a packed stream they are packed first, so the cap and the counts see what the wire does.
 """
 
 import asyncio
+import logging
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.upload_cap import Lane, cost_of_reading, cost_of_writing
+from p2pdiloco_bootstrap.packing import Packing
 from p2pdiloco_bootstrap.throttle import Throttle
 
 MESSAGE_BYTES = 16 * 1024
@@ -23,16 +27,21 @@ SOCKET_BUFFER_BYTES = 128 * 1024
 """The send buffer without a cap. Under one it holds a turn, since what lies there may leave in a
 burst when a slow receiver reads again."""
 
+log = logging.getLogger(__name__)
+
 
 class ThrottledStream(asyncio.Transport, asyncio.Protocol):
     """It is the protocol of the socket's transport, and the transport of `inner`."""
 
-    def __init__(self, inner: asyncio.Protocol, throttle: Throttle) -> None:
+    def __init__(
+        self, inner: asyncio.Protocol, throttle: Throttle, packing: Packing | None
+    ) -> None:
         super().__init__()
         self.is_bulk = False
         """Whether no round waits for the response that is being sent."""
         self._inner = inner
         self._throttle = throttle
+        self._packing = packing
         self._socket: Any = None
         self._unsent = bytearray()
         self._turn_bytes = 0
@@ -62,7 +71,14 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
             self._update_reading()
         else:
             self._throttle.spend(cost_of_reading(len(data)))
-        self._inner.data_received(data)
+        try:
+            unpacked = self._packing.unpack(data) if self._packing else data
+        except PeerError as error:
+            log.debug("a stream is broken off: %s", error)
+            self.abort()
+            return
+        if unpacked:
+            self._inner.data_received(unpacked)
 
     def eof_received(self) -> bool | None:
         return self._inner.eof_received()
@@ -86,6 +102,8 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         if self.is_closing():
             return
         self._read_bytes = 0
+        if self._packing:
+            data = self._packing.pack(data)
         if self._throttle.bucket is None and not self._unsent:
             self._throttle.count_written(len(data))
             self._socket.write(data)

@@ -24,6 +24,7 @@ from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
 from p2pdiloco.protocol.uplink import Uplink
 from p2pdiloco_bootstrap import dht as dht_module
 from p2pdiloco_bootstrap import discovery as discovery_module
+from p2pdiloco_bootstrap import host as host_module
 from p2pdiloco_bootstrap.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
@@ -46,7 +47,7 @@ from p2pdiloco_bootstrap.serving import (
     Traffic,
     serving_on_tcp,
 )
-from p2pdiloco_bootstrap.streams import peer_url
+from p2pdiloco_bootstrap.streams import PackedStream, peer_url
 from p2pdiloco_daemon import fetch
 from p2pdiloco_daemon.exchange import Busy, Exchange, FetchFailed, Refused, Unreachable, asking
 
@@ -225,6 +226,28 @@ def test_a_message_arrives_with_its_authenticated_sender(swarm: Swarm, nodes: li
     swarm.run(a.exchange.send(b.peer, b"hello"))
     assert b.inbox == [(a.peer, b"hello")]
     assert (a.traffic.up["message"], b.traffic.down["message"]) == (before[0] + 5, before[1] + 5)
+
+
+def test_streams_are_packed_unless_one_end_is_of_an_earlier_release(
+    swarm: Swarm, nodes: list[Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_packed(caller: Node, called: Node) -> bool:
+        await caller.host.connect(called.peer, await called.host.addresses())
+        await caller.exchange.send(called.peer, b"hello")
+        assert called.inbox[-1] == (caller.peer, b"hello")
+        stream = await caller.host.open_stream(called.peer)
+        stream[1].transport.abort()
+        return isinstance(stream, PackedStream)
+
+    async def main() -> None:
+        assert await is_packed(nodes[0], nodes[1])
+        monkeypatch.setattr(host_module, "HTTP_PROTOCOLS", (host_module.HTTP_PROTOCOL,))
+        async with swarm.open_node("earlier") as earlier:
+            assert not await is_packed(earlier, nodes[0])
+            monkeypatch.undo()
+            assert not await is_packed(nodes[0], earlier)
+
+    swarm.run(main())
 
 
 def test_bodies_leave_through_the_bucket_and_messages_do_not(
