@@ -17,7 +17,11 @@ from p2pdiloco.protocol.wire import (
 
 
 class Heartbeats:
-    """`subscribers` names the peers that get each heartbeat, beside the usual random audience."""
+    """`subscribers` names the peers that get each heartbeat, beside the usual random audience.
+
+    A small swarm skips heartbeats on slow links, except those to subscribers and those of a node
+    that is joining or ending.
+    """
 
     def __init__(self, state: CoreState, subscribers: Callable[[], Sequence[PeerId]]):
         self.state = state
@@ -25,6 +29,7 @@ class Heartbeats:
         self._subscribers = subscribers
         self._heads = [NO_HEAD] * len(state.registers)
         self._sequence = 0
+        self._rests_until: dict[PeerId, float] = {}
 
     @property
     def is_due(self) -> bool:
@@ -35,17 +40,20 @@ class Heartbeats:
         self.deadline = state.now + membership.heartbeat_s
         message = self._build()
         audience = membership.audience(state.now, state.rng)
+        subscribers = dict.fromkeys(self._subscribers())
+        self._review_rests()
         for peer in audience:
-            state.send(peer, message)
+            if peer in subscribers or peer not in self._rests_until:
+                self._send(peer, message)
         if stranger := membership.take_rumour():
             state.send(stranger, message)
         report = self._without_sightings(message)
-        for peer in dict.fromkeys(self._subscribers()):
+        for peer in subscribers:
             if peer not in audience:
                 state.send(peer, report)
 
     def report_to(self, peer: PeerId) -> None:
-        self.state.send(peer, self._without_sightings(self._build()))
+        self._send(peer, self._without_sightings(self._build()))
 
     def check(self, heartbeat: Heartbeat) -> None:
         """Raises PeerError unless the heartbeat belongs to this run."""
@@ -67,6 +75,22 @@ class Heartbeats:
         if is_new and is_newcomer and (state.ready or state.config.is_observer):
             state.send(sender, self._build())
         return is_new
+
+    def _review_rests(self) -> None:
+        state, membership = self.state, self.state.membership
+        is_stretched = state.config.is_thrifty and membership.tells_all(state.now)
+        membership.own_mb_s = state.uplink_mb_s if is_stretched else None
+        is_steady = (state.ready or state.config.is_observer) and not state.is_ending
+        rests = self._rests_until.items() if is_stretched and is_steady else ()
+        self._rests_until = {peer: until for peer, until in rests if until > state.now}
+
+    def _send(self, peer: PeerId, message: Heartbeat) -> None:
+        """The peer's rest follows from the uplink in this very message, as its timeout will."""
+        state, membership = self.state, self.state.membership
+        state.send(peer, message)
+        member = membership.members.get(peer)
+        if member and (stretch := membership.stretch(member.uplink_mb_s)) > 1:
+            self._rests_until[peer] = state.now + (stretch - 0.5) * membership.heartbeat_s
 
     def _is_newcomer(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
         """Whether this is the first heartbeat of a node without state. It is answered at once: in a

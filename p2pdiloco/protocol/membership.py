@@ -20,6 +20,9 @@ HEARTBEAT_S = 1.0
 SUSPECT_MIN_S = 3.0
 """Three lost heartbeats in a row are bad luck on a home link, not a death."""
 SUSPECT_MAX_S = 15.0
+BRISK_MB_S, STRETCH_MAX = 0.048, 3
+"""Heartbeats to four peers, with their answers, take 3 % of this uplink. Between a slower node and
+its peers they are up to this many times rarer, and the timeouts as much longer."""
 UNHURRIED_MEMBERS = 16
 """From this size on, heartbeat periods and timeouts grow with the square root of the size (8 s at
 1,000). That splits the cost of growth between slower failure detection and more traffic. Merges
@@ -109,6 +112,8 @@ class Membership:
     """Whether a sighting can add a member. If not, it must speak to us or be discovered first."""
     ignored: frozenset[PeerId] = frozenset()
     """The members whose claims about their learners do not count."""
+    own_mb_s: float | None = None
+    """Our uplink, while heartbeats are spaced out for slow ones; see `stretch`."""
     _rumour: PeerId | None = None
 
     # ---------------------------------------------------------------- news
@@ -155,7 +160,7 @@ class Membership:
         self, member: Member, news: Heartbeat | Sighting, known: int, now: float, slowness: float
     ) -> None:
         ready, left, uplink_mb_s = member.ready, member.left, member.uplink_mb_s
-        member.news(news, known, now, slowness)
+        member.news(news, known, now, slowness * self.stretch(news.uplink_mb_s))
         noise = uplink_mb_s == member.uplink_mb_s or (
             weight(uplink_mb_s) == weight(member.uplink_mb_s)
         )
@@ -180,7 +185,7 @@ class Membership:
         """Drops members that were silent for `FORGET_S`. One that is past every timeout stops being
         a candidate earlier, or we would elect differently from newcomers that never knew it."""
         for member in list(self._silent_for(SUSPECT_MAX_S * self.slowness, now)):
-            if member.ready:
+            if member.ready and now > member.alive_until:
                 member.ready = False
                 self._changes(member.peer)
         for member in list(self._silent_for(FORGET_S, now)):
@@ -217,6 +222,14 @@ class Membership:
     def heartbeat_s(self) -> float:
         """Time between two heartbeats."""
         return HEARTBEAT_S * self.slowness
+
+    def stretch(self, uplink_mb_s: float) -> int:
+        """The periods between two heartbeats to or from a peer with this uplink. The slower end
+        decides, since a receiver sends an answer and acknowledgements."""
+        if self.own_mb_s is None:
+            return 1
+        slower = min(self.own_mb_s or math.inf, uplink_mb_s or math.inf)
+        return max(1, round(min(STRETCH_MAX, BRISK_MB_S / slower)))
 
     def alive(self, now: float) -> list[Member]:
         """Returns all live members, sorted. This scans the whole view."""

@@ -157,10 +157,15 @@ class QuorumStrategy(Strategy):
             self.heartbeats.report_to(synchronizer)
 
     def subscribers(self) -> Sequence[PeerId]:
-        """The next synchronizers need our counters, and our deputies need to know that we live."""
-        elected = {self.synchronizer_of(r)[0] for r in self.state.registers if r.chain}
-        others = sorted(peer for peer in elected if peer and peer != self.state.me)
-        return [*(peer for peer in others if self._reports()), *self._deputies()]
+        """The next synchronizers need our counters, and our deputies need to know that we live.
+        Where all hear all, a heartbeat is only urgent if a round may be waiting for it."""
+        state = self.state
+        is_sparing = state.config.is_thrifty and state.membership.tells_all(state.now)
+        held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
+        elected = {self.synchronizer_of(r)[0] for r in held}
+        others = sorted(peer for peer in elected if peer and peer != state.me)
+        deputies = [] if is_sparing else self._deputies()
+        return [*(peer for peer in others if self._reports()), *deputies]
 
     def leave(self) -> Sequence[PeerId]:
         for register in self.state.registers:
@@ -233,6 +238,11 @@ class QuorumStrategy(Strategy):
             forecast=state.pacer.forecast,
         )
         return state.pacer.asks_for_time(moment)
+
+    def _is_awaited(self, register: QuorumRegister) -> bool:
+        """Whether the fragment is due here, and no round has asked for it yet."""
+        is_due = self.state.local_steps(register) >= self.state.window(register).opens
+        return is_due and not register.offer
 
     def _reports(self) -> bool:
         """Whether to report our counters this time; a random `REPORTERS_MAX` give the median."""
