@@ -56,7 +56,7 @@ BULK_KINDS = frozenset({"state", "records", "file"})
 """No round waits for these bodies, so they get what the others leave of the uplink."""
 
 SMALL_BYTES = 8 * 1024
-"""A body up to this size never yields. It delays others no more than a message does."""
+"""A body up to this size is never bulk. It delays others no more than a message does."""
 
 _SHUTDOWN_TIMEOUT_S = 2.0
 
@@ -133,11 +133,10 @@ async def send_body(
         if response.status == 206:
             response.headers["Content-Range"] = f"bytes {start}-{stop - 1}/{source.num_bytes}"
         await response.prepare(request)
-        _mark_bulk(request, kind in BULK_KINDS and source.num_bytes > SMALL_BYTES)
+        is_bulk = kind in BULK_KINDS and source.num_bytes > SMALL_BYTES
+        _mark_bulk(request, is_bulk)
         while start < stop:
-            yields = source.num_bytes > SMALL_BYTES and traffic.uplink.must_yield(
-                kind in BULK_KINDS
-            )
+            yields = traffic.uplink.must_yield(is_bulk)
             size = await _wait_for_uplink(traffic, min(CHUNK_BYTES, stop - start), yields)
             chunk = await source.read(start, start + size)
             async with asyncio.timeout(WRITE_TIMEOUT_S):

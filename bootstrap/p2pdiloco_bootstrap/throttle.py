@@ -32,6 +32,8 @@ class Throttle:
     def __init__(self) -> None:
         self.sent_bytes = 0
         self.received_bytes = 0
+        self.written_bytes = 0.0
+        """An estimate of what our own writes have cost on the wire, which never lags."""
         self.is_metered = False
         """Whether the system counts p2pd's bytes. If not, they are estimated from the streams."""
         self.bucket: UploadCap[Turn] | None = None
@@ -72,6 +74,7 @@ class Throttle:
 
     def count_written(self, num_bytes: int) -> None:
         """So much was given to p2pd."""
+        self.written_bytes += cost_of_writing(num_bytes)
         if not self.is_metered:
             self.sent_bytes += round(cost_of_writing(num_bytes))
             self.received_bytes += round(cost_of_reading(num_bytes))

@@ -2,12 +2,16 @@
 
 import asyncio
 import logging
+from collections.abc import Collection
+from contextlib import suppress
 from itertools import islice
 from math import inf
 from pathlib import Path
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.uplink import SLOW_LINK, Uplink
 from p2pdiloco_bootstrap.discovery import Discovery
 from p2pdiloco_bootstrap.host import Host
 from p2pdiloco_bootstrap.serving import Traffic
@@ -24,6 +28,10 @@ SAVE_PERIOD_S = 2.0
 USAGE_PERIOD_S = 2.0
 DISCOVERY_S = (1.0, 60.0)
 """First and longest pause between looks into the DHT; it doubles."""
+SLOW_DISCOVERY_S = 240.0
+"""The longest pause on a slow link, since a look costs some 40 kB. The record lasts 600 s."""
+PROBED_SLOWER_MAX = 64
+"""A slow link that is this much slower than ours is not probed: the probe would time its queue."""
 LEARNER_ROLE = "learner"
 OBSERVER_ROLE = "observer"
 PEERS_REMEMBERED = 16
@@ -70,7 +78,8 @@ async def discover(
     look_again: asyncio.Event,
     roles: tuple[str, ...] = (LEARNER_ROLE,),
 ) -> None:
-    """Announces this node and looks up members, with a backoff that `look_again` resets."""
+    """Announces this node and looks up members, with a backoff that `look_again` resets. While
+    the last look agrees with the heartbeats, it takes the longest pause."""
     discovery = Discovery(host, run_id)
     host.consult(discovery)
     remembered = await storage.disk.run(storage.load_peers)
@@ -79,6 +88,7 @@ async def discover(
     if remembered:
         shell.post(events.PeersFound(tuple(remembered)))
     pause_s, longest_s = DISCOVERY_S
+    state, now = shell.node.state, asyncio.get_running_loop().time
     while True:
         members: tuple[PeerId, ...] = ()
         try:
@@ -97,14 +107,28 @@ async def discover(
         except Expected as error:
             logger.warning("discovery: %s", error or "no answer from the DHT")
         shell.post(events.PeersFound(members))
-        try:
-            async with asyncio.timeout(pause_s):
-                await look_again.wait()
-        except TimeoutError:
+        looked_at = now()
+        while not await _is_set_within(look_again, pause_s):
             pause_s = min(2 * pause_s, longest_s)
+            if _needs_look(state, members, now() - looked_at):
+                break
         else:
             look_again.clear()
             pause_s = DISCOVERY_S[0]
+
+
+def _needs_look(state: CoreState, found: Collection[PeerId], age_s: float) -> bool:
+    is_slow = state.config.adaptive and 0 < 1e6 * state.uplink_mb_s < SLOW_LINK
+    alive = {member.peer for member in state.membership.alive(state.now)}
+    is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])
+    return is_old or not alive or alive != set(found)
+
+
+async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
 
 
 async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: Path) -> None:
@@ -118,16 +142,20 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
 async def report_uplink_capacity(
     shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
 ) -> None:
-    """Keeps the node's uplink figure at the measured capacity."""
+    """Keeps the node's uplink figure at the measured capacity. An observer does not pace its bodies
+    by it: it serves many joiners at once, and a probe shows only what one of them can take."""
     state, now = shell.node.state, asyncio.get_running_loop().time
 
     def members() -> list[str]:
-        return [member.peer for member, _ in state.membership.voices(now())]
+        useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
+        voices = state.membership.voices(now())
+        return [member.peer for member, _ in voices if not 0 < member.uplink_mb_s < useful_mb_s]
 
     def announce(mb_s: float) -> None:
         state.uplink_mb_s = mb_s
 
-    await measure_capacity(exchange, traffic.uplink, members, network.direct_peers, announce)
+    uplink = Uplink() if state.config.is_observer else traffic.uplink
+    await measure_capacity(exchange, uplink, members, network.direct_peers, announce)
 
 
 async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:

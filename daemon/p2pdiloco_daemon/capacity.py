@@ -9,6 +9,7 @@ from math import inf
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.capacity import CapacityMeter, Probe
 from p2pdiloco.protocol.uplink import DELAY_S, Uplink
+from p2pdiloco.protocol.upload_cap import cost_of_writing
 from p2pdiloco_daemon.exchange import Exchange, ExchangeError
 
 POLL_S = (0.25, 0.75)
@@ -56,7 +57,8 @@ async def _measure_under_one_cap(
         if not meter.is_due(now(), uplink.delay_s(now()) > DELAY_S) or not (peers := members()):
             continue
         probe, before = meter.begin(peers, await direct_peers(), now()), meter.estimate
-        with uplink.probing(alone=meter.is_in_doubt):
+        probe.round_trip_s = min(probe.round_trip_s, uplink.best_round_trip_s(probe.peer))
+        with uplink.probing():
             await _run(probe, exchange)
         if uplink.allowed != allowed:
             return
@@ -66,15 +68,17 @@ async def _measure_under_one_cap(
             uplink.measured(meter.latest)
         if meter.estimate != before:
             logger.info(
-                "the uplink carries %.1f Mbit/s", 8e-6 * min(meter.estimate, allowed or inf)
+                "the uplink carries %.3g Mbit/s", 8e-6 * min(meter.estimate, allowed or inf)
             )
             announce(meter.estimate)
 
 
 async def _run(probe: Probe, exchange: Exchange) -> None:
     try:
-        while probe.next_bytes is not None:
-            probe.answered(await exchange.time_upload(probe.peer, probe.next_bytes))
+        while (size := probe.next_bytes) is not None:
+            expected = exchange.throttle.written_bytes + cost_of_writing(size)
+            took_s = await exchange.time_upload(probe.peer, size)
+            probe.answered(took_s, max(0.0, exchange.throttle.written_bytes - expected))
     except (ExchangeError, PeerError) as error:
         logger.debug("a probe of the uplink failed: %s", error)
         probe.failed()

@@ -58,7 +58,7 @@ HANDED_TIMEOUT_S = 90.0
 IDLE_TIMEOUT_S = 10.0
 """A transfer fails after this long without a byte."""
 
-BYTES_PER_S_MIN = 8 * 1024
+BYTES_PER_S_MIN = 4 * 1024
 """A response times out after a minute plus its size at this rate."""
 
 SPEC_BYTES_MAX = 1 << 20

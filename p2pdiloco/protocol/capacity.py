@@ -1,6 +1,6 @@
 """Measures what the uplink can carry, which sparse payloads are too small to show.
 
-A `Probe` times uploads of doubling size to one peer. A slow peer, a relay or a busy CPU can only
+A `Probe` times uploads of growing size to one peer. A slow peer, a relay or a busy CPU can only
 make the link look slower, so the `CapacityMeter` takes the best of several probes before it changes
 its estimate. It also decides when to probe, and whom.
 
@@ -10,12 +10,18 @@ The caller owns clock and sockets. Rates are in bytes per second.
 import random
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from math import inf
+from math import ceil, inf
 
 CAPACITY_MAX = 16e6
 """A faster link is reported as this. Short uploads cannot tell more, nor do elections use it."""
-UPLOAD_BYTES_MIN, UPLOAD_BYTES_MAX = 16 << 10, 2 << 20
-"""The smallest takes 0.26 s at 0.5 Mbit/s, and the largest 0.17 s at 100 Mbit/s."""
+UPLOADS_KIB = (4, 8, 8, 16, 16, 32, 64, 128, 256, 448, 1024, 2048)
+"""The first takes 0.27 s at 120 kbit/s, and the last 0.17 s at 100 Mbit/s. They grow slowly at
+first, so that the one that outlasts a shaper's burst does not time out on a very slow link.
+Together they are less than twice the last, which is what a receiver allows for a probe."""
+UPLOAD_BYTES_MAX = UPLOADS_KIB[-1] << 10
+BURST_RATIO, BURST_BYTES_MAX = 1.25, 256 << 10
+"""If the upload before was this much faster, a shaper's burst may have reached into the timed one,
+and another is made. In a larger upload the rest of a burst does not matter."""
 PINGS = 3
 """Empty uploads measure the round trip. The first may have to open a connection."""
 ROUND_TRIP_MAX_S = 0.7
@@ -27,16 +33,17 @@ PROBES_MAX = 3
 """A new estimate is the best of this many probes."""
 PROBE_GAP_S = 1.0
 """Bodies and messages catch up between two probes."""
-TOLERANCE = (0.5, 1.5)
+TOLERANCE = (0.8, 1.12)
 """A result between these multiples of the estimate confirms it, so that noise does not change
-elections. Most noise makes a link look slower."""
-SHARED_PROBE = 0.8
-"""A probe that runs beside the bodies of rounds is assumed to get at least this share."""
+plans and elections. Most noise makes a link look slower."""
 PAUSE_S = 15.0
 EARLY_S = 90.0
-"""For this long after the first probe, the pause between measurements does not grow."""
+"""For this long after the first probe, the pause between measurements does not triple."""
 PAUSE_GROWTH = 3.0
 PAUSE_MAX_S = 7200.0
+BUSY_SHARE = 0.02
+"""A probe fills the link and its queue. Once the estimate is confirmed, even the early probes take
+no more than this share of the time."""
 
 BUDGET_PER_S, BUDGET_SHARE = 4e6 / 3600, 0.005
 """In the long run, probes take at most 4 MB an hour, and at most this share of the link."""
@@ -58,25 +65,41 @@ class Probe:
     rate: float | None = None
     """The result, unless the probe failed."""
     sent_bytes: int = 0
-    _round_trips_s: list[float] = field(default_factory=list)
+    round_trip_s: float = ROUND_TRIP_MAX_S
+    """The shortest that is known. The pings may all wait in a queue, so the caller may know one."""
+    _num_pings: int = 0
+    _sizes_kib: list[int] = field(default_factory=lambda: list(UPLOADS_KIB))
+    _last_rate: float = 0.0
+    _other_bytes: float = 0.0
+    _is_repeat: bool = False
 
-    def answered(self, took_s: float) -> None:
-        """The peer confirmed the upload of `next_bytes`, this long after it began."""
+    def answered(self, took_s: float, other_bytes: float = 0.0) -> None:
+        """The peer confirmed the upload of `next_bytes`, this long after it began. The node wrote
+        `other_bytes` meanwhile, which queue behind this upload and in front of the next."""
         size = self.next_bytes
         assert size is not None
         self.sent_bytes += size
-        if not size:
-            self._round_trips_s.append(took_s)
-            self.next_bytes = UPLOAD_BYTES_MIN if len(self._round_trips_s) == PINGS else 0
-            return
-        sending_s = took_s - min(ROUND_TRIP_MAX_S, *self._round_trips_s)
-        self._round_trips_s.append(took_s)  # the pings may have waited in a queue
-        rate = min(CAPACITY_MAX, size / sending_s) if sending_s > 0 else CAPACITY_MAX
-        largest = UPLOAD_BYTES_MAX // 2 if rate == CAPACITY_MAX else UPLOAD_BYTES_MAX
-        if size >= largest or sending_s >= self._long_enough_s():
-            self.rate, self.next_bytes = rate, None
+        sending_s, self.round_trip_s = took_s - self.round_trip_s, min(self.round_trip_s, took_s)
+        ahead_bytes, self._other_bytes = min(size, self._other_bytes), other_bytes
+        if size:
+            self._timed(size, ahead_bytes, sending_s)
         else:
-            self.next_bytes = 2 * size
+            self._num_pings += 1
+            self.next_bytes = self._sizes_kib.pop(0) << 10 if self._num_pings == PINGS else 0
+
+    def _timed(self, size: int, ahead_bytes: float, sending_s: float) -> None:
+        carried = size + ahead_bytes
+        rate = min(CAPACITY_MAX, carried / sending_s) if sending_s > 0 else CAPACITY_MAX
+        largest = UPLOAD_BYTES_MAX // 2 if rate == CAPACITY_MAX else UPLOAD_BYTES_MAX
+        had_burst = self._last_rate > BURST_RATIO * rate and size <= BURST_BYTES_MAX
+        was_repeat, self._is_repeat, self._last_rate = self._is_repeat, False, rate
+        if size < largest and sending_s < self._long_enough_s() / (2 if was_repeat else 1):
+            self.next_bytes = self._sizes_kib.pop(0) << 10
+        elif had_burst and not was_repeat:
+            self._is_repeat = True
+            self.next_bytes = min(size, ceil(2 * self._long_enough_s() * rate))
+        else:
+            self.rate, self.next_bytes = rate, None
 
     def failed(self) -> None:
         """The upload was refused or timed out, which says nothing about our link."""
@@ -85,7 +108,7 @@ class Probe:
 
     def _long_enough_s(self) -> float:
         """On a long path, slow start or lost packets alone cost several round trips."""
-        return min(LONG_ENOUGH_MAX_S, LONG_ENOUGH_S + 5 * min(self._round_trips_s))
+        return min(LONG_ENOUGH_MAX_S, LONG_ENOUGH_S + 5 * self.round_trip_s)
 
 
 @dataclass(slots=True)
@@ -96,7 +119,7 @@ class CapacityMeter:
     estimate: float = 0.0
     """The capacity to announce, or 0 until it is known. It changes only beyond `TOLERANCE`."""
     latest: float = 0.0
-    """The rate that paces bodies. Unlike the estimate, it follows every measurement."""
+    """The rate that paces bodies: the estimate, or the best probe until there is one."""
     _probes: list[Probe] = field(default_factory=list)
     """Those of the measurement that is under way."""
     _best_peer: str | None = None
@@ -110,7 +133,7 @@ class CapacityMeter:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether a probe has disagreed with the estimate, so the next needs the link to itself."""
+        """Whether a probe has disagreed with the estimate, and more are to follow."""
         return any(probe.rate for probe in self._probes)
 
     def is_due(self, now: float, messages_queue: bool) -> bool:
@@ -157,10 +180,12 @@ class CapacityMeter:
         if not self._confirms(best.rate):
             self.estimate = best.rate
             self._pause_s, self._alarm_pause_s = PAUSE_S, PROBE_GAP_S
-        elif now >= self._started_at + EARLY_S:
+        elif now < self._started_at + EARLY_S:
+            self._pause_s = max(PAUSE_S, best.sent_bytes / self.estimate / BUSY_SHARE)
+        else:
             longest_s = min(2 * self._cost_s(best), PAUSE_MAX_S)  # half the budget is for changes
             self._pause_s = min(PAUSE_GROWTH * self._pause_s, longest_s)
-        self.latest = max(best.rate, min(self.estimate, best.rate / SHARED_PROBE))
+        self.latest = self.estimate
         self._alarm_pause_s = min(self._alarm_pause_s, self._pause_s / 2)
 
     def _cost_s(self, probe: Probe) -> float:

@@ -5,8 +5,10 @@ they stay within `DELAY_S` of the best, the rate grows. Once they do not, the li
 the rate is set below the recent throughput. LEDBAT (RFC 6817) does the same with one-way delays;
 round trips suffice here, because our own bodies fill the link.
 
-Once the capacity has been measured (`capacity.py`), the rate stays near it, and bulk bodies such as
-states leave only as fast as the link drains. They then build no queue in front of a round's bodies.
+Once the capacity has been measured (`capacity.py`), bodies leave in short turns and only as fast as
+the link drains, so the router's queue stays short for everybody who shares it. Bulk bodies such as
+states take the turns that a round's bodies leave. A slow link cannot be kept that responsive, and
+lets a small payload go at once.
 
 The caller owns clock and sockets, and waits for `wait_s` before it writes.
 """
@@ -21,13 +23,17 @@ from p2pdiloco.protocol.capacity import CAPACITY_MAX
 
 DELAY_S = 0.15
 """This is above a busy machine's jitter, and far below the 3 s timeout of a member."""
+PACED_DELAY_S = 0.04
+"""It replaces `DELAY_S` where our turns alone would keep the queue shorter than this."""
+PACED_HEADROOM = 0.9
+"""A delay between the two lowers the rate only to this share, since it may be jitter."""
 HEADROOM = 0.75
 """Bodies get this share of the measured capacity; the rest is for messages and the backlog."""
 GROWTH_MIN, GROWTH_MAX, GROWTH_S = 0.005, 0.05, 30.0
 """The rate's relative growth per second while the bucket limits and nothing queues. It starts
 slowly, since the link was saturated at little more, and speeds up over `GROWTH_S`."""
 RATE_MIN = 16 * 1024.0
-"""Bytes per second; slower than this a peer would give up (`exchange.BYTES_PER_S_MIN`)."""
+"""Bytes per second. Delays push the rate no lower, or no lower than half of a slower link."""
 BURST_S = 0.25
 """The bucket holds what leaves in so much time."""
 WRITE_S = 0.1
@@ -53,11 +59,19 @@ DANGEROUS_S = 1.0
 """A delay this long threatens heartbeats, so it lowers the rate even if little is sent."""
 RECOVERY = 1.5
 """A rate far below the measured capacity grows by this factor each second that nothing queues."""
-BULK_SHARE = 0.9
-"""Bulk bodies fill the link up to this share of its measured capacity."""
-BULK_WRITE_S, BULK_WAIT_MAX_S = 0.025, 0.25
-"""One bulk write takes this much of the link, and waits at most this long. Bulk bodies therefore
-keep a tenth of the link, and each of 40 moves within the receiver's 10 s timeout."""
+BODY_SHARE = 0.9
+"""Bodies fill the link up to this share of its measured capacity."""
+TURN_S, TURN_BYTES_MIN = 0.015, 1400
+"""One write takes this much of the link, or a packet. It leaves when a turn is left in the queue,
+which so holds at most two, and a timer may be one late without idling the link."""
+BULK_WAIT_TURNS = 10
+"""A bulk write waits at most this long. Bulk bodies therefore keep a tenth of the link."""
+PROBE_WAIT_MAX_S = 1.5
+"""A write waits at most this long for a probe, or its receiver would ask another donor."""
+SLOW_LINK = 100e3
+"""Below 0.8 Mbit/s one packet is more than a turn, and a few take as long as a ping may rise."""
+SLOW_QUEUE_BYTES, SLOW_QUEUE_MAX_S = 32 * 1024, 2.0
+"""On such a link, the bodies of rounds may queue up to the lesser of these."""
 
 
 @dataclass(slots=True)
@@ -94,18 +108,17 @@ class Uplink:
     _drained_at: float = -inf
     """When the link will have carried all that was written."""
     _is_probing: bool = False
-    _probe_is_alone: bool = False
 
     # ---------------------------------------------------------------- probes
 
     @contextmanager
-    def probing(self, alone: bool) -> Iterator[None]:
-        """Makes bulk bodies yield to a probe, or all if `alone`. Its delays are disregarded."""
-        self._is_probing, self._probe_is_alone = True, alone
+    def probing(self) -> Iterator[None]:
+        """Makes bodies yield to a probe. Its delays are disregarded."""
+        self._is_probing = True
         try:
             yield
         finally:
-            self._is_probing = self._probe_is_alone = False
+            self._is_probing = False
             self._delays.clear()
 
     def measured(self, capacity: float) -> None:
@@ -113,7 +126,7 @@ class Uplink:
         self.capacity = capacity
         if self.rate is not None:
             self.carried = capacity
-            self.rate = max(RATE_MIN, BULK_SHARE * capacity) if capacity < CAPACITY_MAX else None
+            self.rate = BODY_SHARE * capacity if capacity < CAPACITY_MAX else None
 
     def allow(self, allowed: float | None) -> None:
         """Takes a new upload cap, and forgets what was measured under the old one."""
@@ -124,36 +137,58 @@ class Uplink:
     # ---------------------------------------------------------------- bodies that yield
 
     def must_yield(self, is_bulk: bool) -> bool:
-        """Whether a body takes turns with others, by `yield_bytes` and `yield_s`."""
-        is_paced = self.capacity is not None and self._drain_rate() < inf
-        return is_paced and (is_bulk or self._probe_is_alone)
+        """Whether a body lines up behind others, by `yield_bytes` and `yield_s`."""
+        return self._is_paced and (is_bulk or self._is_probing)
 
     def yield_bytes(self, most: int) -> int:
         """How much to write in one turn."""
-        return int(min(most, self._drain_rate() * BULK_WRITE_S))
+        return int(min(most, max(TURN_BYTES_MIN, self._drain_rate() * TURN_S)))
 
     def yield_s(self, since: float, now: float) -> float:
         """How long a write, first in line `since` then, waits before it asks again; 0 to go."""
-        free_at = inf if self._is_probing else self._drained_at - BULK_WRITE_S
-        return max(0.0, min(free_at, since + BULK_WAIT_MAX_S) - now)
+        turn_s = max(TURN_S, TURN_BYTES_MIN / self._drain_rate())
+        if self._is_probing:
+            return max(0.0, min(turn_s, since + PROBE_WAIT_MAX_S - now))
+        return max(0.0, min(self._drained_at - TURN_S, since + BULK_WAIT_TURNS * turn_s) - now)
+
+    @property
+    def _is_paced(self) -> bool:
+        return self.capacity is not None and self._drain_rate() < inf
+
+    @property
+    def _queue_s(self) -> float:
+        """How long a queue the bodies of rounds may build. An upload cap that is as tight as the
+        link paces them by itself."""
+        if not self.capacity or self.capacity > HEADROOM * (self.allowed or inf):
+            return inf
+        if self.capacity < SLOW_LINK:
+            return min(SLOW_QUEUE_MAX_S, SLOW_QUEUE_BYTES / self.capacity)
+        return TURN_S
 
     def _drain_rate(self) -> float:
         if self.capacity is None or self.capacity >= CAPACITY_MAX:
             return self.rate or inf
-        return min(self.rate or inf, max(RATE_MIN, BULK_SHARE * self.capacity))
+        return min(self.rate or inf, BODY_SHARE * self.capacity)
 
     # ---------------------------------------------------------------- bodies
 
     def write_bytes(self, most: int) -> int:
         """How much to write at once."""
+        if self._queue_s < inf:
+            return int(
+                min(most, max(self.yield_bytes(most), self._drain_rate() * self._queue_s / 4))
+            )
         return int(min(most, min(self.rate or inf, self.allowed or inf) * WRITE_S))
 
     def wait_s(self, num_bytes: int, now: float) -> float:
-        """Takes so many bytes out of the bucket; they may leave after as many seconds."""
+        """Books so many bytes, and returns the seconds after which they may leave."""
         self._sent.append((now, num_bytes))
         self._forget(now)
-        drained_at = max(self._drained_at, now) + num_bytes / self._drain_rate()
-        self._drained_at = min(drained_at, now + MEASURED_S)
+        ahead_s = max(0.0, self._drained_at - now)
+        self._drained_at = now + ahead_s + num_bytes / self._drain_rate()
+        if self._queue_s < inf:
+            return max(0.0, ahead_s - self._queue_s)
+        self._drained_at = min(self._drained_at, now + MEASURED_S)
         if self.rate is None:
             return 0.0
         grown = self._tokens + self.rate * (now - self._filled_at)
@@ -174,15 +209,21 @@ class Uplink:
         self._best[peer] = best
         if len(self._best) > PEERS_MAX:
             del self._best[next(iter(self._best))]
-        self._delays.append((now, took_s - best.took_s))
-        if took_s - best.took_s <= DELAY_S:
+        intended_s = 1.25 * self._queue_s if TURN_S < self._queue_s < inf else 0.0
+        delay_s = max(0.0, took_s - best.took_s - intended_s)
+        self._delays.append((now, delay_s))
+        if delay_s <= DELAY_S:
             self._prompt_at = now
         if now >= self._looked_at + 1.0 and not self._is_probing:
             self._adapt(now)
             self._looked_at = now
 
+    def best_round_trip_s(self, peer: str) -> float:
+        return best.took_s if (best := self._best.get(peer)) and best.took_s < BEST_MAX_S else inf
+
     def delay_s(self, now: float) -> float:
-        """Returns the queueing delay: the least of the newest, since a peer may itself be slow."""
+        """Returns the queueing delay, beyond what a slow link is meant to have. It is the least of
+        the newest, since a peer may itself be slow."""
         delays = [delay_s for at, delay_s in self._delays if at > now - TRIPS_KEPT_S]
         return min(delays) if len(delays) == TRIPS else 0.0
 
@@ -196,7 +237,8 @@ class Uplink:
             self._sent.popleft()
 
     def _adapt(self, now: float) -> None:
-        if self.delay_s(now) <= DELAY_S:
+        is_strict = self._is_paced and self._queue_s == TURN_S
+        if self.delay_s(now) <= (PACED_DELAY_S if is_strict else DELAY_S):
             self._grow(now)
         elif now >= self._lowered_at + MEASURED_S and self._is_saturated(now):
             self._lower(now)
@@ -205,12 +247,16 @@ class Uplink:
     def _is_saturated(self, now: float) -> bool:
         """Whether our own bodies explain the delay."""
         sent = self.sent_per_s(now)
-        if sent <= RATE_MIN:
+        if sent <= self._rate_min:
             return False
         if sent >= LIGHT_SHARE * (self.rate or self.capacity or CAPACITY_ASSUMED):
             return True
         lasts, is_dangerous = now >= self._prompt_at + MEASURED_S, self.delay_s(now) > DANGEROUS_S
         return (lasts and is_dangerous) if self.capacity else (lasts or is_dangerous)
+
+    @property
+    def _rate_min(self) -> float:
+        return min(RATE_MIN, LIGHT_SHARE * (self.capacity or inf))
 
     def _lower(self, now: float) -> None:
         carried = min(self.sent_per_s(now), self.rate or inf)
@@ -219,7 +265,10 @@ class Uplink:
             at_least = min(self.capacity, max(self.rate or inf, LIGHT_SHARE * self.capacity))
             carried = max(carried, at_least)
         self.carried = carried
-        self.rate = min(self.rate or inf, max(RATE_MIN, HEADROOM * carried))
+        lowered = HEADROOM * carried
+        if self.delay_s(now) <= DELAY_S:
+            lowered = max(lowered, PACED_HEADROOM * self._drain_rate())
+        self.rate = min(self.rate or inf, max(self._rate_min, lowered))
         self._tokens, self._filled_at, self._lowered_at = 0.0, now, now
 
     def _grow(self, now: float) -> None:
@@ -228,6 +277,6 @@ class Uplink:
         capacity = self.capacity or 0.0
         if self.rate < LIGHT_SHARE * capacity:
             self.rate = min(RECOVERY * self.rate, LIGHT_SHARE * capacity)
-        elif self._held_back or self.rate < BULK_SHARE * capacity:
+        elif self._held_back or self.rate < BODY_SHARE * capacity:
             share = min(1.0, (now - self._lowered_at) / GROWTH_S)
             self.rate *= 1.0 + GROWTH_MIN + share * (GROWTH_MAX - GROWTH_MIN)

@@ -4,12 +4,14 @@ from math import inf
 import pytest
 
 from p2pdiloco.protocol.uplink import (
-    BULK_WAIT_MAX_S,
+    BULK_WAIT_TURNS,
     DELAY_S,
     HEADROOM,
     MEASURED_S,
     PEERS_MAX,
+    PROBE_WAIT_MAX_S,
     RATE_MIN,
+    TURN_S,
     WRITE_S,
     Uplink,
 )
@@ -202,14 +204,45 @@ def test_bulk_waits_until_other_bodies_have_left_but_is_not_starved() -> None:
     assert uplink.wait_s(100_000, 0.0) == 0.0
     assert uplink.yield_s(0.0, 0.0) == pytest.approx(0.1, rel=0.2)
     uplink.wait_s(10_000_000, 0.0)
-    assert uplink.yield_s(0.0, BULK_WAIT_MAX_S) == 0.0
+    assert uplink.yield_s(0.0, BULK_WAIT_TURNS * TURN_S) == 0.0
 
 
-def test_the_bodies_of_rounds_yield_only_to_a_probe_that_needs_the_whole_link() -> None:
+def test_the_bodies_of_rounds_yield_only_to_a_probe_and_not_for_long() -> None:
     assert not Uplink(rate=MB).must_yield(is_bulk=True)
     uplink = Uplink(capacity=MB)
-    for alone in (False, True):
-        with uplink.probing(alone):
-            assert uplink.must_yield(is_bulk=False) == alone
+    with uplink.probing():
+        assert uplink.must_yield(is_bulk=False)
+        assert uplink.yield_s(0.0, 1.0) > 0.0 == uplink.yield_s(0.0, PROBE_WAIT_MAX_S)
     assert uplink.must_yield(is_bulk=True)
     assert not uplink.must_yield(is_bulk=False)
+
+
+@pytest.mark.parametrize("mbit", [1, 5, 20, 100])
+def test_a_measured_home_link_is_filled_without_a_queue_of_50_ms(mbit: float) -> None:
+    rate, rng = mbit * MB / 8, random.Random(1)
+    uplink, now, free_at, sent = Uplink(capacity=rate), 0.0, 0.0, 0
+    while now < 10:
+        size = uplink.write_bytes(CHUNK)
+        now += uplink.wait_s(size, now) + rng.uniform(0, TURN_S / 2)
+        free_at, sent = max(free_at, now) + size / rate, sent + size
+        assert free_at - now < 0.05
+    assert sent > 0.85 * rate * now
+
+
+def test_a_home_link_backs_off_from_a_queue_that_others_help_to_build() -> None:
+    uplink = Uplink(capacity=MB)
+    steadily(uplink, range(5), 0.8 * MB, 0.02)
+    assert uplink.rate is None
+    steadily(uplink, range(5, 15), 0.8 * MB, 0.08)
+    assert uplink.rate is not None and 0.5 * MB < uplink.rate < 0.7 * MB
+
+
+@pytest.mark.parametrize("capacity", [15e3, 64e3])
+def test_a_slow_link_lets_a_small_payload_go_at_once_and_accepts_its_queue(capacity: float) -> None:
+    uplink, sent = Uplink(capacity=capacity), 0
+    while sent < 24_000:
+        sent += (size := uplink.write_bytes(CHUNK))
+        assert uplink.wait_s(size, 0.0) == 0.0
+    steadily(uplink, range(5), 0.8 * capacity, 0.02)
+    steadily(uplink, range(5, 30), 0.8 * capacity, 24_000 / capacity)
+    assert uplink.rate is None
