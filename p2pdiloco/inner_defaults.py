@@ -12,6 +12,16 @@ MUON_TOKENS_PER_WIDTH = 2
 ratio Muon doubles the time of a step on a CPU, and needs about half as many."""
 MUON_LEARNING_RATE = 0.02
 
+SCALED_MUON = {
+    "muon_learning_rate": 0.012,
+    "muon_momentum": 0.9,
+    "betas": (0.9, 0.99),
+    "weight_decay": 0.03,
+}
+"""For one machine and a rate that decays, in a run that scales its settings."""
+SCALED_ADAM_FACTOR = 2.5
+"""In such a run, AdamW's rate beside Muon is this much higher. It has no hidden matrix to train."""
+
 _ADAM_RATE_TIMES_WIDTH = 1.2e-3 * 128
 _ADAM_RATE_MIN, _ADAM_RATE_MAX = 2e-4, 3e-3
 
@@ -21,7 +31,9 @@ _USUAL_WIDTH = 768
 """This is assumed where a config leaves the width to its architecture's default."""
 
 
-def pretraining(model: ModelSpec, data: DataSpec, inner: InnerSpec) -> dict[str, Any]:
+def pretraining(
+    model: ModelSpec, data: DataSpec, inner: InnerSpec, autoscales: bool = False
+) -> dict[str, Any]:
     """The recommended keys of [inner] for a model that starts from random weights. An optimizer
     that `inner` names is kept."""
     width = width_of(model)
@@ -29,10 +41,11 @@ def pretraining(model: ModelSpec, data: DataSpec, inner: InnerSpec) -> dict[str,
     muon_pays = inner.batch_size * data.sequence_length >= MUON_TOKENS_PER_WIDTH * width
     best = "muon" if muon_pays else "adamw"
     optimizer = inner.optimizer if "optimizer" in inner.model_fields_set else best
-    keys: dict[str, Any] = {"optimizer": optimizer, "learning_rate": float(f"{rate:.2g}")}
+    keys: dict[str, Any] = {"optimizer": optimizer}
     if optimizer == "muon":
-        keys["muon_learning_rate"] = MUON_LEARNING_RATE
-    return keys
+        keys |= SCALED_MUON if autoscales else {"muon_learning_rate": MUON_LEARNING_RATE}
+        rate *= SCALED_ADAM_FACTOR if autoscales else 1.0
+    return keys | {"learning_rate": float(f"{rate:.2g}")}
 
 
 def width_of(model: ModelSpec) -> int:

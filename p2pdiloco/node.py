@@ -84,12 +84,15 @@ class Node:
         assert now >= state.now, f"time went back by {state.now - now} s"
         state.now = now
         self.history.append((now, event))
+        was_ending = state.is_ending
         if not state.gone:
             self.ending.update()
             self.strategy.before_event()
             self._dispatch(event)
         if not state.gone:
             self.ending.update()
+            if state.config.autoscales and state.is_ending != was_ending:
+                self.strategy.heartbeats.deadline = now  # the last rounds wait for this news
             learner.follow_amendments(state)
             if isinstance(event, _STEERING_EVENTS):
                 steering.steer(state, self.strategy.tokens_merged)

@@ -21,6 +21,10 @@ from p2pdiloco.spec import (
 
 ADAPTIVE: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Mapping[str, Any] = {"wire": "sparse", "merge": "senders"}
+SCALED: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 1.0, "merge": "mean"}
+SCALED_SPARSE: Mapping[str, Any] = {"wire": "sparse", "error_decay": 1.0, "error_lookahead": 0.9}
+SCALED_OUTER: Mapping[str, Any] = {"learning_rate": 1.0, "momentum": 0.0}
+"""With these a member alone trains much as it would without merges; see `pacing/scaling.py`."""
 SPARSE_INNER_STEPS = 6
 NEW_MODEL_STEPS = 3
 """H and P for a model that starts from random weights, where learners drift apart fastest."""
@@ -33,15 +37,18 @@ GOSSIP_ERROR_FEEDBACK: Mapping[str, Any] = {"error_decay": 0.8}
 """Gossip has no lookahead, so what was not sent goes stale sooner."""
 GOSSIP_OUTER: Mapping[str, Any] = {"learning_rate": 1.0, "momentum": 0.0}
 
-_OPTIMIZER_KEYS = ("optimizer", "learning_rate", "muon_learning_rate")
+_OPTIMIZER_KEYS = (
+    *("optimizer", "learning_rate", "muon_learning_rate"),
+    *("muon_momentum", "betas", "weight_decay"),
+)
+_MERGE_KEYS = {"merge", "keep_in_flight", "error_decay", "error_lookahead"}
 _TUNING_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adaptive"}
 
 LORA_LEARNING_RATE = 2e-3
 FULL_LEARNING_RATE = 1e-4
 
-LORA_SYNC = SyncSpec(inner_steps=12, overlap_steps=6, merge="mean", **ADAPTIVE)
-"""The mean averages out the noise of small batches, where RDA would restore its length."""
-FULL_SYNC = SyncSpec(**ADAPTIVE)
+LORA_SYNC = SyncSpec(inner_steps=12, overlap_steps=6, adaptive=True)
+FULL_SYNC = SyncSpec(adaptive=True)
 
 RL_LORA_LEARNING_RATE, RL_FULL_LEARNING_RATE = 5e-4, 1e-5
 RL_SYNC = SyncSpec(num_fragments=1, inner_steps=2, overlap_steps=1, merge="mean")
@@ -77,14 +84,20 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     if _is_tuned_for_fixed_rounds(draft):
         return draft
     sync, inner = draft.sync, draft.inner
-    if _is_sparse(draft):
+    if autoscales := _autoscales(draft, started):
+        rounds = {**SCALED_SPARSE, **_periods(draft)} if _is_sparse(draft, True) else {}
+        draft = _filled(draft, "sync", {**SCALED, **rounds}, started)
+        draft = _filled(draft, "outer", SCALED_OUTER, started)
+        draft = _filled(draft, "inner", {"autoscale": True}, started)
+    elif _is_sparse(draft):
         feedback = GOSSIP_ERROR_FEEDBACK if sync.gossips else ERROR_FEEDBACK
         draft = _filled(draft, "sync", {**SPARSE, **feedback, **_rounds(draft)}, started)
         draft = _filled(draft, "outer", _sparse_outer(draft), started)
     is_new_text_model = not (draft.model.checkpoint or draft.model.module or draft.rl or is_vision)
     if is_new_text_model and "learning_rate" not in inner.model_fields_set:
         keys = {key: getattr(inner, key) for key in _OPTIMIZER_KEYS}
-        draft = _filled(draft, "inner", keys | pretraining(draft.model, draft.data, inner), started)
+        keys |= pretraining(draft.model, draft.data, inner, autoscales)
+        draft = _filled(draft, "inner", keys, started)
     if not (draft.model.module or draft.rl):
         draft = _filled(draft, "inner", {"schedule": "linear"}, started)
     return _filled(draft, "sync", ADAPTIVE, started)
@@ -94,10 +107,27 @@ def _is_tuned_for_fixed_rounds(draft: RunSpec) -> bool:
     """Whether the draft was written for the spec's own defaults, as every file of 0.1.0 was. An
     outer learning rate, for example, does not carry over to another merge rule."""
     sync = draft.sync
-    if sync.adaptive or sync.wire == "sparse":
+    if (
+        sync.adaptive
+        or sync.wire == "sparse"
+        or (draft.inner.autoscale and _autoscales(draft, None))
+    ):
         return False
     has_tuning = draft.outer.model_fields_set or sync.model_fields_set & _TUNING_KEYS
     return bool(has_tuning or sync.strategy != "quorum" or draft.rl)
+
+
+def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
+    """Unless the draft says so itself, settings of the merge in it are taken to be for a run that
+    does not scale them, as in every file of 0.2.0. A script chooses its own batch and rates."""
+    sync = draft.sync
+    if not draft.can_autoscale or ("adaptive" in sync.model_fields_set and not sync.adaptive):
+        return False
+    if "autoscale" in draft.inner.model_fields_set:
+        return draft.inner.autoscale
+    if started:
+        return started.inner.autoscale
+    return not (draft.outer.model_fields_set or sync.model_fields_set & _MERGE_KEYS)
 
 
 def _vision_inner(draft: RunSpec) -> Mapping[str, Any]:
@@ -115,7 +145,16 @@ def _sparse_outer(draft: RunSpec) -> Mapping[str, Any]:
 
 
 def _rounds(draft: RunSpec) -> dict[str, float]:
-    """The shortest period of sparse rounds, and what goes with it."""
+    """The shortest period of sparse rounds that are not scaled, and what goes with it."""
+    periods = _periods(draft)
+    return (
+        periods | {"error_lookahead": NEW_MODEL_LOOKAHEAD}
+        if "num_fragments" in periods
+        else periods
+    )
+
+
+def _periods(draft: RunSpec) -> dict[str, float]:
     sync = draft.sync
     if sync.slack_steps:
         return {}
@@ -126,16 +165,15 @@ def _rounds(draft: RunSpec) -> dict[str, float]:
     return {
         "inner_steps": max(steps, fragments, sync.overlap_steps + 1),
         "num_fragments": fragments,
-        "error_lookahead": NEW_MODEL_LOOKAHEAD,
     }
 
 
-def _is_sparse(draft: RunSpec) -> bool:
+def _is_sparse(draft: RunSpec, autoscales: bool = False) -> bool:
     sync = draft.sync
     if "wire" in sync.model_fields_set:
         return sync.wire == "sparse"
     if "merge" in sync.model_fields_set:
-        return sync.merge == "senders"
+        return sync.merge == "senders" or (autoscales and not draft.adapter)
     return sync.strategy == "quorum" and not (draft.rl or draft.adapter)
 
 
@@ -161,8 +199,9 @@ def fine_tuning(
         model=ModelSpec(checkpoint=checkpoint),
         adapter=adapter,
         data=data.model_copy(update={"sequence_length": sequence_length}),
-        inner=InnerSpec(learning_rate=_learning_rate(adapter), weight_decay=0.0, warmup_steps=5),
-        outer=OuterSpec(learning_rate=1.0, momentum=0.0),
+        inner=InnerSpec(
+            learning_rate=_learning_rate(adapter), weight_decay=0.0, warmup_steps=5, autoscale=True
+        ),
         sync=LORA_SYNC if adapter else FULL_SYNC,
     )
 
@@ -177,11 +216,11 @@ def for_images(draft: RunSpec) -> RunSpec:
 def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
     """Turns a draft of `fine_tuning` into one that learns from rewards."""
     rate = RL_LORA_LEARNING_RATE if draft.adapter else RL_FULL_LEARNING_RATE
-    inner = draft.inner.model_copy(update={"learning_rate": rate, "warmup_steps": 0})
+    given = draft.inner.model_dump(exclude_unset=True, exclude={"autoscale"})
+    inner = InnerSpec(**given | {"learning_rate": rate, "warmup_steps": 0})
     rl = RlSpec(**{**RL_KEYS, **rl_keys})
-    return RunSpec(
-        **{**draft.model_dump(exclude_unset=True), "inner": inner, "sync": RL_SYNC, "rl": rl}
-    )
+    tables = {"inner": inner, "outer": OuterSpec(**SCALED_OUTER), "sync": RL_SYNC, "rl": rl}
+    return RunSpec(**{**draft.model_dump(exclude_unset=True), **tables})
 
 
 def is_sent_whole(num_trained: int, num_fixed: int) -> bool:
@@ -210,7 +249,12 @@ def learning_rate_warning(spec: RunSpec) -> str | None:
 def merge_rule_warning(spec: RunSpec) -> str | None:
     """A sentence if the spec's codec and merge rule do not belong together."""
     sync = spec.sync
-    if (sync.wire == "sparse") == (sync.merge == "senders"):
+    if spec.autoscales and sync.merge != "mean":
+        return (
+            f'sync.merge "{sync.merge}" may overshoot with inner.autoscale, which enlarges '
+            'the outer step for "mean"; leave out one of the two keys'
+        )
+    if spec.autoscales or (sync.wire == "sparse") == (sync.merge == "senders"):
         return None
     return (
         f'sync.wire "{sync.wire}" with sync.merge "{sync.merge}" is likely to train worse: '

@@ -25,11 +25,12 @@ def sync_times_of(spec: RunSpec) -> SyncTimes:
 def payloads_of(spec: RunSpec) -> Payloads:
     assert spec.genesis
     density = spec.sync.density if spec.sync.wire == "sparse" else None
-    first = fragments_of(spec)[0]
+    first, *_ = fragments = fragments_of(spec)
     return Payloads(
         num_values=spec.genesis.num_parameters,
         density=density,
         num_embedding_values=first.size if all(s.is_embedding for s in first.slots) else 0,
+        largest_share=max(p.size for p in fragments) / sum(p.size for p in fragments),
     )
 
 

@@ -175,6 +175,7 @@ class InnerSpec(Section):
     step is slow for wide models with small batches."""
     muon_learning_rate: float = added(0.01, gt=0, le=1)
     """Muon's peak; it follows the same schedule."""
+    muon_momentum: Share = added(0.8)
     learning_rate: float = Field(default=3e-3, gt=0, le=1)
     """AdamW's peak, reached after the warm-up."""
     betas: tuple[Share, Share] = (0.9, 0.95)
@@ -192,7 +193,8 @@ class InnerSpec(Section):
     """Sequences, conversations or images per step and node, in as many micro-batches as needed."""
     autoscale: bool = added(False)
     """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
-    with the outer step, to suit the period and the number of members. It needs sync.adaptive."""
+    with the outer step, to suit the period and the number of members. It is for adaptive quorum
+    merges."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -540,9 +542,22 @@ class RunSpec(Section):
         return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
 
     @property
+    def can_autoscale(self) -> bool:
+        """Whether the periods are free to follow the links, and the learners are ours to steer."""
+        sync = self.sync
+        return sync.strategy == "quorum" and not (sync.slack_steps or self.rl or self.model.module)
+
+    @property
+    def autoscales(self) -> bool:
+        """Whether `inner.autoscale` is set and has an effect."""
+        return self.inner.autoscale and self.sync.adaptive and self.can_autoscale
+
+    @property
     def steers_learners(self) -> bool:
         """Whether the draft uses something that protocol 5 does not have."""
-        return self.inner.schedule == "linear" or self.inner.autoscale
+        inner = self.inner
+        has_momentum = inner.muon_momentum != InnerSpec.model_fields["muon_momentum"].default
+        return inner.schedule == "linear" or inner.autoscale or has_momentum
 
     @property
     def stores_momentum(self) -> bool:

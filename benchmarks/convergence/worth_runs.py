@@ -20,6 +20,8 @@ FIRST_PEER = "first peer"
 LOOK_S = 0.25
 TIME_SHARE_MAX = 3.0
 """A swarm that has not ended after this multiple of its time has failed."""
+_SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
+"""The nodes sync every merge to disk, which would take a fifth of the time."""
 
 
 def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[str, Any]:
@@ -51,7 +53,7 @@ def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     ]
     uplink = cell.uplink_mbit_s if cell.first_peer_is_at_home else FIRST_PEER_MBIT_S
     members.append(Member(FIRST_PEER, None, uplink_mbit_s=uplink))
-    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
+    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=_SCRATCH) as directory:
         nodes = VirtualSwarm(Path(directory), spec, read(trainers[0]), seed)
 
         async def scenario() -> dict[str, Any]:

@@ -14,7 +14,6 @@ import numpy as np
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.mixing import Continuation
-from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.delivery import Delivery, Weights
@@ -50,8 +49,13 @@ class VirtualLearner:
     """A `p2pdiloco_daemon.shell.LearnerCommands`."""
 
     def __init__(
-        self, trainer: Trainer, step_s: float, on_event: Callable[[learners.LearnerEvent], None]
+        self,
+        trainer: Trainer,
+        step_s: float,
+        on_event: Callable[[learners.LearnerEvent], None],
+        autoscales: bool,
     ) -> None:
+        self._autoscales = autoscales
         self._trainer, self._step_s, self._on_event = trainer, step_s, on_event
         self._versions: dict[int, int] = {}
         self._starts: dict[int, Weights] = {}
@@ -112,7 +116,9 @@ class VirtualLearner:
         else:
             counters = (offered.steps, offered.tokens) if offered else (0, 0)
             since = Weights(offered.values) if offered else self._starts[fragment]
-            delivery = Delivery(Install(fragment, version, 0, keep, *counters), start, since)
+            delivery = Delivery(
+                Install(fragment, version, 0, keep, *counters, self._autoscales), start, since
+            )
         self._starts[fragment], self._arrivals[fragment] = start, delivery
         self._endings.pop(fragment, None)
         self._commanded.set()
@@ -161,8 +167,7 @@ class VirtualLearner:
             delivery.write(values)
             if isinstance(command, Install):
                 steps, tokens = trainer.steps[p], trainer.tokens[p]
-                in_flight = steps - command.offered_steps, tokens - command.offered_tokens
-                kept = kept_counters(command.keep, *in_flight)
+                kept = command.kept(steps, tokens)
                 trainer.rebase_fragment(p, values, command.keep, *kept)
                 self._versions[p] = command.version
                 self._held.discard(p)

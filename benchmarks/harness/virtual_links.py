@@ -6,6 +6,8 @@ add, and then takes the network's latency. Transfers that overlap share the link
 
 import asyncio
 import math
+import zlib
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -16,8 +18,8 @@ from tests.support.memory_network import MemoryExchange, MemoryNetwork
 
 T = TypeVar("T")
 
-HTTP_BYTES = 180
-"""The head of a request or a response, in its frames of libp2p."""
+HTTP_BYTES = 90
+"""The deflated head of a request or a response, in its frames of libp2p."""
 SEGMENT_BYTES, PACKET_HEADER_BYTES = 1448, 66
 GOODPUT = SEGMENT_BYTES / (SEGMENT_BYTES + PACKET_HEADER_BYTES)
 TURN_S = 0.05
@@ -49,9 +51,13 @@ class ShapedExchange(MemoryExchange):
     def __init__(self, me: str, network: MemoryNetwork, links: Mapping[str, Link]) -> None:
         super().__init__(me, network)
         self._links = links
+        self._deflaters = defaultdict(zlib.compressobj)
+        """Messages to a peer are compressed against earlier ones, as on its streams."""
 
     async def send(self, peer: str, message: bytes) -> None:
-        await self._call(peer, super().send(peer, message), lambda _: 0, len(message))
+        deflater = self._deflaters[peer]
+        num_bytes = len(deflater.compress(message) + deflater.flush(zlib.Z_SYNC_FLUSH))
+        await self._call(peer, super().send(peer, message), lambda _: 0, num_bytes)
 
     async def records(self, peer: str, fragment: int, since: int) -> RecordsPage:
         call = super().records(peer, fragment, since)

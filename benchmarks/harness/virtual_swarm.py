@@ -178,7 +178,9 @@ class VirtualSwarm:
     async def _run(self, member: Member, shell: NodeShell, tasks: asyncio.TaskGroup) -> None:
         tasks.create_task(shell.run(), name="owner of the core")
         if member.trainer:
-            learner = VirtualLearner(member.trainer, member.step_s, shell.strategy.on_learner)
+            learner = VirtualLearner(
+                member.trainer, member.step_s, shell.strategy.on_learner, self.spec.autoscales
+            )
             shell.learner = learner
             tasks.create_task(learner.run(), name="learner")
         await asyncio.sleep(0)  # the others that start now are listed too

@@ -95,7 +95,7 @@ def restore_node(
         step_tokens_max=step_tokens_max(spec),
         end_tokens=spec.end_tokens,
         decays=spec.inner.schedule == "linear",
-        autoscales=spec.inner.autoscale,
+        autoscales=spec.autoscales,
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
     storage.store.save_json(SAVED_NODE, saved(node))

@@ -11,7 +11,7 @@ encoding need not be.
 
 import io
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 import zstandard
@@ -121,6 +121,12 @@ class EncodedVector:
         num_bytes = self._quantizer.packed_bytes(size)
         packed = _decompress(self._decompressor, self._frames[index], num_bytes, self.is_sparse)
         return np.frombuffer(packed, np.uint8), size
+
+
+def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireFormat]) -> WireFormat:
+    """The one that the payload's header names, or else the first, whose decoder will refuse it."""
+    named = bytes(payload[: len(_MAGIC) + 1])
+    return next((w for w in wires if named == _MAGIC + bytes([QUANTIZERS[w].code])), wires[0])
 
 
 def expected_bytes(num_values: int, wire: WireFormat, density: float | None = None) -> int:

@@ -109,7 +109,7 @@ def _placed_like(values: Tensor, parameter: Tensor) -> Tensor:
 
 def _make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
     make = ShardedMuon if is_sharded(matrices[0]) else muon.make_muon
-    return make(matrices, spec.muon_learning_rate, spec.weight_decay)
+    return make(matrices, spec.muon_learning_rate, spec.weight_decay, spec.muon_momentum)
 
 
 def _make_adam(parameters: Sequence[Tensor], spec: InnerSpec, fused: bool) -> torch.optim.AdamW:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 MOMENTUM = 0.8
-"""With merges that arrive late, this trains better than the usual 0.95."""
+"""That of runs whose spec names none."""
 STATE_KEY = "momentum_buffer"
 
 _QUINTIC = (3.4445, -4.7750, 2.0315)
@@ -23,19 +23,27 @@ _NUM_ITERATIONS = 5
 _NORM_MIN = 1e-7
 """These three are the defaults of `torch.optim.Muon`."""
 
+_BF16_VALUES_MIN = 1 << 15
+"""On a CPU, smaller matrices are faster stacked in float32 than one by one in bf16."""
 _BATCH_VALUES_MAX = 1 << 17
 """Small matrices are stacked up to this size, at which the iteration still fits the cache."""
 
 
 def make_muon(
-    matrices: Sequence[Tensor], learning_rate: float, weight_decay: float
+    matrices: Sequence[Tensor],
+    learning_rate: float,
+    weight_decay: float,
+    momentum: float = MOMENTUM,
 ) -> torch.optim.Optimizer:
     """Returns the faster implementation for the matrices' device. Older torch has no Muon, and
     none takes stacks."""
     torch_can = hasattr(torch.optim, "Muon") and all(each.ndim == 2 for each in matrices)
-    if torch_can and has_native_bf16(matrices[0].device):
-        return torch.optim.Muon(matrices, learning_rate, weight_decay, MOMENTUM)
-    return Float32Muon(matrices, learning_rate, weight_decay, MOMENTUM)
+    is_small = matrices[0].device.type == "cpu" and all(
+        m.numel() < _BF16_VALUES_MIN for m in matrices
+    )
+    if torch_can and not is_small and has_native_bf16(matrices[0].device):
+        return torch.optim.Muon(matrices, learning_rate, weight_decay, momentum)
+    return Float32Muon(matrices, learning_rate, weight_decay, momentum)
 
 
 def has_native_bf16(device: torch.device) -> bool:

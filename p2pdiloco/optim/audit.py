@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.compress.codec import EncodedVector, wire_among
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.fragments import Fragment
@@ -32,13 +32,16 @@ def flaw_of_merge(
     rule: MergeRule,
     wire: WireFormat,
     density: float,
+    input_wires: Sequence[WireFormat] = (),
 ) -> str | None:
-    """`inputs` are the payloads of the record's contributors, in its order. The caller has checked
-    all digests. The result does not depend on the state, so any node can audit any version."""
+    """`inputs` are the payloads of the record's contributors, in its order, in the merge's `wire`
+    or one of `input_wires`. The caller has checked all digests. The result does not depend on the
+    state, so any node can audit any version."""
     parts = record.contributors
     try:
         with np.errstate(over="ignore", invalid="ignore"):
-            deltas = [EncodedVector(each, fragment.size, wire) for each in inputs]
+            wires = (wire, *input_wires)
+            deltas = [EncodedVector(p, fragment.size, wire_among(p, wires)) for p in inputs]
             right = robust_merge(deltas, parts, fragment, rule, wire, density, record.norm_limit)
     except PayloadError:
         return "it lists a contribution that cannot be merged"

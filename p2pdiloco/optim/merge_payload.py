@@ -13,7 +13,7 @@ from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, with_shares
 from p2pdiloco.optim.senders import SenderSums
-from p2pdiloco.pacing.adaptive import merge_density as merge_density
+from p2pdiloco.pacing.link_budget import merge_density as merge_density
 
 
 def merge_payload(
@@ -25,12 +25,15 @@ def merge_payload(
     density: float | None = None,
 ) -> bytes:
     """The encoded merge, cut to `density` if the codec is sparse; ValueError as `merge`."""
-    if (rule, wire) != ("senders", "sparse"):
+    if wire != "sparse" or rule not in ("senders", "mean"):
         parts = merged_parts(deltas, weights, fragment, rule)
         return encode_parts(parts, fragment.size, wire, density)
     density = DENSITY_DEFAULT if density is None else density
     pieces = _sums(*with_shares(deltas, weights, fragment), fragment.size)
-    packed = (SPARSE.pack(sums.mean(), density, priority=sums.total) for sums in pieces)
+    packed = (
+        SPARSE.pack(sums.mean() if rule == "senders" else sums.total, density, sums.total)
+        for sums in pieces
+    )
     return payload_of(packed, fragment.size, wire)
 
 

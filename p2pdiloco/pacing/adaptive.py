@@ -2,6 +2,8 @@
 
 Every node plans for itself. Plans need not agree: a synchronizer's decides when its rounds open and
 close, and a payload describes its own density.
+
+A run that scales its settings fills the links (`link_budget.py`). Others keep to a fixed share.
 """
 
 import math
@@ -9,13 +11,18 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from p2pdiloco.pacing import schedule
+from p2pdiloco.pacing import scaling, schedule
+from p2pdiloco.pacing.link_budget import DENSITY_MAX as DENSITY_MAX
+from p2pdiloco.pacing.link_budget import DENSITY_MIN as DENSITY_MIN
+from p2pdiloco.pacing.link_budget import LinkBudget, sparse_bytes
 from p2pdiloco.pacing.schedule import SyncTimes
 
 SYNCS_PER_PERIOD = 4
 """A quarter of the steps are then made in flight, and most of those are kept. The period is one
 step less than that, which matters only where it is short and each step of drift costs most."""
 SYNCS_PER_PERIOD_MIN = 2
+SYNCS_PER_FULL_PERIOD = 1.25
+"""Where payloads fill the period, a merge still arrives before the next round is due."""
 LEAD_STEPS = 1
 """A round opens during the last step of its period, because snapshots are taken between steps."""
 PERIOD_LONG_S = 40.0
@@ -32,17 +39,14 @@ LINK_SHARE_SPARE = 0.05
 """It sends denser ones as long as they take less than this."""
 SPARE_PERIOD_S = 5.0
 """A longer period brings no more room for that, since denser payloads would lengthen it further."""
-DENSITY_MIN, DENSITY_MAX = 1 / 256, 1 / 4
 EMBEDDING_FACTOR_MAX = 8.0
-WIDENING_MAX = 4.0
-"""A merge carries at most this many times the values of a contribution, in a swarm of any size."""
 GRACE_MARGIN_S = 3.0
 """This covers a repeated invitation. Only a silent member makes a round wait for so long."""
 SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
 SLOW_MIN_S = 0.25
 """Waiting for a shorter step costs less than a snapshot at each boundary."""
-STEP_MIN_S, UPLINK_MIN = 1e-4, 16e3
+STEP_MIN_S, UPLINK_MIN = 1e-4, 8e3
 """Step times and uplinks come from peers, and are divided by."""
 
 
@@ -54,6 +58,8 @@ class Payloads:
     density: float | None
     num_embedding_values: int = 0
     """The size of fragment 0, if that holds only the embeddings."""
+    largest_share: float = 1.0
+    """The share of the values that the largest fragment has."""
 
     def density_of(self, fragment: int, density: float) -> float:
         """A small embedding is sent denser, up to a quarter of the model's values sent. Nearly all
@@ -64,8 +70,7 @@ class Payloads:
         return min(DENSITY_MAX, density * max(1.0, factor))
 
     def num_bytes(self, density: float) -> float:
-        """Estimates the size: the entropy of the positions, and two bits for each value."""
-        return self.num_values * density * (math.log2(math.e / density) + 2) / 8
+        return sparse_bytes(self.num_values, density)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +83,18 @@ class Measurements:
     own_uplink: float
     sync_s: float
     """The usual time from the opening of a round until we hold its merge."""
+    scale: "Scale | None" = None
+    """Only in a run that scales its settings."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scale:
+    num_members: int
+    effective_members: float
+    has_spreader: bool
+    own_step_s: float
+    run_s: float
+    """How long the whole run takes at the swarm's speed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,6 +111,10 @@ class RoundPlan:
     batch_factor: int = 1
     rate_factor: float = 1.0
     """The factors on this learner's batch and rates, in a run that scales them."""
+    lead_steps: int = LEAD_STEPS
+    """The steps that a learner at the pace takes at once."""
+    dense_s: float = 0.0
+    """The time that the slowest member needs to upload the model at a byte per value."""
 
     @property
     def period_s(self) -> float:
@@ -102,7 +123,7 @@ class RoundPlan:
     @property
     def slow_step_s(self) -> float:
         """A learner with longer steps offers its last snapshot."""
-        return max(SLOW_MIN_S, SLOW_RATIO * self.pace_s)
+        return max(SLOW_MIN_S, SLOW_RATIO * self.lead_steps * self.pace_s)
 
     @property
     def grace_s(self) -> float:
@@ -112,7 +133,7 @@ class RoundPlan:
     def is_due(self, fragment: int, version: int, learners: Sequence[tuple[int, float]]) -> bool:
         """Whether learners with half of the throughput are in step H, given (steps, step time)
         of each. The median learner suffices too, so that a false claim of speed blocks nothing."""
-        due = schedule.window(self.times, fragment, version, LEAD_STEPS).opens
+        due = schedule.window(self.times, fragment, version, self.lead_steps).opens
         done = sum(_speed(step_s) for steps, step_s in learners if steps >= due)
         if done and 2 * done >= sum(_speed(step_s) for _, step_s in learners):
             return True
@@ -125,13 +146,17 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     pace_s = pace_of(measured.steps_s)
     least_s = least.inner_steps * pace_s
     period_s, period_reason = least_s, "the fewest steps that the run allows"
+    budget = _budget(least, payloads, measured)
     if least.slack_steps:
         period_reason = "fixed, because the run paces its merges"
     else:
-        bounds = _bounds(payloads, measured, pace_s)
+        bounds = _full_bounds(budget, measured) if budget else _bounds(payloads, measured, pace_s)
         period_s, period_reason = max((period_s, period_reason), *bounds)
     budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
-    density, density_reason = _density(payloads, measured, budget_s)
+    if budget and measured.own_uplink:
+        density, density_reason = _full_density(budget, measured, budget_s)
+    else:
+        density, density_reason = _density(payloads, measured, budget_s)
 
     def in_steps_of(step_s: float) -> SyncTimes:
         return replace(
@@ -140,7 +165,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
             overlap_steps=max(least.overlap_steps, math.ceil(measured.sync_s / step_s)),
         )
 
-    return RoundPlan(
+    plan = RoundPlan(
         times=in_steps_of(pace_s),
         median_times=in_steps_of(max(pace_s, statistics.median_low(measured.steps_s))),
         pace_s=pace_s,
@@ -149,11 +174,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         density=density,
         density_reason=density_reason,
     )
-
-
-def merge_density(density: float, num_members: int) -> float:
-    """The union of sparse contributions fills in, so a merge is cut to this density."""
-    return min(2 * DENSITY_MAX, density * min(WIDENING_MAX, num_members))
+    return _scaled(plan, payloads, measured, measured.scale) if measured.scale else plan
 
 
 def pace_of(steps_s: Sequence[float]) -> float:
@@ -166,6 +187,52 @@ def _speed(step_s: float) -> float:
     return 1 / max(step_s, STEP_MIN_S)
 
 
+def _scaled(plan: RoundPlan, payloads: Payloads, measured: Measurements, scale: Scale) -> RoundPlan:
+    def batch_factor(step_s: float) -> int:
+        return scaling.batch_factor(plan.period_s * _speed(step_s), scale.run_s * _speed(step_s))
+
+    own = batch_factor(scale.own_step_s) if scale.own_step_s else 1
+    return replace(
+        plan,
+        batch_factor=own,
+        rate_factor=scaling.rate_factor(own, scale.effective_members),
+        lead_steps=batch_factor(plan.pace_s),
+        dense_s=payloads.num_values / max(UPLINK_MIN, min(measured.uplinks, default=0.0)),
+    )
+
+
+def _budget(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget | None:
+    if not (measured.scale and payloads.density and measured.uplinks):
+        return None
+    return LinkBudget(
+        num_values=payloads.num_values,
+        largest_share=payloads.largest_share,
+        num_fragments=least.num_fragments,
+        num_members=measured.scale.num_members,
+        has_spreader=measured.scale.has_spreader,
+    )
+
+
+def _full_bounds(budget: LinkBudget, measured: Measurements) -> list[tuple[float, str]]:
+    uplink, sync_s = _median_uplink(measured), measured.sync_s
+    link_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
+    return [
+        (SYNCS_PER_FULL_PERIOD * sync_s, f"lengthened, because a merge takes {sync_s:.1f} s"),
+        (link_s, f"lengthened to fit the median uplink of {_mbit_s(uplink)}"),
+    ]
+
+
+def _full_density(budget: LinkBudget, measured: Measurements, period_s: float) -> tuple[float, str]:
+    """A fast member sends no more than the median one, since everybody downloads what it adds."""
+    uplink = min(measured.own_uplink, _median_uplink(measured))
+    whose = "this uplink" if uplink == measured.own_uplink else "the median uplink"
+    return budget.density(period_s, uplink), f"as many as fit {whose} of {_mbit_s(uplink)}"
+
+
+def _median_uplink(measured: Measurements) -> float:
+    return max(UPLINK_MIN, statistics.median_high(measured.uplinks))
+
+
 def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[tuple[float, str]]:
     """Returns the lower bounds on the period, each with its reason."""
     sync_s = measured.sync_s
@@ -173,7 +240,7 @@ def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[t
     hidden_s = max(usual_s, SYNCS_PER_PERIOD_MIN * sync_s)
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
     if payloads.density and measured.uplinks:
-        uplink = max(UPLINK_MIN, statistics.median_high(measured.uplinks))
+        uplink = _median_uplink(measured)
         upload_s, sparsest_s = (
             COPIES * payloads.num_bytes(density) / uplink / LINK_SHARE
             for density in (payloads.density, DENSITY_MIN)

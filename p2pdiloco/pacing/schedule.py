@@ -94,10 +94,10 @@ def is_due(
     times: SyncTimes, fragment: int, version: int, steps: Sequence[int], offset: int = 0
 ) -> bool:
     """`steps` has each ready learner's steps on this version, or 0 if it has not received it."""
-    return _has_median_done(steps, window(times, fragment, version, offset).opens)
+    return has_median_done(steps, window(times, fragment, version, offset).opens)
 
 
-def _has_median_done(steps: Sequence[int], due: int) -> bool:
+def has_median_done(steps: Sequence[int], due: int) -> bool:
     behind = sum(num < due for num in steps)
     return behind <= (len(steps) - 1) // 2 if steps else False
 
@@ -112,7 +112,7 @@ def is_put_off(window: Window, steps: Sequence[int], defers: Sequence[bool]) -> 
     """Whether the round waits, given each ready learner's steps and request for time. The window
     closes with the median learner's steps, so that a slow or stalled one cannot prolong it."""
     asking = sum(asks and num < window.closes for num, asks in zip(steps, defers, strict=True))
-    return asking > DEFERRING_SHARE * len(steps) and not _has_median_done(steps, window.closes)
+    return asking > DEFERRING_SHARE * len(steps) and not has_median_done(steps, window.closes)
 
 
 def launch_floor_s(times: SyncTimes, step_s: float, num_owned: int) -> float:

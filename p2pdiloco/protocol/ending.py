@@ -124,7 +124,7 @@ class Ending:
         if agreeing:
             node.confirmed = [head.digest for head in heads]
         behind = len(witnesses) - agreeing + (0 if node.sealed_by else self._num_unheard())
-        if behind and waited_s < STRAGGLERS_S:
+        if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
             self._agreed_at = None
             self.explanation = f"{behind} of the other nodes do not hold the final model yet"
         elif not node.is_confirmed and waited_s < ALONE_S:

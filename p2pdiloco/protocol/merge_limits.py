@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from statistics import median_low
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.group_record import GROUP_MAX
 from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Signer, describe
 from p2pdiloco.protocol.state import NodeConfig
@@ -20,6 +21,8 @@ NORM_HEADROOM = 4.0
 """The limit on a merge's norm moves towards this multiple of its parent's norm."""
 NORM_HEADROOM_FIRST = 64.0
 """The first merge may hold a single step of the warm-up."""
+NORM_HEADROOM_DENSE = 8.0
+"""A dense last merge holds all that sparse ones have left, and gets this multiple of the limit."""
 NORM_FALL, NORM_RISE = 0.8, 2.0
 """From one merge to the next, the limit changes by a factor between these."""
 NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
@@ -76,8 +79,13 @@ def next_norm_limit(norm: float, limit: float) -> float:
     return min(max(wanted, NORM_LIMIT_MIN), NORM_LIMIT_MAX) if wanted else 0.0
 
 
-def norm_limit_after(parent: Record | None) -> float:
-    return next_norm_limit(parent.norm, parent.norm_limit) if parent else 0.0
+def norm_limit_after(parent: Record | None, density: float | None = None) -> float:
+    """The limit of a merge of this density. A dense one does not pass its headroom on."""
+    if parent is None:
+        return 0.0
+    before = parent.norm_limit / (NORM_HEADROOM_DENSE if parent.density == DENSE else 1.0)
+    limit = next_norm_limit(parent.norm, before)
+    return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if density == DENSE else limit
 
 
 def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
@@ -96,7 +104,9 @@ def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | 
 
 def check_successor(parent: Record | None, record: Record, config: NodeConfig) -> None:
     """Raises PeerError unless the record keeps the limits that follow from its parent."""
-    if record.norm_limit != norm_limit_after(parent):
+    if record.density == DENSE and not (config.autoscales and record.is_final):
+        raise PeerError(f"{describe(record)} is dense, and no last merge")
+    if record.norm_limit != norm_limit_after(parent, record.density):
         raise PeerError(f"the norm limit of {describe(record)} does not follow from its parent")
     steps = counted_steps(record.contributors, config, bool(record.groups))
     limit = steps_limit(parent, record.contributors, config, bool(record.groups))

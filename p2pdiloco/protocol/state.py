@@ -8,7 +8,7 @@ from enum import Enum
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing import schedule
-from p2pdiloco.pacing.adaptive import LEAD_STEPS, Payloads, RoundPlan
+from p2pdiloco.pacing.adaptive import Payloads, RoundPlan
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import Clocks, SyncTimes
@@ -304,6 +304,11 @@ class CoreState:
             steps.append(self.step_s)
         return statistics.median_low(steps) if steps else 0.0
 
+    @property
+    def last_merge_s(self) -> float:
+        """The time that the uploads of the run's last merges may take beyond the usual."""
+        return 0.0
+
     def attempt(self, register: Register) -> int:
         """The attempt that heartbeats report; only a strategy with elections has several."""
         return 0
@@ -331,5 +336,7 @@ class CoreState:
     def window(self, register: Register) -> schedule.Window:
         """Returns the range of steps in which the next round should open."""
         times, p = self.times, register.index
-        early = LEAD_STEPS if self.plan and not times.slack_steps else self.offset(register)
+        early = (
+            self.plan.lead_steps if self.plan and not times.slack_steps else self.offset(register)
+        )
         return schedule.window(times, p, register.version, early)

@@ -16,8 +16,17 @@ def draft(text: str = "") -> RunSpec:
 @pytest.mark.parametrize("text", ["", "sync.quorum = 2", 'sync.wire = "sparse"'])
 def test_a_new_run_is_sparse_and_adaptive(text: str) -> None:
     spec = with_defaults(draft(text))
-    assert (spec.sync.wire, spec.sync.merge, spec.sync.adaptive) == ("sparse", "senders", True)
+    assert (spec.sync.wire, spec.sync.merge, spec.sync.adaptive) == ("sparse", "mean", True)
     assert spec.sync.keep_in_flight > 0 and not spec.stores_momentum
+    assert spec.autoscales and spec.inner.schedule == "linear"
+
+
+def test_a_file_that_0_2_0_wrote_keeps_its_meaning() -> None:
+    keys = 'sync = {adaptive = true, keep_in_flight = 0.75}\ninner.schedule = "constant"'
+    spec = with_defaults(draft(keys))
+    assert not spec.steers_learners
+    assert (spec.sync.merge, spec.sync.error_lookahead) == ("senders", 0.25)
+    assert (spec.outer.learning_rate, spec.inner.muon_learning_rate) == (0.7, 0.02)
 
 
 @pytest.mark.parametrize(
@@ -75,11 +84,13 @@ def test_the_optimizer_follows_a_model_that_is_edited_into_the_written_file() ->
     ("before", "after", "wire", "merge"),
     [
         ('strategy = "quorum"', 'strategy = "gossip"', "int8", "rda"),
-        ('# wire = "sparse"', 'wire = "int4"', "int4", "rda"),
-        ('# merge = "senders"', 'merge = "mean"', "int8", "mean"),
+        ('# wire = "sparse"', 'wire = "int4"', "int4", "mean"),
+        ('# merge = "mean"', 'merge = "mean"', "sparse", "mean"),
+        ("autoscale = true", "autoscale = false", "sparse", "senders"),
+        ("# momentum = 0.0", "momentum = 0.3", "sparse", "mean"),
         ("adaptive = true", "adaptive = false", "int8", "rda"),
-        ("# inner_steps = ", "inner_steps = 3", "sparse", "senders"),
-        ("# num_fragments = 3", "num_fragments = 12", "sparse", "senders"),
+        ("# inner_steps = ", "inner_steps = 3", "sparse", "mean"),
+        ("# num_fragments = 3", "num_fragments = 12", "sparse", "mean"),
     ],
 )
 def test_one_edit_of_the_written_file_gives_settings_that_belong_together(
@@ -90,7 +101,7 @@ def test_one_edit_of_the_written_file_gives_settings_that_belong_together(
     spec = with_defaults(parse_spec(text.replace(before, after), "run.toml"))
     RunSpec.model_validate_json(spec.model_dump_json())
     assert (spec.sync.wire, spec.sync.merge) == (wire, merge)
-    assert (spec.outer == draft().outer) == (wire != "sparse")
+    assert (spec.outer == draft().outer) == (merge == "rda")
 
 
 IMAGES = 'task = "vision"\ndata = {source = "files", paths = ["photos"]}\n'
@@ -99,31 +110,29 @@ IMAGES = 'task = "vision"\ndata = {source = "files", paths = ["photos"]}\n'
 @pytest.mark.parametrize(
     ("keys", "rounds"),
     [
-        ("", (3, 3, 0.25)),
-        (IMAGES + 'model.preset = "tiny-vit"', (4, 4, 0.25)),
-        ("sync.num_fragments = 8", (8, 8, 0.25)),
-        ('model.checkpoint = "some/model"', (6, 6, 0.5)),
+        ("", (3, 3)),
+        (IMAGES + 'model.preset = "tiny-vit"', (4, 4)),
+        ("sync.num_fragments = 8", (8, 8)),
+        ('model.checkpoint = "some/model"', (6, 6)),
     ],
 )
-def test_a_new_model_gets_the_shortest_rounds(keys: str, rounds: tuple[int, int, float]) -> None:
+def test_a_new_model_gets_the_shortest_rounds(keys: str, rounds: tuple[int, int]) -> None:
     sync = with_defaults(draft(keys)).sync
-    assert (sync.inner_steps, sync.num_fragments, sync.error_lookahead) == rounds
+    assert (sync.inner_steps, sync.num_fragments) == rounds
 
 
 @pytest.mark.parametrize(
-    ("keys", "optimizer", "outer_rate"),
+    ("keys", "optimizer"),
     [
-        ('model.preset = "tiny-vit"', "muon", 0.5),
-        ('model.config = {model_type = "vit"}', "muon", 0.5),
-        ('model.preset = "tiny-resnet"', "adamw", 0.5),
-        ('model.preset = "tiny-vit"\ninner.learning_rate = 0.002', "adamw", 0.5),
+        ('model.preset = "tiny-vit"', "muon"),
+        ('model.config = {model_type = "vit"}', "muon"),
+        ('model.preset = "tiny-resnet"', "adamw"),
+        ('model.preset = "tiny-vit"\ninner.learning_rate = 0.002', "adamw"),
     ],
 )
-def test_a_new_classifier_gets_the_optimizer_of_its_kind(
-    keys: str, optimizer: str, outer_rate: float
-) -> None:
+def test_a_new_classifier_gets_the_optimizer_of_its_kind(keys: str, optimizer: str) -> None:
     spec = with_defaults(draft(IMAGES + keys))
-    assert (spec.inner.optimizer, spec.outer.learning_rate) == (optimizer, outer_rate)
+    assert spec.inner.optimizer == optimizer
 
 
 def test_a_vit_that_was_started_with_adamw_keeps_it() -> None:

@@ -11,7 +11,7 @@ import tomlkit
 from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import ADAPTIVE, with_defaults
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES, TASKS
 from p2pdiloco.spec import (
     IMAGE_KEYS,
@@ -35,6 +35,8 @@ from p2pdiloco_daemon.cli.drafts import (
 )
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
 
+_DECIDING_KEYS = {"adaptive", "autoscale"}
+"""They are written out, so that setting an automatic key changes no other."""
 _GENERATED_KEYS = ("genesis", "protocol_version")
 _SCRIPT_KEYS = ("module", "max_step_tokens")
 """`p2pdiloco.new_run` sets them."""
@@ -251,7 +253,7 @@ def draft_text(draft: RunSpec) -> str:
         section = getattr(draft, name)
         text = f"[{name}]\n# {comment}\n{_table_text(section or _OPTIONAL_TABLES[name], unused)}"
         chosen = section.model_fields_set - getattr(given, name).model_fields_set if section else ()
-        for key in set(chosen) - ADAPTIVE.keys():
+        for key in set(chosen) - _DECIDING_KEYS:
             text = re.sub(f"(?m)^{key} = .*", r"# \g<0>  # automatic", text)
         parts.append(text if section else textwrap.indent(text, "# "))
     return "\n".join(parts)

@@ -7,7 +7,6 @@ the snapshots that were asked for.
 from collections.abc import Callable
 
 from p2pdiloco.optim.mixing import Continuation
-from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco_daemon.children.channel import ChannelError
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner import messages
@@ -121,8 +120,7 @@ class FragmentServer:
     def _install_arrivals(self) -> None:
         for p, arrival in sorted(self._arrivals.items()):
             steps, tokens = self._local.steps[p], self._local.tokens[p]
-            in_flight = steps - arrival.offered_steps, tokens - arrival.offered_tokens
-            kept = kept_counters(arrival.keep, *in_flight)
+            kept = arrival.kept(steps, tokens)
             if arrival.keep:
                 self._local.rebase_fragment(p, self._memory.incoming[p], arrival.keep, *kept)
             else:

@@ -259,7 +259,8 @@ class Learner(ChildKeeper[Command, Message]):
             return self._enqueue(command, start, waiting.kept_since)
         counters = (offered.steps, offered.tokens) if offered else (0, 0)
         since = Weights(offered.values) if offered else self._starts[fragment]
-        return self._enqueue(Install(fragment, version, serial, keep, *counters), start, since)
+        command = Install(fragment, version, serial, keep, *counters, self._options.spec.autoscales)
+        return self._enqueue(command, start, since)
 
     def follow(self, step: int) -> None:
         """Moves the learning-rate schedule to this step of the run."""

@@ -11,6 +11,7 @@ from itertools import accumulate, starmap
 
 import msgpack
 
+from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco_daemon.children.channel import ChannelError
 
 PIECE_BYTES_MAX = 1 << 18
@@ -64,6 +65,13 @@ class Install:
     offered ones goes on."""
     offered_steps: int = 0
     offered_tokens: int = 0
+    counts_all: bool = False
+    """Whether those counters go on whole, since the outer step makes up for the smaller share."""
+
+    def kept(self, steps: int, tokens: int) -> tuple[int, int]:
+        """The counters that go on, given the learner's."""
+        share = 1.0 if self.keep and self.counts_all else self.keep
+        return kept_counters(share, steps - self.offered_steps, tokens - self.offered_tokens)
 
 
 @dataclass(frozen=True, slots=True)

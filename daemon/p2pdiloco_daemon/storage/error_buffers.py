@@ -64,6 +64,8 @@ class ErrorBuffer:
 
     error: Remainder | None = None
     """None stands for zero."""
+    lookahead: float = 0.0
+    """The share of it that the learner is given with the state."""
     _offers: dict[OfferName, SparseGradient] = field(default_factory=dict)
     _named: set[OfferName] = field(default_factory=set)
 
@@ -79,9 +81,11 @@ class ErrorBuffer:
         if len(self._offers) > OFFERS_KEPT:
             del self._offers[next(iter(self._offers))]
 
-    def after(self, round_id: RoundId, tokens: int, merge: Buffer) -> "ErrorBuffer":
+    def after(
+        self, round_id: RoundId, tokens: int, merge: Buffer, lookahead: float
+    ) -> "ErrorBuffer":
         """Returns the buffer after the merge of that round, which took `tokens` of ours."""
         if not tokens:
-            return ErrorBuffer(self.error)
+            return ErrorBuffer(self.error, self.lookahead)
         offer = self._offers.get((round_id, tokens))
-        return ErrorBuffer(Remainder(offer, merge) if offer else None)
+        return ErrorBuffer(Remainder(offer, merge) if offer else None, lookahead)

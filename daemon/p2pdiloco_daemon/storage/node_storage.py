@@ -21,8 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.compress.codec import EncodedVector, wire_among
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer
@@ -135,10 +136,12 @@ class NodeStorage:
         """Encodes anchor - local; returns the number of bytes. Replaces an older contribution.
         A sparse one includes the error buffer, and has the spec's density by default."""
         p, base = round_id.fragment, round_id.version - 1
-        if self.replica.wire_of(p) == "sparse":
+        if self.replica.wire_of(p, density) == "sparse":
             payload = await self._offer_sparse(round_id, local, tokens, density)
         else:
-            payload = await self.compute(self.replica.encode_outer_gradient, p, base, local)
+            payload = await self.compute(
+                self.replica.encode_outer_gradient, p, base, local, density
+            )
         self._contributions[p] = Prepared(round_id, payload, steps, tokens)
         return len(payload)
 
@@ -147,7 +150,9 @@ class NodeStorage:
     ) -> bytes:
         p, base = round_id.fragment, round_id.version - 1
         buffer, encode = self._errors[p], self.replica.encode_with_error
-        gradient = await self.compute(encode, p, base, local, buffer.error, density)
+        gradient = await self.compute(
+            encode, p, base, local, buffer.error, density, buffer.lookahead
+        )
         if buffer is not self._errors[p]:
             raise StaleBaseError(f"fragment {p} v{base} was replaced during the encoding")
         buffer.offer(round_id, tokens, gradient)
@@ -155,7 +160,7 @@ class NodeStorage:
 
     def lookahead(self, fragment: int) -> Lookahead | None:
         """Every install of the held state must add this, because `prepare` counts on it."""
-        error, share = self._errors[fragment].error, self.replica.error_lookahead
+        error, share = self._errors[fragment].error, self._errors[fragment].lookahead
         return Lookahead(error, share) if error and share else None
 
     def contribution(self, round_id: RoundId) -> Prepared | None:
@@ -297,8 +302,14 @@ class NodeStorage:
     def _hold(self, state: FragmentState, record: Record, payload: Buffer) -> None:
         p = record.fragment
         self.replica.put(state)
-        tokens = record.tokens_of(self.me)
-        self._errors[p] = self._errors[p].after(_round_of(record), tokens, payload)
+        if wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse")) == "sparse":
+            tokens, share = (
+                record.tokens_of(self.me),
+                self.replica.lookahead_after(record.contributors),
+            )
+            self._errors[p] = self._errors[p].after(_round_of(record), tokens, payload, share)
+        else:
+            self._errors[p] = ErrorBuffer()
         self._keep_payload(record, payload)
         extend, snapshot, packed = self._log.extend, self._log.snapshot, record.pack()
         self._newest_write = self.disk.save(_log_name(p), extend, state, record, payload)

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from p2pdiloco.compress.codec import EncodedVector, encode_parts, max_encoded_bytes
+from p2pdiloco.compress.codec import EncodedVector, encode_parts, max_encoded_bytes, wire_among
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, DENSITY_MAX, DENSITY_MIN
 from p2pdiloco.errors import P2PDilocoError, PayloadError
@@ -27,6 +27,8 @@ from p2pdiloco.optim.merge import Vector as Vector
 from p2pdiloco.optim.merge_payload import merge_density, merge_payload
 from p2pdiloco.optim.outer import OuterStep, outer_step
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
+from p2pdiloco.pacing import scaling
+from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import RunSpec
@@ -55,6 +57,9 @@ ANCHOR_RMS_MIN = 0.01
 
 BUFFER_NORM_MAX = 1e18
 """Buffers have the scale of the data, which no anchor predicts. Squares must fit float32."""
+
+DENSE_WIRE: WireFormat = "int8"
+"""The codec of a dense last merge, in a sparse run that scales its settings."""
 
 NO_MOMENTUM: Vector = np.empty(0, np.float32)
 
@@ -120,6 +125,7 @@ class Replica:
         error_decay: float = 1.0,
         error_lookahead: float = 0.0,
         is_robust: bool = False,
+        autoscales: bool = False,
     ) -> None:
         """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
         outer gradient, which is normal for rollouts with equal rewards and for a script's unused
@@ -138,8 +144,9 @@ class Replica:
         self._paced_inner_steps = paced_inner_steps
         self._allows_zero = allows_zero
         self._density = density
-        self.error_lookahead = error_lookahead
-        self._error_decay = error_decay - error_lookahead
+        self._error_lookahead = error_lookahead
+        self._error_decay = error_decay
+        self._autoscales = autoscales
         self._states: list[FragmentState | None] = [None] * len(self.fragments)
 
     def state(self, fragment: int) -> FragmentState | None:
@@ -162,9 +169,27 @@ class Replica:
             )
         self._states[state.fragment] = state
 
-    def wire_of(self, fragment: int) -> WireFormat:
+    def wire_of(self, fragment: int, density: float | None = None) -> WireFormat:
         """Buffers travel exactly and merge by plain mean, so a variance stays positive."""
-        return "float32" if self.fragments[fragment].holds_buffers else self.wire
+        if self.fragments[fragment].holds_buffers:
+            return "float32"
+        return DENSE_WIRE if density == DENSE and self.is_sparse and self._autoscales else self.wire
+
+    def _wires_of(self, fragment: int) -> tuple[WireFormat, WireFormat]:
+        return self.wire_of(fragment), self.wire_of(fragment, DENSE)
+
+    def open(self, fragment: int, payload: Buffer) -> EncodedVector:
+        """A contribution or merge, in any codec that the run allows; else PayloadError."""
+        wire = wire_among(payload, self._wires_of(fragment))
+        return EncodedVector(payload, self.fragments[fragment].size, wire)
+
+    def members_of(self, parts: Sequence[Contributor]) -> float:
+        """The number of members that the outer step and the lookahead follow."""
+        return scaling.effective_members(parts) if self._autoscales else 1.0
+
+    def lookahead_after(self, parts: Sequence[Contributor]) -> float:
+        """The share of its error buffer that a contributor to this merge keeps in its weights."""
+        return self._error_lookahead * scaling.own_share(self.members_of(parts))
 
     def _rule_of(self, fragment: int) -> MergeRule:
         return "mean" if self.fragments[fragment].holds_buffers else self._merge_rule
@@ -175,9 +200,12 @@ class Replica:
 
     def payload_bytes_max(self, fragment: int) -> int:
         """Returns the size limit for downloading a contribution or merge of the fragment."""
-        return max_encoded_bytes(self.fragments[fragment].size, self.wire_of(fragment))
+        size = self.fragments[fragment].size
+        return max(max_encoded_bytes(size, wire) for wire in self._wires_of(fragment))
 
-    def encode_outer_gradient(self, fragment: int, base_version: int, local: Vector) -> bytes:
+    def encode_outer_gradient(
+        self, fragment: int, base_version: int, local: Vector, density: float | None = None
+    ) -> bytes:
         """Returns anchor - local, clipped and encoded; `local` started from `base_version`.
 
         Raises like `_base`, and PayloadError if the result is not finite or is a disallowed zero.
@@ -189,7 +217,7 @@ class Replica:
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         factor = self._clip_factor(length, base)
         clipped = (delta * factor for delta in differences(base.anchor, local))
-        return encode_parts(clipped, local.size, self.wire_of(fragment), self._density)
+        return encode_parts(clipped, local.size, self.wire_of(fragment, density), self._density)
 
     def encode_with_error(
         self,
@@ -198,15 +226,17 @@ class Replica:
         local: Vector,
         error: Iterable[Vector] | None,
         density: float | None = None,
+        lookahead: float | None = None,
     ) -> SparseGradient:
-        """Like `encode_outer_gradient`, but adds the pieces of an error buffer first. The sum is
-        clipped, so that the next error is bounded too."""
+        """Like `encode_outer_gradient`, but adds the pieces of an error buffer first, less the
+        share `lookahead` that `local` holds. The sum is clipped, so the next error is bounded."""
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
         if not self._allows_zero and not any(d.any() for d in differences(base.anchor, local)):
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         lengths: list[float] = []
-        parts = candidates(differences(base.anchor, local), error, self._error_decay)
+        decay = self._error_decay - (self._error_lookahead if lookahead is None else lookahead)
+        parts = candidates(differences(base.anchor, local), error, decay)
         candidate = self.scratch.collect(measured(parts, lengths), local.size)
         if (factor := self._clip_factor(math.hypot(*lengths), base)) != 1:
             candidate = self.scratch.collect((p * factor for p in pieces(candidate)), local.size)
@@ -216,7 +246,7 @@ class Replica:
 
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
         """Opens a peer's outer gradient; PayloadError if it is too large or a disallowed zero."""
-        delta = EncodedVector(payload, self.fragments[fragment].size, self.wire_of(fragment))
+        delta = self.open(fragment, payload)
         self._check_contributed_norm(fragment, norm_of_parts(delta.sent_values()))
         return delta
 
@@ -249,7 +279,7 @@ class Replica:
     ) -> bytes:
         """Like `merge`, but always clipped, so that the result passes as a contribution."""
         size, density = self.fragments[fragment].size, self._merge_density(density, len(parts))
-        payload, wire = self._merged(fragment, parts, density), self.wire_of(fragment)
+        payload, wire = self._merged(fragment, parts, density), self.wire_of(fragment, density)
         merged = EncodedVector(payload, size, wire)
         factor = self._clip_factor(norm_of_parts(merged.sent_values()), self._newest(fragment))
         if factor == 1:
@@ -267,7 +297,7 @@ class Replica:
         """Like `merge`, but bounds the parts and keeps `norm_limit`, unless that is 0. It reads no
         state, so that an audit can repeat it later."""
         layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
-        rule, wire = self._rule_of(fragment), self.wire_of(fragment)
+        rule, wire = self._rule_of(fragment), self.wire_of(fragment, density)
         return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit)
 
     def aggregate_robustly(
@@ -285,17 +315,22 @@ class Replica:
         """Says how the merge is false, if it is; see `flaw_of_merge`."""
         layout, density = self.fragments[record.fragment], record.density or None
         cut_to = self._merge_density(density, len(inputs))
-        rule, wire = self._rule_of(record.fragment), self.wire_of(record.fragment)
-        return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to)
+        rule, wire = self._rule_of(record.fragment), self.wire_of(record.fragment, cut_to)
+        allowed = self._wires_of(record.fragment)
+        return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to, allowed)
 
     def _merged(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float
     ) -> bytes:
         deltas, weights = [delta for delta, _ in parts], [weight for _, weight in parts]
         layout, rule = self.fragments[fragment], self._rule_of(fragment)
-        return merge_payload(deltas, weights, layout, rule, self.wire_of(fragment), density)
+        return merge_payload(
+            deltas, weights, layout, rule, self.wire_of(fragment, density), density
+        )
 
     def _merge_density(self, wanted: float | None, num_parts: int) -> float:
+        if wanted == DENSE and self._autoscales:
+            return DENSE
         return _clamped(wanted or merge_density(self._density, num_parts))
 
     def apply(
@@ -305,11 +340,14 @@ class Replica:
         payload: Buffer,
         period_steps: int | None = None,
         rate: float | None = None,
+        members: float = 1.0,
     ) -> FragmentState:
         """Returns the state after a merge, for the caller to `put`. A paced run needs the record's
         `period_steps`. Raises like `_base` for version - 1, and PayloadError if the payload is
         malformed, exceeds the norm limit, or leads to values that are not finite."""
-        return self._apply_to(self._base(fragment, version - 1), payload, period_steps, rate)
+        return self._apply_to(
+            self._base(fragment, version - 1), payload, period_steps, rate, members
+        )
 
     def follow(self, record: Record, payload: Buffer) -> FragmentState:
         """Like `apply`, for a merge that has its record. The record's digest proves the result
@@ -317,9 +355,10 @@ class Replica:
         base, state = self._held_at(record.fragment, record.version - 1), None
         rate = amendment_of(record.amendment).outer_learning_rate
         declared = record.norm if self.is_robust else None
+        members = self.members_of(record.contributors)
         try:
             with np.errstate(over="ignore", invalid="ignore"):
-                state = self._apply_to(base, payload, record.period_steps, rate, declared)
+                state = self._apply_to(base, payload, record.period_steps, rate, members, declared)
         finally:
             if state is None or state.digest != record.state_digest:
                 verify_digest(base)
@@ -331,21 +370,23 @@ class Replica:
         payload: Buffer,
         period_steps: int | None,
         rate: float | None,
+        members: float,
         declared_norm: float | None = None,
     ) -> FragmentState:
         fragment, version = base.fragment, base.version + 1
-        delta = EncodedVector(payload, base.anchor.size, self.wire_of(fragment))
+        delta = self.open(fragment, payload)
         length = norm_of_parts(delta.sent_values())
         self._check_norm(length / 2, base)  # quantizing twice may lengthen it
         if declared_norm is not None and not is_declared_norm(length, declared_norm):
             raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
-        holds_buffers = self.fragments[fragment].holds_buffers
-        rate = 1.0 if holds_buffers else self._outer_learning_rate if rate is None else rate
+        is_mean = self.fragments[fragment].holds_buffers or delta.is_sparse != self.is_sparse
+        rate = (self._outer_learning_rate if rate is None else rate) * scaling.outer_factor(members)
+        rate = 1.0 if is_mean else rate
         if not self.stores_momentum:
             parts = descended(base.anchor, delta, np.float32(rate))
             anchor = self.scratch.collect(parts, base.anchor.size)
             return make_state(fragment, version, anchor, NO_MOMENTUM)
-        step = OuterStep.usual(rate, 0.0) if holds_buffers else self._outer_step(period_steps, rate)
+        step = OuterStep.usual(rate, 0.0) if is_mean else self._outer_step(period_steps, rate)
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
         inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
@@ -436,6 +477,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         error_decay=spec.sync.error_decay,
         error_lookahead=spec.sync.error_lookahead,
         is_robust=spec.security.robust,
+        autoscales=spec.autoscales,
     )
 
 

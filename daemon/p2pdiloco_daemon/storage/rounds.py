@@ -70,7 +70,9 @@ def make_merge(
         payload, norm, discounted = merged.payload, merged.norm, merged.discounted
     else:
         payload, norm, discounted = replica.merge(p, _weighted(deltas, parts), density), 0.0, 0
-    state = replica.apply(p, round_id.version, payload, period_of(parts), rate)
+    state = replica.apply(
+        p, round_id.version, payload, period_of(parts), rate, replica.members_of(parts)
+    )
     return Merge(payload, payload_digest(payload), state, norm, discounted)
 
 

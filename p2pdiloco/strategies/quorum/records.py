@@ -55,7 +55,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         is_final=round_.is_final,
         density=float(round_.density or 0) if is_robust else 0.0,
         norm=float(merged.norm) if is_robust else 0.0,
-        norm_limit=norm_limit_after(chain.head) if is_robust else 0.0,
+        norm_limit=norm_limit_after(chain.head, round_.density) if is_robust else 0.0,
         discounted=discounted,
     ).signed(node.signer)
 

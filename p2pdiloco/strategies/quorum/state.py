@@ -5,7 +5,8 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from p2pdiloco.pacing import adaptive, schedule
+from p2pdiloco.pacing import adaptive, scaling, schedule
+from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Member, weight
 from p2pdiloco.protocol.register import Register
@@ -13,6 +14,7 @@ from p2pdiloco.protocol.state import CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
+from p2pdiloco.strategies.quorum.spreader import spreader_for
 
 REST_MAX_S = 300.0
 """In an rl run, stragglers get at most this long after the median learner is done."""
@@ -32,6 +34,12 @@ STALLED_STEPS, STALLED_MIN_S = 10, 5.0
 """A learner that has finished no step for so long counts as slow, whatever its step time."""
 DRAIN_GATHERINGS = 10
 """Steps that no round could merge in this many timeouts do not hold up the end of the run."""
+TURNOVERS_MIN, TURNOVERS_MIN_DECAYED = 32, 4
+"""Until its values have been sent this many times, much of what a fragment has learnt is still with
+the learners, and its last merge is dense. Decayed rates leave less behind."""
+DENSE_UPLOADS = 6
+"""A dense merge is given the time of this many uploads of the model: the contribution, the copies
+of the merge, and audits."""
 
 QuorumRegister = Register[Round]
 
@@ -63,21 +71,59 @@ class QuorumState(CoreState):
             uplinks=[1e6 * mb_s for mb_s in uplinks if mb_s],
             own_uplink=self.uplink_of(self.me),
             sync_s=statistics.median_low(self.syncs_s or [0.0]),
+            scale=self._scale(voices) if self.config.autoscales else None,
         )
         if measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
+
+    def _scale(self, voices: Sequence[Heartbeat]) -> adaptive.Scale:
+        """A run without an end is taken to be half done."""
+        num_members = len(self.ready_peers) + self.ready
+        speeds = [
+            speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in voices)) if speed
+        ]
+        merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
+        tokens = self.end_tokens or 2 * self.tokens_trained
+        return adaptive.Scale(
+            num_members=max(1, num_members),
+            effective_members=max(map(scaling.effective_members, merged), default=1.0),
+            has_spreader=spreader_for(self, self.uplink_of(self.me)) is not None,
+            own_step_s=self.step_s,
+            run_s=tokens / (max(1, num_members) * statistics.mean(speeds)) if speeds else 0.0,
+        )
 
     def add_sync_time(self, sync_s: float) -> None:
         """The sample is clipped, so that a suspend or an outage at most doubles a long period."""
         period_s = self.plan.period_s if self.plan else 0.0
         self.syncs_s.append(min(sync_s, max(period_s, adaptive.PERIOD_LONG_S)))
 
-    def density(self, fragment: int, num_members: int = 1) -> float | None:
-        """Returns the density of our contribution, or of our merge of so many members."""
+    def density(self, fragment: int, num_members: int = 1, is_final: bool = True) -> float | None:
+        """Returns the density of our contribution, or of our merge of so many members. A round
+        that was opened before the end of the run is not final."""
         payloads = self.config.adaptive
         if not payloads or not (planned := (self.plan or payloads).density):
             return None
-        return adaptive.merge_density(payloads.density_of(fragment, planned), num_members)
+        if is_final and self._ends_dense(self.registers[fragment]):
+            return DENSE
+        return merge_density(payloads.density_of(fragment, planned), num_members)
+
+    def _ends_dense(self, register: QuorumRegister) -> bool:
+        """Whether the fragment's last merge is due, and is to be the mean of the learners."""
+        if not (self.is_ending and self.config.autoscales and self.config.adaptive):
+            return False
+        density = (self.plan or self.config.adaptive).density
+        has_decayed = self.config.decays and self._is_at_end()
+        least = TURNOVERS_MIN_DECAYED if has_decayed else TURNOVERS_MIN
+        return density is not None and register.version * density < least
+
+    def _is_at_end(self) -> bool:
+        """Whether the learners have trained the run's tokens, which may not be merged yet."""
+        return self.end_tokens is not None and self.tokens_trained >= self.end_tokens
+
+    @property
+    def last_merge_s(self) -> float:
+        is_dense = self.is_ending and any(map(self._ends_dense, self.registers))
+        return DENSE_UPLOADS * self.plan.dense_s if self.plan and is_dense else 0.0
 
     def uplink_of(self, peer: PeerId) -> float:
         """In bytes per second; 0 if it is unknown."""
@@ -96,7 +142,8 @@ class QuorumState(CoreState):
         """Whether rounds take this learner's last snapshot instead of waiting for its next."""
         if self.plan is None or self.is_ending:
             return False
-        is_stalled = self.now - self.stepped_at > max(STALLED_MIN_S, STALLED_STEPS * self.step_s)
+        update_s = self.steering.batch_factor * self.step_s
+        is_stalled = self.now - self.stepped_at > max(STALLED_MIN_S, STALLED_STEPS * update_s)
         return is_stalled or self.step_s > self.plan.slow_step_s
 
     def share_to_keep(self, register: QuorumRegister) -> float:
@@ -107,7 +154,10 @@ class QuorumState(CoreState):
             return 0.0
         if self.is_slow and register.steps <= self.times.inner_steps:
             return 1.0
-        return self.config.keep_in_flight if register.offered_for == head.version else 0.0
+        if register.offered_for != head.version:
+            return 0.0
+        members = scaling.effective_members(head.contributors) if self.config.autoscales else 1.0
+        return self.config.keep_in_flight * scaling.own_share(members)
 
     def is_eligible(self, peer: PeerId) -> bool:
         """Whether the peer is alive, has not timed out lately, and has no strike in force."""
@@ -130,7 +180,8 @@ class QuorumState(CoreState):
         """At the end of the run: whether some learner has steps that a merge should take in."""
         if self.ending_since is None or self.is_closed(register):
             return False
-        is_late = self.now > self.ending_since + DRAIN_GATHERINGS * self.gather_s()
+        drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
+        is_late = self.now > self.ending_since + drain_s
         return not is_late and any(steps for steps, _, _ in self._learners(register, ready))
 
     def _all_have_stopped(
@@ -235,6 +286,9 @@ class QuorumState(CoreState):
         """Whether the period is over, and no request for time defers the round."""
         if self.is_ending:
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
+        if self._is_at_end() and not self._has_reached_end(register):
+            # The rest of the period would be trained at no rate.
+            return schedule.has_median_done([num for num, _ in self.learners(register, ready)], 1)
         if self.plan and not self.config.times.slack_steps:
             paces = [(steps, step_s) for steps, _, step_s in self._learners(register, ready)]
             return self.plan.is_due(register.index, register.version, paces)
@@ -246,6 +300,9 @@ class QuorumState(CoreState):
             return False
         asking = [asks for _, asks in learners]
         return not schedule.is_put_off(self.window(register), steps, asking)
+
+    def _has_reached_end(self, register: QuorumRegister) -> bool:
+        return (register.chain.tokens_total if register.chain else 0) >= (self.end_tokens or 0)
 
     def _waits_for_rest(self, register: QuorumRegister, steps: Sequence[int]) -> bool:
         """The median learner is done with its share: those behind it get as long again."""

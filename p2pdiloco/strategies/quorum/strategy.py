@@ -37,6 +37,8 @@ class QuorumStrategy(Strategy):
         self.synchronizer = Synchronizer(state)
         self.fetcher = Follower(state, self.synchronizer)
         self._beats = self._renewed = False
+        self._early: dict[int, tuple[PeerId, RoundOpened]] = {}
+        """By fragment, an invitation that has overtaken the merge before it."""
 
     @property
     def deadline(self) -> float | None:
@@ -72,6 +74,9 @@ class QuorumStrategy(Strategy):
     def poll(self, beats: bool) -> None:
         if beats:
             self._beat()
+        elif self.state.config.autoscales and not self.state.plan:
+            self.state.replan()
+        self._answer_early()
         self.fetcher.rollbacks.poll(beats)
         self.synchronizer.poll()
         self.synchronizer.announcer.poll()
@@ -90,6 +95,9 @@ class QuorumStrategy(Strategy):
             case events.FragmentInstalled():
                 contributor.installed(state, event)
                 self._pace()  # the steps that were kept may reach the window
+                register = state.registers[event.fragment]
+                if state.config.autoscales and register.steps >= state.window(register).opens:
+                    self.announce_due(register)
             case events.ContributionPrepared():
                 self._contribution_prepared(event)
             case events.ContributionFailed():
@@ -134,8 +142,7 @@ class QuorumStrategy(Strategy):
                 self.fetcher.auditor.disputed(sender, record)
             case RoundOpened(round_id):
                 state.check_fragment(round_id.fragment)
-                if report := contributor.round_opened(state, sender, message):
-                    state.send(sender, report)
+                self._round_opened(sender, message)
             case GroupOpened(round_id):
                 state.check_fragment(round_id.fragment)
                 aggregator.group_opened(self.synchronizer, sender, message)
@@ -188,6 +195,25 @@ class QuorumStrategy(Strategy):
     def describe_alone(self) -> str:
         quorum = self.state.config.times.quorum
         return "merging only with itself" if quorum == 1 else f"{quorum} are needed for a merge"
+
+    def _round_opened(self, sender: PeerId, message: RoundOpened) -> None:
+        """Where merges fill the links, the last one may still be on its way. Declining would cost
+        us the period, and the round's grace window bounds how long it waits."""
+        state, round_id = self.state, message.round
+        is_early = round_id.version == state.registers[round_id.fragment].version + 2
+        if is_early and state.config.autoscales and state.ready:
+            self._early[round_id.fragment] = sender, message
+        elif report := contributor.round_opened(state, sender, message):
+            state.send(sender, report)
+
+    def _answer_early(self) -> None:
+        for fragment, (sender, message) in list(self._early.items()):
+            if message.round.version <= self.state.registers[fragment].version + 1:
+                del self._early[fragment]
+                try:
+                    self._round_opened(sender, message)
+                except PeerError as error:
+                    self.state.refuse(str(error), sender)
 
     def _contribution_prepared(self, event: events.ContributionPrepared) -> None:
         report = contributor.prepared(self.state, event)

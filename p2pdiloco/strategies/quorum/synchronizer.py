@@ -100,6 +100,7 @@ class Synchronizer:
         if node.config.adaptive:  # of many members, some always plan too short a period
             timeout_s = max(timeout_s, IMPATIENT_MIN_S * node.membership.slowness)
             timeout_s += 0.0 if node.syncs_s else FIRST_SYNC_S
+            timeout_s += node.last_merge_s
         ready = node.membership.ready(node.now, WITNESSES_MAX)
         may_merge = node.ready and (node.is_ending or not node.lacks_quorum)
         for register in node.registers if node.ready else ():
@@ -340,7 +341,7 @@ class Synchronizer:
         usual_bytes = median_low(report.num_bytes for report in round_.reports.values())
         most_s = node.plan.period_s if node.syncs_s else FIRST_SYNC_S
         pull_s = usual_bytes / PULL_BYTES_PER_S_MIN * (GROUP_PATIENCE if round_.groups else 1)
-        return max(PULL_MIN_S, min(pull_s, most_s))
+        return max(PULL_MIN_S, min(pull_s, most_s), node.last_merge_s / 2)
 
     def pulled(self, event: events.ContributionPulled) -> None:
         round_ = self.node.registers[event.round.fragment].round
@@ -374,7 +375,7 @@ class Synchronizer:
             self._fails(register, round_, f"{num} of {quorum} needed were pulled")
             return
         round_.stage = RoundStage.MERGING
-        round_.density = self.node.density(register.index, num)
+        round_.density = self.node.density(register.index, num, round_.is_final)
         self.node.do(self._merge_action(register, round_))
 
     def _merge_action(self, register: QuorumRegister, round_: Round) -> MergeGroup | MergeRound:
@@ -383,7 +384,7 @@ class Synchronizer:
         if round_.upstream:
             return MergeGroup(round_.id, round_.parts, round_.density)
         round_.amendment = next_amendment(node, chain)
-        limit = norm_limit_after(chain.head) if node.config.is_robust else 0.0
+        limit = norm_limit_after(chain.head, round_.density) if node.config.is_robust else 0.0
         rate = amendment_of(round_.amendment).outer_learning_rate
         return MergeRound(round_.id, round_.parts, round_.density, limit, rate)
 

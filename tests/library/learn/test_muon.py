@@ -9,6 +9,7 @@ SHAPES = [(8, 8), (8, 24), (24, 8), (8, 24), (8, 24), (1, 8)]
 
 
 def moves(is_native: bool, monkeypatch: pytest.MonkeyPatch) -> list[torch.Tensor]:
+    monkeypatch.setattr(muon, "_BF16_VALUES_MIN", 0)
     monkeypatch.setattr(muon, "has_native_bf16", lambda _: is_native)
     generator = torch.Generator().manual_seed(0)
     starts = [torch.randn(shape, generator=generator) for shape in SHAPES]

@@ -1,0 +1,66 @@
+"""Fills the uplinks with rounds, in a run that scales its settings.
+
+At equal bytes, often and thin trains about as well as seldom and thick, or better. So the period is
+as short as the time and the messages of a round allow, and the density takes up the rest.
+"""
+
+import math
+from dataclasses import dataclass
+
+DENSITY_MIN, DENSITY_MAX = 1 / 256, 1 / 4
+DENSE = 1.0
+"""As the density of a last merge: the plain mean of the learners, in a dense codec."""
+WIDENING_MAX = 4.0
+"""A merge carries at most this many times the values of a contribution, in a swarm of any size."""
+LINK_SHARE = 0.8
+"""Rounds may take this share of an uplink on average. The rest is for heartbeats and audits."""
+FLIGHT_SHARE = 0.45
+"""A round's uploads follow one another, and together may take this share of the period. What is
+learnt meanwhile counts for less."""
+ROUND_BYTES, MESSAGE_SHARE = 2000, 0.15
+"""The messages that a member sends for one round, and the share of its uplink that they get."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LinkBudget:
+    """What a period costs a member. With a spreader, a merge leaves its synchronizer once."""
+
+    num_values: int
+    largest_share: float
+    """The share of the values that the largest fragment has."""
+    num_fragments: int
+    num_members: int
+    has_spreader: bool
+
+    def messages_s(self, uplink: float) -> float:
+        """The shortest period that leaves most of this uplink, in bytes per second, to payloads."""
+        return ROUND_BYTES * self.num_fragments / (MESSAGE_SHARE * uplink)
+
+    def period_s(self, density: float, uplink: float) -> float:
+        """The shortest period into which payloads of this density fit."""
+        ours = sparse_bytes(self.num_values, density)
+        merge = sparse_bytes(self.num_values, merge_density(density, self.num_members))
+        # Without a spreader everybody passes on one copy, and the holders double with each.
+        passed_on, in_turn = 1.0, math.log2(self.num_members + 1)
+        if self.has_spreader:
+            passed_on, in_turn = 1 / self.num_members, 1.0
+        mean = ours + passed_on * merge + ROUND_BYTES * self.num_fragments
+        in_flight = self.largest_share * (ours + in_turn * merge)
+        return max(mean / LINK_SHARE, in_flight / FLIGHT_SHARE) / uplink
+
+    def density(self, period_s: float, uplink: float) -> float:
+        """The highest that fits, on a scale with four steps to each doubling."""
+        density = DENSITY_MAX
+        while density > DENSITY_MIN and self.period_s(density, uplink) > period_s:
+            density = max(DENSITY_MIN, density * 2**-0.25)
+        return density
+
+
+def sparse_bytes(num_values: int, density: float) -> float:
+    """Estimates a payload's size: the entropy of the positions, and two bits for each value."""
+    return num_values * density * (math.log2(math.e / density) + 2) / 8
+
+
+def merge_density(density: float, num_members: int) -> float:
+    """The union of sparse contributions fills in, so a merge is cut to this density."""
+    return min(2 * DENSITY_MAX, density * min(WIDENING_MAX, num_members))

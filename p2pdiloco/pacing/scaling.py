@@ -1,0 +1,52 @@
+"""How batch, learning rates and outer step follow the period and the number of members.
+
+The spec has the settings of one machine alone. The mean of n learners has the signal of one and
+1/n of the variance, so the swarm can step further, and a learner's own unmerged work says less
+about where the swarm goes. The exponents were tuned with `benchmarks.worth`.
+
+Every replica computes the outer step to the same bits, so these are sums, products and square
+roots only, which IEEE 754 defines exactly.
+"""
+
+import math
+from collections.abc import Iterable
+
+from p2pdiloco.protocol.lineage import Contributor
+
+STEPS_PER_PERIOD = 8
+"""A larger batch is taken once a period has twice as many updates."""
+STEPS_PER_RUN = 2000
+"""The batch stays small enough for this many updates in the whole run."""
+BATCH_FACTOR_MAX = 256
+MEMBERS_MAX = 64.0
+"""More members than this do not enlarge the step."""
+
+
+def effective_members(parts: Iterable[Contributor]) -> float:
+    """How many equal learners would give a merge the same variance; about 1 if one dominates."""
+    weights = [part.tokens * part.tokens / part.steps for part in parts]
+    total = math.fsum(weights)
+    return min(MEMBERS_MAX, max(1.0, total * total / math.fsum(w * w for w in weights)))
+
+
+def outer_factor(members: float) -> float:
+    """The factor on the outer learning rate: members^(5/16)."""
+    fourth = math.sqrt(math.sqrt(members))
+    return fourth * math.sqrt(math.sqrt(fourth))
+
+
+def own_share(members: float) -> float:
+    """The share of its unmerged work that a learner keeps in its weights."""
+    return 1 / math.sqrt(members)
+
+
+def batch_factor(period_steps: float, run_steps: float) -> int:
+    """The multiple of the spec's batch, a power of two, for a learner that makes so many steps of
+    that batch in a period and in the run."""
+    most = min(period_steps / STEPS_PER_PERIOD, run_steps / STEPS_PER_RUN, BATCH_FACTOR_MAX)
+    return 1 << max(0, int(most).bit_length() - 1)
+
+
+def rate_factor(batch_factor: int, members: float) -> float:
+    """The factor on the inner learning rates. It is rounded, so that it seldom changes."""
+    return round(math.pow(batch_factor, 0.4) * math.pow(members, 0.2), 1)
