@@ -62,8 +62,10 @@ RECOVERY = 1.5
 BODY_SHARE = 0.9
 """Bodies fill the link up to this share of its measured capacity."""
 TURN_S, TURN_BYTES_MIN = 0.015, 1400
-"""One write takes this much of the link, or a packet. It leaves when a turn is left in the queue,
-which so holds at most two, and a timer may be one late without idling the link."""
+"""One write takes this much of the link, or a packet."""
+QUEUE_S = 0.025
+"""A round's write leaves when this much is left in front of it, so a timer may be as late without
+idling the link. With the write itself, the queue stays below the 50 ms that a ping may rise."""
 BULK_WAIT_TURNS = 10
 """A bulk write waits at most this long. Bulk bodies therefore keep a tenth of the link."""
 PROBE_WAIT_MAX_S = 1.5
@@ -163,7 +165,7 @@ class Uplink:
             return inf
         if self.capacity < SLOW_LINK:
             return min(SLOW_QUEUE_MAX_S, SLOW_QUEUE_BYTES / self.capacity)
-        return TURN_S
+        return QUEUE_S
 
     def _drain_rate(self) -> float:
         if self.capacity is None or self.capacity >= CAPACITY_MAX:
@@ -209,7 +211,7 @@ class Uplink:
         self._best[peer] = best
         if len(self._best) > PEERS_MAX:
             del self._best[next(iter(self._best))]
-        intended_s = 1.25 * self._queue_s if TURN_S < self._queue_s < inf else 0.0
+        intended_s = 1.25 * self._queue_s if QUEUE_S < self._queue_s < inf else 0.0
         delay_s = max(0.0, took_s - best.took_s - intended_s)
         self._delays.append((now, delay_s))
         if delay_s <= DELAY_S:
@@ -237,7 +239,7 @@ class Uplink:
             self._sent.popleft()
 
     def _adapt(self, now: float) -> None:
-        is_strict = self._is_paced and self._queue_s == TURN_S
+        is_strict = self._is_paced and self._queue_s == QUEUE_S
         if self.delay_s(now) <= (PACED_DELAY_S if is_strict else DELAY_S):
             self._grow(now)
         elif now >= self._lowered_at + MEASURED_S and self._is_saturated(now):

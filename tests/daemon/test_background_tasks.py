@@ -9,9 +9,11 @@ from typing import cast
 import pytest
 from full_disk import FullDisk
 from memory_swarm import A, B, open_storage
+from protocol_builders import training
 from virtual_clock import run_virtual
 
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.discovery import Member
 from p2pdiloco_bootstrap.host import Host
 from p2pdiloco_daemon import background_tasks
@@ -49,6 +51,9 @@ class OneMember:
 
 
 class DeafShell:
+    def __init__(self, *alive: PeerId) -> None:
+        self.node = training(*alive).node
+
     def post(self, event: events.Event) -> None: ...
 
 
@@ -75,3 +80,24 @@ def test_addresses_that_a_full_disk_refused_are_kept_once_there_is_room(
                 await task
 
     run_virtual(scenario())
+
+
+@pytest.mark.parametrize(("alive", "expected"), [((B,), 2), ((), 7), ((B, PeerId("new")), 7)])
+def test_the_dht_is_seldom_asked_while_it_agrees_with_the_heartbeats(
+    alive: tuple[PeerId, ...], expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(background_tasks, "Discovery", OneMember)
+    shell, looks = DeafShell(*alive), list[events.Event]()
+    monkeypatch.setattr(shell, "post", looks.append)
+
+    async def scenario() -> None:
+        async with open_storage(tmp_path) as storage:
+            host, woken = cast(Host, QuietHost()), asyncio.Event()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(100):
+                    await background_tasks.discover(
+                        host, "run", cast(NodeShell, shell), storage, woken
+                    )
+
+    run_virtual(scenario())
+    assert len(looks) == expected
