@@ -22,6 +22,8 @@ UPLOAD_BYTES_MAX = UPLOADS_KIB[-1] << 10
 BURST_RATIO, BURST_BYTES_MAX = 1.25, 256 << 10
 """If the upload before was this much faster, a shaper's burst may have reached into the timed one,
 and another is made. In a larger upload the rest of a burst does not matter."""
+OTHERS_MAX = 0.2
+"""The node's other writes count up to this share of an upload. Of a burst, not all are ahead."""
 PINGS = 3
 """Empty uploads measure the round trip. The first may have to open a connection."""
 ROUND_TRIP_MAX_S = 0.7
@@ -33,9 +35,11 @@ PROBES_MAX = 3
 """A new estimate is the best of this many probes."""
 PROBE_GAP_S = 1.0
 """Bodies and messages catch up between two probes."""
-TOLERANCE = (0.8, 1.12)
+TOLERANCE = (0.87, 1.12)
 """A result between these multiples of the estimate confirms it, so that noise does not change
 plans and elections. Most noise makes a link look slower."""
+TOLERANCE_FAST = (0.75, 1.25)
+"""The same for a link so fast that even the largest upload is too short to be timed well."""
 PAUSE_S = 15.0
 EARLY_S = 90.0
 """For this long after the first probe, the pause between measurements does not triple."""
@@ -80,7 +84,7 @@ class Probe:
         assert size is not None
         self.sent_bytes += size
         sending_s, self.round_trip_s = took_s - self.round_trip_s, min(self.round_trip_s, took_s)
-        ahead_bytes, self._other_bytes = min(size, self._other_bytes), other_bytes
+        ahead_bytes, self._other_bytes = min(OTHERS_MAX * size, self._other_bytes), other_bytes
         if size:
             self._timed(size, ahead_bytes, sending_s)
         else:
@@ -168,7 +172,8 @@ class CapacityMeter:
             self._conclude(best, now)
 
     def _confirms(self, rate: float) -> bool:
-        low, high = TOLERANCE
+        is_fast = self.estimate * LONG_ENOUGH_MAX_S > UPLOAD_BYTES_MAX
+        low, high = TOLERANCE_FAST if is_fast else TOLERANCE
         return low * self.estimate < rate < high * self.estimate
 
     def _conclude(self, best: Probe, now: float) -> None:

@@ -55,7 +55,7 @@ def test_the_estimate_is_soon_right_then_steady_and_cheap(
     assert link.meter.estimate == pytest.approx(link.rate, rel=0.3)
     link.run(2 * HOUR, messages_queue)
     assert link.run(10 * HOUR, messages_queue) / 10 < min(5e6, 0.01 * link.rate * HOUR)
-    assert len(link.estimates - {0.0}) <= 2, "a first estimate may be a little low"
+    assert len(link.estimates - {0.0}) == 1
 
 
 @pytest.mark.parametrize(("after_s", "messages_queue"), [(10, False), (80, False), (HOUR, True)])
@@ -107,7 +107,7 @@ def test_what_the_node_sends_beside_a_probe_counts_as_carried() -> None:
     probe, rate, ahead = Probe("ann"), 15e3, 0.0
     while (size := probe.next_bytes) is not None:
         took_s = 0.01 + (size + ahead) / rate if size else 0.01
-        probe.answered(took_s, ahead := 2000.0)
+        probe.answered(took_s, ahead := 600.0)
     assert probe.rate == pytest.approx(rate)
 
 
