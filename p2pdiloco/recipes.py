@@ -22,7 +22,7 @@ from p2pdiloco.spec import (
 ADAPTIVE: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Mapping[str, Any] = {"wire": "sparse", "merge": "senders"}
 SCALED: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 1.0, "merge": "mean"}
-SCALED_SPARSE: Mapping[str, Any] = {"wire": "sparse", "error_decay": 1.0, "error_lookahead": 0.9}
+SCALED_SPARSE: Mapping[str, Any] = {"wire": "sparse", "error_decay": 1.0, "error_lookahead": 1.0}
 SCALED_OUTER: Mapping[str, Any] = {"learning_rate": 1.0, "momentum": 0.0}
 """With these a member alone trains much as it would without merges; see `pacing/scaling.py`."""
 SPARSE_INNER_STEPS = 6

@@ -14,10 +14,10 @@ WIDENING_MAX = 4.0
 """A merge carries at most this many times the values of a contribution, in a swarm of any size."""
 LINK_SHARE = 0.8
 """Rounds may take this share of an uplink on average. The rest is for heartbeats and audits."""
-FLIGHT_SHARE = 0.45
+FLIGHT_SHARE = 0.33
 """A round's uploads follow one another, and together may take this share of the period. What is
 learnt meanwhile counts for less."""
-ROUND_BYTES, MESSAGE_SHARE = 2000, 0.15
+ROUND_BYTES, MESSAGE_SHARE = 1200, 0.15
 """The messages that a member sends for one round, and the share of its uplink that they get."""
 
 

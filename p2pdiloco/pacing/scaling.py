@@ -35,9 +35,14 @@ def outer_factor(members: float) -> float:
     return fourth * math.sqrt(math.sqrt(fourth))
 
 
-def own_share(members: float) -> float:
-    """The share of its unmerged work that a learner keeps in its weights."""
+def lookahead_factor(members: float) -> float:
+    """The factor on the share of its unsent work that a learner keeps in its weights."""
     return 1 / math.sqrt(members)
+
+
+def keep_factor(members: float) -> float:
+    """The same for what it learns while a merge is under way, which has no buffer to wait in."""
+    return 1 / math.sqrt(math.sqrt(members))
 
 
 def batch_factor(period_steps: float, run_steps: float) -> int:

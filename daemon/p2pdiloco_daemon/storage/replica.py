@@ -189,7 +189,7 @@ class Replica:
 
     def lookahead_after(self, parts: Sequence[Contributor]) -> float:
         """The share of its error buffer that a contributor to this merge keeps in its weights."""
-        return self._error_lookahead * scaling.own_share(self.members_of(parts))
+        return self._error_lookahead * scaling.lookahead_factor(self.members_of(parts))
 
     def _rule_of(self, fragment: int) -> MergeRule:
         return "mean" if self.fragments[fragment].holds_buffers else self._merge_rule

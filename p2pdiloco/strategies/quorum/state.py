@@ -34,7 +34,7 @@ STALLED_STEPS, STALLED_MIN_S = 10, 5.0
 """A learner that has finished no step for so long counts as slow, whatever its step time."""
 DRAIN_GATHERINGS = 10
 """Steps that no round could merge in this many timeouts do not hold up the end of the run."""
-TURNOVERS_MIN, TURNOVERS_MIN_DECAYED = 32, 4
+TURNOVERS_MIN, TURNOVERS_MIN_DECAYED = 32, 2
 """Until its values have been sent this many times, much of what a fragment has learnt is still with
 the learners, and its last merge is dense. Decayed rates leave less behind."""
 DENSE_UPLOADS = 6
@@ -157,7 +157,7 @@ class QuorumState(CoreState):
         if register.offered_for != head.version:
             return 0.0
         members = scaling.effective_members(head.contributors) if self.config.autoscales else 1.0
-        return self.config.keep_in_flight * scaling.own_share(members)
+        return self.config.keep_in_flight * scaling.keep_factor(members)
 
     def is_eligible(self, peer: PeerId) -> bool:
         """Whether the peer is alive, has not timed out lately, and has no strike in force."""
