@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from p2pdiloco.averaging import is_averaged
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import Fragment, fragments_of
@@ -70,6 +71,7 @@ from p2pdiloco_daemon.rollouts.worker import (
     running_rollouts,
 )
 from p2pdiloco_daemon.run_report import unit_of
+from p2pdiloco_daemon.running_average import RunningAverage
 from p2pdiloco_daemon.signals import stop_signals
 from p2pdiloco_daemon.status.api_routes import add_api
 from p2pdiloco_daemon.storage.content_source import NodeContent
@@ -328,6 +330,8 @@ def _background_tasks(
     }
     assert context.board.reporter
     background["merge rate"] = context.board.reporter.keep_measuring()
+    if is_averaged(run.signed.spec):
+        background["averaging"] = RunningAverage(run.shell.node, run.storage).run()
     if run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
     if run.rl:

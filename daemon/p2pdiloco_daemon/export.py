@@ -8,18 +8,20 @@ from tempfile import TemporaryDirectory
 
 from safetensors import SafetensorError
 
+from p2pdiloco.averaging import Average, Position
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.optim.fragments import Fragment, fragments_of
-from p2pdiloco.protocol.lineage import unpack_record
+from p2pdiloco.protocol.lineage import Record, unpack_record
 from p2pdiloco.run_files import RunFiles, listed, sha256_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
 from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
-from p2pdiloco_daemon.storage.replica import FragmentState, Replica, replica_of
+from p2pdiloco_daemon.storage.replica import FragmentState, Replica, Vector, replica_of
 from p2pdiloco_daemon.storage.store import Store
 
 
@@ -31,6 +33,8 @@ class Exported:
     """Set for the best model."""
     is_state_dict: bool = False
     """Whether only a member's script can build the model."""
+    averages: tuple[Average, ...] = ()
+    """Of each fragment, if the node's average of recent models was written."""
 
 
 def export_checkpoint(
@@ -40,9 +44,10 @@ def export_checkpoint(
     *,
     adapter_only: bool = False,
     best: bool = False,
+    newest: bool = False,
 ) -> Exported:
-    """Writes the newest anchors of a node or first peer to `directory`, or the first peer's `best`.
-    The node may be running.
+    """Writes the model of a node or first peer to `directory`: its average of recent models if it
+    keeps one, or else the `newest` anchors; or the first peer's `best`. The node may be running.
 
     UserError if the node has nothing yet, or `directory` exists and is not empty.
     """
@@ -56,12 +61,32 @@ def export_checkpoint(
         scored, anchors = read_best(node_directory, [fragment.size for fragment in fragments])
         exported = Exported(scored.versions, scored)
     else:
-        states = newest_states(spec, fragments, node_directory)
-        anchors = [state.anchor for state in states]
-        exported = Exported(tuple(s.version for s in states), None, bool(spec.model.module))
+        exported, anchors = current_model(spec, node_directory, newest=newest)
     with _atomic_directory(directory) as folder:
         open_task(spec, files).export(anchors, folder, precision, adapter_only=adapter_only)
     return exported
+
+
+def current_model(
+    spec: RunSpec, node_directory: Path, *, newest: bool = False
+) -> tuple[Exported, list[Vector]]:
+    """Returns what a plain export writes: the stored average with the newest state added, or the
+    `newest` anchors, as in a directory without an average."""
+    fragments = fragments_of(spec)
+    replica, versions, averaged, has_average = replica_of(spec, fragments), [], [], False
+    with Store(node_directory, len(fragments), read_only=True) as store:
+        files = AverageFiles(node_directory, store.scratch)
+        for fragment in fragments:
+            # read first, or a running node could move it beyond the state
+            before = None if newest else files.read(fragment.index)
+            state, records = _newest_state(replica, store, fragment.index)
+            position = Position(state.version, state.digest, _linked(records) if before else ())
+            has_average |= before is not None
+            versions.append(state.version)
+            averaged.append(with_newest(before, position, state.anchor, store.scratch))
+    averages = tuple(each.average for each in averaged) if has_average else ()
+    exported = Exported(tuple(versions), None, bool(spec.model.module), averages)
+    return exported, [each.values for each in averaged]
 
 
 def newest_states(
@@ -70,7 +95,7 @@ def newest_states(
     """Returns each fragment's stored snapshot with the later merges applied."""
     replica = replica_of(spec, tuple(fragments))
     with Store(node_directory, len(fragments), read_only=True) as store:
-        return [_newest_state(replica, store, fragment.index) for fragment in fragments]
+        return [_newest_state(replica, store, fragment.index)[0] for fragment in fragments]
 
 
 def _spec_in(directory: Path) -> RunSpec:
@@ -117,13 +142,26 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
         ) from error
 
 
-def _newest_state(replica: Replica, store: Store, fragment: int) -> FragmentState:
+def _linked(packed: Sequence[bytes]) -> list[Record]:
+    """The records that lead to the last one. Older ones may be of a lineage that was left."""
+    records: list[Record] = []
+    for record in map(unpack_record, reversed(packed)):
+        if records and records[-1].parent != record.digest:
+            break
+        records.append(record)
+    return records[::-1]
+
+
+def _newest_state(
+    replica: Replica, store: Store, fragment: int
+) -> tuple[FragmentState, list[bytes]]:
+    """Returns the packed records up to that state as well."""
     with suppress(UserError, StoreError):  # a running node may replace files while they are read
         return _replayed(replica, store, fragment)
     return _replayed(replica, store, fragment)
 
 
-def _replayed(replica: Replica, store: Store, fragment: int) -> FragmentState:
+def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentState, list[bytes]]:
     stored = store.load(fragment)
     if stored is None:
         raise UserError(
@@ -147,4 +185,5 @@ def _replayed(replica: Replica, store: Store, fragment: int) -> FragmentState:
                 f"expected {record.state_digest[:8]}; start the node, which fetches it again"
             )
         replica.put(state)
-    return state
+    packed = (*stored.earlier, stored.record, *(merge.record for merge in stored.merges))
+    return state, [each for each in packed if each]

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from rich.filesize import decimal
 
+from p2pdiloco.averaging import is_averaged
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import (
@@ -153,6 +154,8 @@ def disk_bytes(spec: RunSpec) -> int:
         merges = round(SPARSE_LOG_STATES * sum(sizes) * _state_width(spec))
         errors = (sum(sizes) + sum(sizes[: _num_in_flight(spec)])) * VECTOR_BYTES_PER_PARAMETER
     audits = _audit_bytes(spec, sum(sizes)) if spec.security.robust else 0
+    if is_averaged(spec) and spec.end_tokens is None:
+        states += (sum(sizes) + 2 * max(sizes)) * VECTOR_BYTES_PER_PARAMETER
     return states + merges + errors + audits + 2 * sum(sizes) * MOMENTS_BYTES_PER_PARAMETER
 
 

@@ -10,7 +10,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Fit, Preferences
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco_daemon import memory
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
@@ -85,7 +85,9 @@ def test_a_full_disk_stops_only_a_new_node(tmp_path: Path, monkeypatch: pytest.M
 def test_the_defaults_of_new_runs_need_snapshots_in_memory_and_less_disk() -> None:
     spec = with_defaults(SPEC)
     assert memory.daemon_bytes(spec) > 4 * NUM
-    assert memory.disk_bytes(spec) < memory.disk_bytes(SPEC)
+    with_end = spec.model_copy(update={"end": EndSpec(tokens=10**9)})
+    assert memory.disk_bytes(with_end) < memory.disk_bytes(SPEC)
+    assert memory.disk_bytes(with_end) < memory.disk_bytes(spec), "which keeps an average"
 
 
 def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:

@@ -5,9 +5,11 @@ import shlex
 import shutil
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from p2pdiloco.averaging import Average
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
@@ -18,15 +20,19 @@ from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.files import require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 
+WEIGHT_MIN = 0.5
+"""A node has an average with less weight until it has followed about 7 % of the run."""
+
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "export",
         help="write the run's model as a Hugging Face checkpoint",
-        description="Writes the newest merged model that a node or first peer holds to DIR: "
+        description="Writes the merged model that a node or first peer holds to DIR: "
         "weights (safetensors), config and tokenizer, as AutoModelForCausalLM.from_pretrained(DIR) "
         "loads them, or for an image classifier its image processor, as `pipeline` does. The node "
-        "may be running.",
+        "may be running. Of a run without an end, whose learning rate does not decay, it writes "
+        "the average of recent merged models.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="must not exist, or be empty")
     parser.add_argument(
@@ -37,7 +43,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="directory of the node or first peer (default: of the run joined last, or else of "
         "the run started last)",
     )
-    parser.add_argument(
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--newest",
+        action="store_true",
+        help="write the newest merged model, even if the node keeps an average",
+    )
+    which.add_argument(
         "--best",
         action="store_true",
         help="write the model with the lowest held-out loss, which the first peer keeps",
@@ -72,6 +84,7 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.dtype,
         adapter_only=arguments.adapter,
         best=arguments.best,
+        newest=arguments.newest,
     )
     num_merges = sum(exported.versions)
     merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
@@ -82,8 +95,11 @@ def run(arguments: argparse.Namespace) -> int:
         accuracy = "" if scored.accuracy is None else f"; accuracy {scored.accuracy:.1%}"
         when = f"at {scored.tokens:,} {unit}s"
         print(f"held-out loss: {scored.loss:.4f} nats per {unit}, {when}{accuracy}")
+        if scored.is_average:
+            print("it is an average of the merged models up to then")
     else:
         _tell_how_recent(node)
+        print(_which_model(exported.averages))
     if exported.is_state_dict:
         weights = str(arguments.directory / "model.safetensors")
         print(f"load it: model.load_state_dict(safetensors.torch.load_file({weights!r}))")
@@ -92,6 +108,19 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
     return 0
+
+
+def _which_model(averages: Sequence[Average]) -> str:
+    if all(average.num_samples == 1 for average in averages):
+        words = "it is the newest merged model"
+    else:
+        words = "it is the average of recent merged models; --newest writes the last one alone"
+    if any(average.weight < WEIGHT_MIN for average in averages):
+        words += (
+            "\nthis node has had little time to average, so one that has followed the run for "
+            "longer, such as the first peer, may hold a better model"
+        )
+    return words
 
 
 def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
@@ -147,5 +176,5 @@ def _require_model(node: Path, best: bool) -> None:
     elif best:
         raise UserError(
             f"the first peer in {node} has not scored a model yet; its status page says why. "
-            "Leave out --best for the newest model"
+            "Leave out --best for the current model"
         )

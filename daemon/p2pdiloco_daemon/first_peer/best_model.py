@@ -34,6 +34,8 @@ class ScoredModel(BaseModel, frozen=True):
     """In nats per token."""
     accuracy: float | None = None
     """Of a classifier."""
+    is_average: bool = False
+    """Whether it is the average of recent models, of which `versions` names the newest."""
 
 
 def best_path(directory: Path) -> Path:

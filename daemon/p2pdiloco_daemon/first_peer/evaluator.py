@@ -18,6 +18,7 @@ from p2pdiloco_daemon.first_peer.best_model import (
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 from p2pdiloco_daemon.first_peer.scoring import Measured
+from p2pdiloco_daemon.running_average import RunningAverage
 from p2pdiloco_daemon.shell import Expected, reason_of
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation
@@ -52,11 +53,17 @@ class _Scores(BaseModel, frozen=True):
 
 
 class Evaluator:
-    """The constructor reads the directory, and blocks."""
+    """Scores the `average` where there is one. The constructor reads the directory, and blocks."""
 
     def __init__(
-        self, directory: Path, node: Node, storage: NodeStorage, curves: CurveWriter
+        self,
+        directory: Path,
+        node: Node,
+        storage: NodeStorage,
+        curves: CurveWriter,
+        average: RunningAverage | None = None,
     ) -> None:
+        self._average = average
         self.best = describe_best(directory)
         self.problem: str | None = None
         self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
@@ -92,7 +99,9 @@ class Evaluator:
             self._drop_void_best()
             is_final = self._is_finished and not self.is_up_to_date
             is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
-            if (states := self._unscored()) and (is_final or is_due):
+            states = self._unscored()
+            is_due = is_due and (self._average is None or self._average.can_add(states))
+            if states and (is_final or is_due):
                 started = now()
                 await self._evaluate(states, score)
                 due_at = max(now() + PAUSE_MIN_S, started + (now() - started) / DUTY_CYCLE)
@@ -116,11 +125,18 @@ class Evaluator:
         versions, digests = tuple(state.version for state in states), _digests(states)
         tokens = self._node.strategy.tokens_merged
         try:
+            if averaged := self._average and await self._average.up_to(states):
+                anchors = [each.values for each in averaged]
             if (measured := await self._score(anchors, score)) is None:
                 return
             loss, accuracy = measured
             scored = ScoredModel(
-                versions=versions, digests=digests, tokens=tokens, loss=loss, accuracy=accuracy
+                versions=versions,
+                digests=digests,
+                tokens=tokens,
+                loss=loss,
+                accuracy=accuracy,
+                is_average=any(each.average.num_samples > 1 for each in averaged or ()),
             )
             if self._is_void(scored):
                 return

@@ -10,6 +10,7 @@ from functools import partial
 
 from aiohttp import web
 
+from p2pdiloco.averaging import is_averaged
 from p2pdiloco.errors import PayloadError, StoreError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import fragments_of
@@ -36,6 +37,7 @@ from p2pdiloco_daemon.lag import LagMonitor
 from p2pdiloco_daemon.node import NodeShell
 from p2pdiloco_daemon.report import Reporter
 from p2pdiloco_daemon.restore import restore_node
+from p2pdiloco_daemon.running_average import RunningAverage
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import replica_of, unpack_state
@@ -60,7 +62,9 @@ class Observer:
             self.why_unscored = "this peer was started with --no-evaluate"
         self._peer, self._curves = peer, curves
         self._tally = Tally(options.directory)
-        self._evaluator = Evaluator(options.directory, shell.node, shell.storage, curves)
+        node, storage = shell.node, shell.storage
+        self._average = RunningAverage(node, storage) if is_averaged(options.signed.spec) else None
+        self._evaluator = Evaluator(options.directory, node, storage, curves, self._average)
         self._evaluator.problem = self.why_unscored
         self._look_again = asyncio.Event()
 
@@ -103,6 +107,8 @@ class Observer:
             background["uplink"] = report_uplink_capacity(
                 shell, peer.exchange, peer.traffic, peer.network
             )
+        if self._average:
+            background["averaging"] = self._average.run()
         if not self.why_unscored:
             score = partial(held_out_score, options.signed.spec, options.directory)
             background["evaluation"] = self._evaluator.run(score)

@@ -6,6 +6,7 @@
     DIR/fragments/P/VERSION.merge      a merge payload and its record
     DIR/fragments/P/records            the newest records whose merges are gone
     DIR/fragments/P/VERSION.part, VERSION.chunks   a state that is arriving, see `part_files`
+    DIR/fragments/P/average            the average of recent anchors, see `average_files`
     DIR/fragments/audit                what auditors may fetch, see `audit_files`
 
 Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
@@ -61,7 +62,7 @@ Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | Non
 LEASED_MAX = 2
 """Old snapshots of a fragment kept for readers, beside the newest two."""
 
-_HALF_WRITTEN = re.compile(r"(\d{10}\.(snapshot|merge)|records)\.tmp")
+_HALF_WRITTEN = re.compile(r"(\d{10}\.(snapshot|merge)|records|average)\.tmp")
 
 _RECORD_HEAD = struct.Struct("<QI")
 """In the body of `records`: version and bytes of the record that follows."""

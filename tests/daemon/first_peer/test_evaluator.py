@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from virtual_clock import run_virtual
 
+from p2pdiloco.averaging import Average
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.register import Register
@@ -22,6 +23,7 @@ from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
 from p2pdiloco_daemon.first_peer.scoring import Measured
+from p2pdiloco_daemon.storage.average_files import Averaged
 from p2pdiloco_daemon.storage.replica import NO_MOMENTUM, Vector, make_state
 
 SCORE_S = 10.0
@@ -46,6 +48,7 @@ class Run:
             state=SimpleNamespace(named={}, registers=[Register(0, Chain(0, ""))]),
         )
         self.state = make_state(0, 0, np.full(1, 9, np.float32), NO_MOMENTUM)
+        self.average: Any = None
         self.num_scores = 0
         self.finishes_meanwhile = False
 
@@ -58,7 +61,7 @@ class Run:
         """Starts an evaluator as after a restart, and makes a merge for each loss."""
         replica = SimpleNamespace(fragments=[SimpleNamespace(index=0)], state=lambda _: self.state)
         storage: Any = SimpleNamespace(replica=replica, disk=InlineDisk())
-        evaluator = Evaluator(self.directory, self.node, storage, self.curves)
+        evaluator = Evaluator(self.directory, self.node, storage, self.curves, self.average)
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
@@ -117,6 +120,16 @@ def test_the_best_model_and_the_curve_outlive_worse_models_and_restarts(run: Run
     assert run.follow([4]).status().curve == ((100, 3), (200, 2), (300, 4))
     scored, [anchor] = read_best(run.directory, [1])
     assert (scored.versions, scored.tokens, scored.loss, anchor[0]) == ((2,), 200, 2, 2)
+
+
+def test_the_average_is_scored_and_kept_in_place_of_the_newest_model(run: Run) -> None:
+    async def up_to(states: object) -> list[Averaged]:
+        return [Averaged(Average(1, "", 100, num_samples=2), np.full(1, 2, np.float32))]
+
+    run.average = SimpleNamespace(can_add=lambda states: True, up_to=up_to)
+    assert run.follow([3]).status().loss == 2
+    scored, [anchor] = read_best(run.directory, [1])
+    assert scored.is_average and anchor[0] == 2
 
 
 def test_a_full_disk_keeps_the_earlier_best(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,104 @@
+"""DIR/fragments/P/average: the running average of a fragment's anchors, as a sealed file.
+
+Large ones pass through scratch files, piece by piece. All calls block.
+"""
+
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from pydantic import TypeAdapter
+
+from p2pdiloco.averaging import Average, Position
+from p2pdiloco_daemon.storage.files import (
+    Entry,
+    disk_access,
+    logging_store_errors,
+    read_head,
+    read_large_body,
+    seal,
+    warn_skipped,
+    write_whole,
+)
+from p2pdiloco_daemon.storage.replica import Vector
+from p2pdiloco_daemon.storage.scratch import Scratch, pieces
+
+
+@dataclass(frozen=True, slots=True)
+class Label:
+    average: Average
+    tokens: int
+    """The run's merged tokens when the file was written."""
+
+
+@dataclass(frozen=True, slots=True)
+class Averaged:
+    average: Average
+    values: Vector
+
+
+_LABEL = TypeAdapter(Label)
+
+
+class AverageFiles:
+    """A file that is damaged counts as missing, with a warning."""
+
+    def __init__(self, directory: Path, scratch: Scratch) -> None:
+        self._directory, self._scratch = directory, scratch
+
+    def label(self, fragment: int) -> Label | None:
+        entry = self._entry(fragment)
+        return _LABEL.validate_json(entry.record) if entry else None
+
+    def read(self, fragment: int) -> Averaged | None:
+        while entry := self._entry(fragment):
+            body = read_large_body(entry, self._scratch)
+            if body and len(body) == entry.body_bytes:
+                values = np.frombuffer(body, np.float32)
+                if digest_of(values) == entry.digest:
+                    return Averaged(_LABEL.validate_json(entry.record).average, values)
+            if self._entry(fragment) == entry:  # else a running node has just replaced it
+                warn_skipped(entry.path, "is damaged: its digest does not match")
+                break
+        return None
+
+    def write(self, fragment: int, label: Label, values: Vector, digest: str) -> None:
+        """Raises StoreError if the disk fails; the earlier average is then kept."""
+        body = [values.data.cast("B")]
+        head = seal(fragment, 0, _LABEL.dump_json(label), body, digest)
+        write_whole(self._path(fragment), head, body)
+
+    def remove(self, fragment: int) -> None:
+        with disk_access(self._path(fragment)):
+            self._path(fragment).unlink(missing_ok=True)
+
+    def _entry(self, fragment: int) -> Entry | None:
+        if self._path(fragment).exists():
+            with logging_store_errors():
+                return read_head(self._path(fragment), fragment, 0)
+        return None
+
+    def _path(self, fragment: int) -> Path:
+        return self._directory / "fragments" / f"{fragment:04d}" / "average"
+
+
+def with_newest(
+    before: Averaged | None, position: Position, anchor: Vector, scratch: Scratch
+) -> Averaged:
+    """Adds the anchor at `position`. An average that does not lead there is replaced by it."""
+    if before is None:
+        return Averaged(Average.of(position), anchor)
+    average, share = before.average.followed_by(position)
+    if share in (0, 1):
+        return Averaged(average, anchor if share else before.values)
+    pairs = zip(pieces(before.values), pieces(anchor), strict=True)
+    mixed = (old + np.float32(share) * (new - old) for old, new in pairs)
+    return Averaged(average, scratch.collect(mixed, anchor.size))
+
+
+def digest_of(values: Vector) -> str:
+    hasher = hashlib.sha256()
+    for piece in pieces(values):
+        hasher.update(piece.data)
+    return hasher.hexdigest()

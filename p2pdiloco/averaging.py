@@ -1,0 +1,83 @@
+"""The weights of a running average of merged models, which stands in for a decay of the rate.
+
+The model that was current while progress went from s to t has the weight t^POWER - s^POWER. That is
+polynomial-decay averaging (Shamir and Zhang, 2013) with samples at uneven distances. Its horizon
+is a fixed share of the run so far, as arXiv 2602.03702 advises for runs without a known end.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Self
+
+from p2pdiloco.protocol.lineage import RECORDS_KEPT, Record
+from p2pdiloco.spec import RunSpec
+
+POWER = 9
+"""The mean age of the averaged models is 1 / (POWER + 1) of the progress."""
+GROWTH = 1.01
+"""A sample is due when the progress has grown by this factor. Closer models differ too little to
+be worth a write."""
+VERSIONS_APART_MAX = RECORDS_KEPT // 2
+"""It is also due after this many merges, so that the records still reach back to the last one."""
+
+
+def is_averaged(spec: RunSpec) -> bool:
+    """Whether the run keeps an average while it has no end."""
+    return spec.inner.schedule == "linear" and not (spec.rl or spec.model.module)
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """A state of one fragment, and the newest `records` that lead to it. Gossip has none."""
+
+    version: int
+    digest: str
+    records: Sequence[Record] = ()
+
+    @property
+    def progress(self) -> int:
+        """The merged tokens, or without records the rounds."""
+        return self.records[-1].tokens_total if self.records else self.version
+
+    def descends_from(self, version: int, digest: str) -> bool:
+        """False after a rollback or a change of lineage, and if the records do not reach back."""
+        if version >= self.version:
+            return (version, digest) == (self.version, self.digest)
+        known = ((record.version, record.state_digest) for record in self.records)
+        return not self.records or (version, digest) in known
+
+
+@dataclass(frozen=True, slots=True)
+class Average:
+    """What the average of one fragment consists of. The first three fields name its last sample."""
+
+    version: int
+    digest: str
+    progress: int
+    num_samples: int = 1
+    weight: float = 1 - GROWTH**-POWER
+    """The share of all weight that its samples stand for: 1 if the whole run was followed."""
+
+    @classmethod
+    def of(cls, position: Position) -> Self:
+        return cls(position.version, position.digest, position.progress)
+
+    def leads_to(self, position: Position) -> bool:
+        return position.descends_from(self.version, self.digest)
+
+    def is_due(self, position: Position) -> bool:
+        is_far = position.version >= self.version + VERSIONS_APART_MAX
+        return is_far or position.progress >= GROWTH * self.progress or not self.leads_to(position)
+
+    def followed_by(self, position: Position) -> tuple["Average", float]:
+        """Returns the next average, and the share in it of the state at `position`."""
+        if not self.leads_to(position):
+            return Average.of(position), 1.0
+        if position.progress <= self.progress:
+            return self, 0.0
+        kept = (self.progress / position.progress) ** POWER
+        weight = kept * self.weight + 1 - kept
+        after = Average(
+            position.version, position.digest, position.progress, self.num_samples + 1, weight
+        )
+        return after, (1 - kept) / weight
