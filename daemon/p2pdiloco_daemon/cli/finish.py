@@ -1,9 +1,25 @@
-"""`p2pdiloco finish`: ends the run."""
+"""`p2pdiloco finish`: ends the run, at once or after its learning rate has fallen."""
 
 import argparse
+import math
+import re
+from contextlib import suppress
+from dataclasses import replace
+from fractions import Fraction
 
-from p2pdiloco.protocol.orders import Finish
-from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+from p2pdiloco.averaging import is_averaged
+from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.orders import Finish, OrderLog
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.cli.numbers import token_count
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.first_peer.members_file import MembersFile
+from p2pdiloco_daemon.status.figures import UNITS
+
+COOL_DOWN_SHARE = Fraction(1, 5)
+"""Of the tokens merged so far."""
+DECAYED_SHARE = 0.9
+"""A run that has come this close to its end would gain little from a cool-down."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -13,6 +29,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Ends the run for good. The members stop training, merge their last work, and "
         "exit once all hold the same model.",
     )
+    parser.add_argument(
+        "--cool-down",
+        nargs="?",
+        const=COOL_DOWN_SHARE,
+        type=share_or_tokens,
+        metavar="LENGTH",
+        help="first train a little longer while the learning rate falls to zero, which gives a "
+        "better model: a share of the tokens merged so far (default: 20%%), or tokens, such as 5M",
+    )
     add_run_options(parser)
     parser.set_defaults(run=run)
 
@@ -20,11 +45,99 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments)
     owned.require_orders()
+    if arguments.cool_down:
+        _cool_down(owned, arguments.cool_down)
+    else:
+        _finish(owned)
+    print("the first peer and each member say when they hold the final model, and how to export it")
+    return 0
+
+
+def share_or_tokens(text: str) -> Fraction | int:
+    """Accepts 20% and 0.2 as shares, and what `token_count` does."""
+    if re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,9})? ?%|0?\.[0-9]{1,9}", text):
+        if share := Fraction(text.rstrip(" %")) / (100 if "%" in text else 1):
+            return share
+    elif not re.fullmatch(r"[0-9.]{1,3}", text):  # 20 means a share more likely than tokens
+        with suppress(argparse.ArgumentTypeError):
+            return token_count(text)
+    raise argparse.ArgumentTypeError(
+        f"expected a share such as 20% or 0.2, or tokens such as 500k or 5M, got {text!r}"
+    )
+
+
+def _finish(owned: OwnedRun) -> None:
     with owned.files.locked():
         log = owned.files.orders()
         earlier = next((each for each in log.orders if isinstance(each.body, Finish)), None)
         order = earlier or owned.files.issue(log, owned.owner, Finish())
     print(f"the run {'was told to end before' if earlier else 'ends once the last work is merged'}")
+    spec, end = owned.spec, _end_tokens(owned.spec, log)
+    is_decayed = end and owned.members().tokens_merged >= DECAYED_SHARE * end
+    if not (earlier or is_decayed or _why_no_cool_down(spec)):
+        averages = is_averaged(spec) and not end
+        instead = ", so `export` writes an average of recent models" if averages else ""
+        print(
+            f"its learning rate has not decayed{instead}; another time, `finish --cool-down` "
+            "lets it fall first"
+        )
     owned.spread(order)
-    print("the first peer and each member say when they hold the final model, and how to export it")
-    return 0
+
+
+def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
+    if reason := _why_no_cool_down(owned.spec):
+        raise UserError(f"the run {owned.spec.name} cannot cool down: {reason}")
+    with owned.files.locked():
+        known, log = owned.members(), owned.files.orders()
+        if log.has_finish:
+            raise UserError(f"the run {owned.spec.name} was ended by `finish`, which is final")
+        merged, before = _tokens_merged(known), _end_tokens(owned.spec, log)
+        end = merged + math.ceil(length * merged if isinstance(length, Fraction) else length)
+        if before and before <= end:
+            print(f"the run ends after {before:,} tokens anyway, so nothing is changed")
+            print(_time_left(before, known))
+            return
+        order = owned.files.issue(log, owned.owner, replace(log.amendment, end_tokens=end))
+    print(f"the learning rate falls to zero, and the run ends after {end:,} tokens")
+    print(_time_left(end, known))
+    owned.spread(order)
+
+
+def _why_no_cool_down(spec: RunSpec) -> str | None:
+    if spec.model.module:
+        return "each member's script sets its own learning rate"
+    if spec.inner.schedule != "linear":
+        muon = " and --muon-lr" if spec.inner.optimizer == "muon" else ""
+        return (
+            f'its inner.schedule is "{spec.inner.schedule}", which does not follow the end. Lower '
+            f"the rate in a few steps with `p2pdiloco amend --inner-lr`{muon}, then end the run "
+            "with `p2pdiloco finish` or `p2pdiloco amend --end-tokens`"
+        )
+    return None
+
+
+def _end_tokens(spec: RunSpec, log: OrderLog) -> int | None:
+    amended = log.amendment.end_tokens
+    return spec.end_tokens if amended is None else amended or None
+
+
+def _tokens_merged(known: MembersFile) -> int:
+    """An old count could put the end behind the run, which would stop it without a decay."""
+    if not (is_current(known) and known.versions):
+        raise UserError(
+            "it is not known how far the run is, because its first peer is not running or does not "
+            "follow the merges; start `p2pdiloco bootstrap` again, or read the merged tokens on a "
+            "member's page and give `p2pdiloco amend --end-tokens` a fifth more"
+        )
+    if not known.tokens_merged:
+        raise UserError("nothing has been merged yet; leave out --cool-down")
+    return known.tokens_merged
+
+
+def _time_left(end: int, known: MembersFile) -> str:
+    if (left := end - known.tokens_merged) <= 0:
+        return "it has reached that end"
+    if not known.tokens_per_s:
+        return f"{left:,} tokens are left, but no member is training just now"
+    duration = UNITS["duration"](math.ceil(left / known.tokens_per_s))
+    return f"{left:,} tokens are left, about {duration} at the members' present speed"

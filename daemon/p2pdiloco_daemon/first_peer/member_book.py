@@ -69,7 +69,9 @@ class MemberBook:
                 contributions_refused=refusals.get(peer, 0),
                 accusation=state.named[peer].reason if peer in state.named else None,
             )
+        ready = state.membership.ready(state.now, MEMBERS_MAX)
         self.update_run(
+            tokens_per_s=sum(beat.tokens_per_s for _, beat in ready),
             versions=tuple(max(0, r.version, r.newest_seen) for r in state.registers),
             tokens_merged=node.strategy.tokens_merged,
             is_finished=node.condition is Condition.FINISHED,

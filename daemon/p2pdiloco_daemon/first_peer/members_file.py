@@ -55,6 +55,8 @@ class MembersFile(BaseModel, frozen=True):
     versions: tuple[int, ...] = ()
     """The newest version of each fragment; empty if the first peer does not follow the merges."""
     tokens_merged: int = 0
+    tokens_per_s: float = 0.0
+    """The sum of the speeds that the live members report."""
     num_orders: int = 0
     is_finished: bool = False
     members: tuple[MemberEntry, ...] = ()

@@ -10,7 +10,15 @@ import pytest
 
 from p2pdiloco.protocol.orders import Amendment, OrderLog
 from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
-from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import (
+    EndSpec,
+    GenesisSpec,
+    InnerSpec,
+    RunSpec,
+    SecuritySpec,
+    SyncSpec,
+    TensorLayout,
+)
 from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import parse_invite, read_invite
 from p2pdiloco_daemon.cli.invite import addresses_to_invite_to, lifetime_s
@@ -57,7 +65,9 @@ class Run:
         return [each["state"] for each in json.loads(self.say("members", "--json"))[kind]]
 
 
-def started(root: Path, capsys: pytest.CaptureFixture[str], is_open: bool = False) -> Run:
+def started(
+    root: Path, capsys: pytest.CaptureFixture[str], is_open: bool = False, **tables: object
+) -> Run:
     owner, tensors = (
         Identity.load_or_create(root / "run.key"),
         (TensorLayout(name="w", shape=(8,)),),
@@ -66,7 +76,7 @@ def started(root: Path, capsys: pytest.CaptureFixture[str], is_open: bool = Fals
         num_parameters=8, tensors=tensors, state_digests=("0" * 64,), epoch_tokens=1000
     )
     security = SecuritySpec(members_only=not is_open)
-    draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), security=security)
+    draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), security=security, **tables)
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, owner.public_key, owner.sign(bytes_to_sign(spec)))
     (directory := root / "first").mkdir()
@@ -182,6 +192,54 @@ def test_an_amendment_keeps_what_earlier_ones_have_changed(run: Run) -> None:
 def test_a_senseless_amendment_is_not_signed(run: Run, arguments: tuple[str, ...]) -> None:
     run.say("amend", *arguments, code=2)
     assert not run.files.orders().orders
+
+
+def training(root: Path, capsys: pytest.CaptureFixture[str], **tables: object) -> Run:
+    """A run whose rates follow its end, as its running first peer describes it."""
+    run = started(root, capsys, inner=InnerSpec(schedule="linear"), **tables)
+    facts = {"is_running": True, "written_at": time.time() + 3600, "tokens_per_s": 2.0}
+    write_members(run.files.directory, MembersFile(versions=(7,), tokens_merged=500, **facts))
+    return run
+
+
+@pytest.mark.parametrize(
+    ("length", "end"), [((), 600), (("10%",), 550), (("0.5",), 750), (("2k",), 2500)]
+)
+def test_a_cool_down_moves_the_end_and_keeps_other_amendments(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], length: tuple[str, ...], end: int
+) -> None:
+    run = training(tmp_path, capsys)
+    run.say("amend", "--outer-lr", "0.5")
+    said, log = run.say("finish", "--cool-down", *length), run.files.orders()
+    assert (log.amendment.end_tokens, log.amendment.outer_learning_rate) == (end, 0.5)
+    assert f"{end - 500:,} tokens are left, about" in said and not log.has_finish
+
+
+def test_a_cool_down_never_puts_the_end_off(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = training(tmp_path, capsys, end=EndSpec(tokens=540))
+    assert "after 540 tokens anyway" in run.say("finish", "--cool-down")
+    assert not run.files.orders().orders and "cool-down" not in run.say("finish")
+    assert "is final" in run.say("finish", "--cool-down", code=2)
+
+
+@pytest.mark.parametrize("text", ["20", "0", "0%", "1.5", "nan", "5x", "%", ""])
+def test_an_unclear_length_of_a_cool_down_is_refused(run: Run, text: str) -> None:
+    assert "expected a share" in run.say("finish", "--cool-down", text, code=2)
+
+
+def test_a_cool_down_needs_the_present_progress(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = started(tmp_path, capsys, inner=InnerSpec(schedule="linear"))
+    assert "first peer is not running" in run.say("finish", "--cool-down", code=2)
+    assert "`finish --cool-down`" in run.say("finish")
+
+
+def test_a_run_with_another_schedule_is_told_how_to_cool_down_by_hand(run: Run) -> None:
+    assert "amend --inner-lr" in run.say("finish", "--cool-down", code=2)
+    assert not run.files.orders().orders and "cool-down" not in run.say("finish")
 
 
 def test_finish_is_final_and_signed_once(run: Run) -> None:
