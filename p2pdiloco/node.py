@@ -15,6 +15,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
 from p2pdiloco.protocol import events, learner, order_gossip, steering, verdicts
 from p2pdiloco.protocol.actions import Action
+from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Ledger
@@ -72,11 +73,14 @@ class Node:
         )
         self.strategy = strategy(self.state)
         self.ending = Ending(self.state, self.strategy)
+        self.dealer = config.deck and Dealer(self.state, config.deck, self.strategy)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
         if saved:
             self._resume_verdicts(saved)
             self._resume_ledger(saved)
+            if self.dealer:
+                self.dealer.resume(saved.get("read", ()))
 
     def handle(self, event: events.Event, now: float) -> list[Action]:
         """Takes in one event; returns what is to be done, in order."""
@@ -147,6 +151,7 @@ class Node:
         proofs = [[r.pack().hex(), state.named[peer].reason] for peer, r in state.proofs.items()]
         tally = [list(count) for count in state.tally.counts.items()]
         later = {"proofs": proofs, "confirmed": state.confirmed, "tally": tally}
+        later["read"] = self.dealer.save() if self.dealer else []
         return saved | {key: value for key, value in later.items() if value}
 
     def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
@@ -190,7 +195,7 @@ class Node:
                 state.pacer.measured(pressure, served)
                 strategy.handle(event)
             case events.LearnerStarted():
-                learner.learner_started(state)
+                self._learner_started()
             case events.RecordsFailed():
                 strategy.fetcher.records_failed(event)
             case events.CatchUpFailed():
@@ -217,6 +222,8 @@ class Node:
         strategy = self.strategy
         if beats := strategy.heartbeats.is_due:
             self.ending.beat()
+            if self.dealer:
+                self.dealer.beat()
             strategy.heartbeats.broadcast()
             self.state.membership.forget(self.state.now)
             strategy.fetcher.poll()
@@ -241,6 +248,8 @@ class Node:
                     order_gossip.heartbeat(state, sender, message)
                     self.ending.heartbeat(sender, message)
                     self.strategy.receive(sender, message)
+                    if self.dealer:
+                        self.dealer.heard(sender)
                 case _:
                     self.strategy.receive(sender, message)
         except PeerError as error:
@@ -272,11 +281,18 @@ class Node:
                 for donor in state.config.genesis_donors:
                     self.strategy.fetcher.ask(register, donor)
 
+    def _learner_started(self) -> None:
+        if self.dealer:
+            self.dealer.learner_started()  # first, since it steps as soon as it has the fragments
+        learner.learner_started(self.state)
+
     def _steps_done(self, event: events.StepsDone) -> None:
         state = self.state
         before = [r.steps for r in state.registers]
         learner.steps_done(state, event)
         learner.update_speed_and_loss(state, event)
+        if self.dealer:
+            self.dealer.blocks_read(event.blocks)
         self.strategy.handle(event)  # first, so that an announcement has any request for time
         for register, steps in zip(state.registers, before, strict=True):
             if steps < state.window(register).opens <= register.steps:

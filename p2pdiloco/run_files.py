@@ -15,7 +15,8 @@ from hashlib import blake2b, file_digest
 from pathlib import Path
 
 from p2pdiloco.genesis_spec import CODE_FILE
-from p2pdiloco.spec import RunFile, RunSpec
+from p2pdiloco.protocol.deck import Deck
+from p2pdiloco.spec import STEERING_PROTOCOL_VERSION, RunFile, RunSpec
 
 SHARDS_AHEAD = 2
 """A node needs the shard that it reads and so many after it; it keeps more only if they fit."""
@@ -93,6 +94,16 @@ def shards_in(folder: Path) -> list[int]:
     """The indexes of the training shards that are in `folder` now, ascending."""
     found = folder.glob(f"{_TRAINING_PREFIX}{'[0-9]' * 4}.shard")
     return sorted(int(path.stem.removeprefix(_TRAINING_PREFIX)) for path in found)
+
+
+def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
+    """None where each member reads in an order of its own: before protocol 6, and in a run without
+    epochs, whose data is the members' own. The built-in text counts as one shard."""
+    epoch_tokens = spec.genesis and spec.genesis.epoch_tokens
+    if spec.protocol_version < STEERING_PROTOCOL_VERSION or not epoch_tokens:
+        return None
+    num_shards = len(training_shards(spec)) or 1
+    return Deck(num_shards, epoch_tokens, first_shard(spec.seed, node_key, num_shards))
 
 
 def first_shard(seed: int, node_key: str, num_shards: int) -> int:

@@ -19,6 +19,7 @@ import numpy.typing as npt
 from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.learn.predictions import BUCKETS, POSITIONS
 from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
@@ -67,6 +68,9 @@ class PacedTrainer:
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
         """Its steps stay as they are."""
+
+    def deal(self, spans: Sequence[Span]) -> None:
+        """It reads no data."""
 
     def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
         pass

@@ -5,7 +5,7 @@ rounds of gossip, and then answers snapshots.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -15,6 +15,7 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.delivery import Delivery, Weights
 from p2pdiloco_daemon.learner.messages import Blend, Install
@@ -25,6 +26,8 @@ class Step(Protocol):
     def loss(self) -> float: ...
     @property
     def tokens(self) -> int: ...
+    @property
+    def blocks(self) -> Sequence[Span]: ...
 
 
 class Trainer(Protocol):
@@ -38,6 +41,7 @@ class Trainer(Protocol):
     def step(self) -> Step: ...
     def follow(self, step: int) -> None: ...
     def steer(self, rate_factor: float, batch_factor: int) -> None: ...
+    def deal(self, spans: Sequence[Span]) -> None: ...
     def read_fragment(self, p: int, out: Vector) -> None: ...
     def add_to_fragment(self, p: int, values: Vector) -> None: ...
     def rebase_fragment(
@@ -92,6 +96,7 @@ class VirtualLearner:
                     step_s=steps * self._step_s,
                     stall_s=0.0,
                     loss=result.loss,
+                    blocks=packed(result.blocks),
                 )
             )
 
@@ -152,6 +157,9 @@ class VirtualLearner:
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
         self._steering = (rate_factor, batch_factor)
+
+    def deal(self, spans: Sequence[Span]) -> None:
+        self._trainer.deal(spans)
 
     def pause(self) -> None:
         self._is_paused = True

@@ -152,17 +152,21 @@ class NodeShell:
             case actions.SteerLearner(rate_factor, batch_factor):
                 if self.learner:
                     self.learner.steer(rate_factor, batch_factor)
-            case actions.PauseLearner() | actions.AmendLearner():
+            case actions.PauseLearner() | actions.AmendLearner() | actions.DealBlocks():
                 self._command_learner(action)
             case _:
                 self.strategy.carry_out(action)
 
-    def _command_learner(self, action: actions.PauseLearner | actions.AmendLearner) -> None:
-        """The core repeats both for each learner that starts."""
+    def _command_learner(
+        self, action: actions.PauseLearner | actions.AmendLearner | actions.DealBlocks
+    ) -> None:
+        """The core repeats these for each learner that starts."""
         if self.learner is None:
             return
         if isinstance(action, actions.AmendLearner):
             self.learner.amend(action.amendment)
+        elif isinstance(action, actions.DealBlocks):
+            self.learner.deal(action.spans)
         elif action.is_paused:
             self.learner.pause()
         elif not self.node.state.settling:

@@ -13,6 +13,7 @@ from p2pdiloco.protocol.names import SHORT_ID_CHARS
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.round_settings import payloads_of, step_tokens_max, sync_times_of
+from p2pdiloco.run_files import deck_of
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.strategies.gossip.settings import (
     gossip_plan,
@@ -93,6 +94,7 @@ def restore_node(
         is_observer=is_observer,
         is_robust=spec.security.robust,
         step_tokens_max=step_tokens_max(spec),
+        deck=deck_of(spec, identity.peer_id),
         end_tokens=spec.end_tokens,
         decays=spec.inner.schedule == "linear",
         autoscales=spec.autoscales,

@@ -1,5 +1,9 @@
-"""A node's endless, resumable order of examples, over the shards that it holds at the moment."""
+"""A node's endless, resumable order of examples, over the shards that it holds at the moment.
 
+It is also a `p2pdiloco.data.dealt_stream.Source`.
+"""
+
+from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
@@ -34,6 +38,8 @@ class RowStream(Generic[E]):
         self._folder = folder
         self._num_shards = num_shards
         self._key = f"{seed}/{node_key}"
+        self._shared_key = f"{seed}/shared"
+        self._turn: _Visit[E] | None = None
         self._first = first_shard(seed, node_key, num_shards)
         self._visit: _Visit[E] | None = None
         self.cursor = 0
@@ -47,6 +53,26 @@ class RowStream(Generic[E]):
     def next_batch(self, n: int) -> list[E]:
         """Returns `n` examples without waiting. Raises StoreError if no shard is present."""
         return [self._next() for _ in range(n)]
+
+    def next_examples(self, n: int) -> list[E]:
+        return self.next_batch(n)
+
+    def num_examples(self, turn: int) -> int | None:
+        if not (self._turn and self._turn.number == turn):
+            if (visit := self._shuffled(turn % self._num_shards, self._shared_key, turn)) is None:
+                return None
+            self._turn = visit
+        return len(self._turn.order)
+
+    def shared_examples(self, turn: int, places: range) -> list[E]:
+        assert self._turn and self._turn.number == turn
+        return [self._turn.shard[int(self._turn.order[place])] for place in places]
+
+    def wanted_shard(self, turns: Sequence[int]) -> int:
+        """The first shard of these turns that is missing, or else the one that is read next."""
+        indexes = [turn % self._num_shards for turn in turns]
+        missing = (index for index in indexes if not (self._folder / shard_name(index)).exists())
+        return next(missing, indexes[0] if indexes else self.shard)
 
     def _next(self) -> E:
         number, position = divmod(self.cursor, _POSITIONS)
@@ -62,15 +88,19 @@ class RowStream(Generic[E]):
     def _open(self, number: int) -> _Visit[E] | None:
         if self._visit and self._visit.number == number:
             return self._visit
+        visit = self._shuffled(self._index(number), self._key, number)
+        self._visit = visit or self._visit
+        return visit
+
+    def _shuffled(self, index: int, name: str, number: int) -> _Visit[E] | None:
         try:
-            shard = self.shard_type(self._folder / shard_name(self._index(number)))
+            shard = self.shard_type(self._folder / shard_name(index))
         except StoreError as error:
             if isinstance(error.__cause__, FileNotFoundError):
                 return None
             raise
-        key = blake2b(f"{self._key}/{number}".encode(), digest_size=16).digest()
-        self._visit = _Visit(number, shard, permutation(len(shard), int.from_bytes(key, "little")))
-        return self._visit
+        key = blake2b(f"{name}/{number}".encode(), digest_size=16).digest()
+        return _Visit(number, shard, permutation(len(shard), int.from_bytes(key, "little")))
 
     def _index(self, number: int) -> int:
         return (self._first + number) % self._num_shards

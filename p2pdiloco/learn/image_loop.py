@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
 from p2pdiloco.models.fit import Fit
@@ -49,6 +50,7 @@ class ImageLoop(MicroBatchLoop[ImageExample]):
     ) -> None:
         super().__init__(model, spec, fragments, device, fit or Fit("float32", spec.batch_size))
         self._stream, self._processing, self._augment = stream, processing, augment
+        self._dealt = stream if isinstance(stream, DealtStream) else None
 
     @property
     def cursor(self) -> int:

@@ -12,12 +12,14 @@ import numpy.typing as npt
 import torch
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import forward, target_loss
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
 
 BF16_MIN_PARAMETERS = 5_000_000
@@ -44,6 +46,7 @@ class MicroBatchLoop(LocalModel, Generic[E]):
 
     model: PreTrainedModel
     fit: Fit
+    _dealt: DealtStream[E] | None = None
 
     def __init__(
         self,
@@ -74,7 +77,14 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         while (loss := self._accumulate(examples)) is None:
             self._shrink()
         loss = self.parallelism.combine(self._parameters.values(), loss)
-        return StepResult(loss, self._end_step(self._num_targets(examples)), self._batch_factor)
+        tokens = self._end_step(self._num_targets(examples))
+        return StepResult(
+            loss, tokens, self._batch_factor, self._dealt.begun if self._dealt else ()
+        )
+
+    def deal(self, spans: Sequence[Span]) -> None:
+        if self._dealt:
+            self._dealt.deal(spans)
 
     def _draw(self) -> Sequence[E]:
         """The next batch, which is the same on every rank."""
@@ -144,6 +154,7 @@ class InnerLoop(MicroBatchLoop[Example]):
         fit = fit or Fit("bf16" if bf16 else "float32", spec.batch_size)
         super().__init__(model, spec, fragments, device, fit)
         self._stream = stream
+        self._dealt = stream if isinstance(stream, DealtStream) else None
 
     @property
     def cursor(self) -> int:

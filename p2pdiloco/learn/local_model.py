@@ -22,6 +22,7 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
 
 COSINE_FLOOR = 0.1
@@ -36,6 +37,8 @@ class StepResult:
     tokens: int
     steps: int = 1
     """How many batches of the spec it took. All counters of steps count these."""
+    blocks: tuple[Span, ...] = ()
+    """The dealt blocks of the data that it has begun."""
 
 
 class LocalModel(LocalFragments):
@@ -88,6 +91,9 @@ class LocalModel(LocalFragments):
     def steer(self, rate_factor: float, batch_factor: int) -> None:
         """Multiplies the scheduled rates, and the spec's batch, from the next step on."""
         self._rate_factor, self._batch_factor = rate_factor, batch_factor
+
+    def deal(self, spans: Sequence[Span]) -> None:
+        """Names the blocks to read next. A loop whose stream is not dealt keeps its own order."""
 
     def _begin_step(self) -> None:
         """Sets the learning rate and clears the gradients."""

@@ -4,7 +4,8 @@ Such runs keep the meaning that 0.1.0 gave them, so files are taken byte for byt
 
 The bytes are split in blocks of 4 KiB and every 50th block is held out. Training sequences never
 touch a held-out block. Every node draws from the whole training text, in an order of its own that
-follows from (seed, node, cursor) alone, so that a stream can be resumed anywhere at once.
+follows from (seed, node, cursor) alone, so that a stream can be resumed anywhere at once. From
+protocol 6 on, the text is dealt out instead; see `p2pdiloco.data.dealt_stream`.
 
 The whole text is held in memory: its bytes while it is read, then 1, 2 or 4 bytes per token.
 """
@@ -19,6 +20,7 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
+from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
 from p2pdiloco.install_hints import install_command
 from p2pdiloco.spec import DataSpec
@@ -114,6 +116,7 @@ class TextStream:
         self._tokens = text.tokens
         self._sequence_length = sequence_length
         self._name = f"{seed}/{node_key}"
+        self._shared_name = f"{seed}/shared"
         # One window less than fits, so that every shift below one window stays inside the range.
         counts = [max(0, len(part) // sequence_length - 1) for part in text.training]
         self._range_starts = np.array([part.start for part in text.training], np.int64)
@@ -128,13 +131,23 @@ class TextStream:
 
     def next_batch(self, batch_size: int) -> npt.NDArray[np.int64]:
         """int64 [batch_size, sequence_length + 1]: inputs, and targets one to the right."""
-        windows = [self._window(self.cursor + i) for i in range(batch_size)]
+        windows = [self._window(self._name, self.cursor + i) for i in range(batch_size)]
         self.cursor += batch_size
         return np.stack(windows).astype(np.int64)
 
-    def _window(self, cursor: int) -> Tokens:
+    def next_examples(self, n: int) -> list[Example]:
+        return [_example(window) for window in self.next_batch(n)]
+
+    def num_examples(self, turn: int) -> int:
+        return self.windows_per_epoch
+
+    def shared_examples(self, turn: int, places: range) -> list[Example]:
+        first = turn * self.windows_per_epoch
+        return [_example(self._window(self._shared_name, first + place)) for place in places]
+
+    def _window(self, name: str, cursor: int) -> Tokens:
         epoch, index = divmod(cursor, self.windows_per_epoch)
-        key = _epoch_key(self._name, epoch)
+        key = _epoch_key(name, epoch)
         window = _shuffled(index, self.windows_per_epoch, key)
         part = int(np.searchsorted(self._range_windows, window, side="right")) - 1
         within = window - int(self._range_windows[part])
@@ -184,6 +197,10 @@ def split_text(text: bytes, tokenizer: Tokenizer) -> Text:
         held_out=tuple(r for r, _num_bytes in measured),
         held_out_bytes=sum(num_bytes for _r, num_bytes in measured),
     )
+
+
+def _example(window: Tokens | npt.NDArray[np.int64]) -> Example:
+    return Example(window.astype(np.int64), np.ones(len(window), np.bool_))
 
 
 def _parts(text: bytes, num_blocks: int) -> Iterator[tuple[bool, bytes]]:

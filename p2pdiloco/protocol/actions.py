@@ -7,6 +7,7 @@ from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.mixing_plan import Row
 from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.spans import Span
 from p2pdiloco.protocol.wire import Message
 
 
@@ -131,6 +132,13 @@ class SteerLearner:
 
     rate_factor: float = 1.0
     batch_factor: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class DealBlocks:
+    """Read these blocks of the data next, in place of those dealt before. Answer: StepsDone."""
+
+    spans: tuple[Span, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +280,7 @@ ContributionAction = PrepareContribution | DropContribution | PullContribution
 AuditAction = ScreenContributions | AuditMerge | DropProof
 QuorumAction = ContributionAction | AuditAction | MergeRound | MergeGroup | DropRound | CommitRecord
 MixAction = OpenMix | FetchMix | CutRound | FinishRound | TakeValues | BlendValues
-LearnerAction = InstallFragment | PauseLearner | AmendLearner | SteerLearner
+LearnerAction = InstallFragment | DealBlocks | PauseLearner | AmendLearner | SteerLearner
 Action = (
     Send | Note | SaveOrders | FetchRecords | CatchUp | LearnerAction | QuorumAction | MixAction
 )

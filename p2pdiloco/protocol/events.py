@@ -7,6 +7,7 @@ from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Order
+from p2pdiloco.protocol.spans import Span
 from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.protocol.wire import Message
 
@@ -40,6 +41,8 @@ class StepsDone:
     loss: float | None = None
     tokens_per_s: float | None = None
     """The speed to announce, where the time of the steps says nothing about it."""
+    blocks: tuple[Span, ...] = ()
+    """The dealt blocks of the data that these steps have begun."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -131,6 +131,7 @@ class Heartbeats:
             is_drained=state.is_drained,
             is_confirmed=state.is_confirmed,
             tallies=state.tally.sample(state.me, state.rng),
+            reading=state.reading,
         )
 
     def _head(self, register: Register) -> Head:

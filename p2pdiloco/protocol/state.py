@@ -14,6 +14,7 @@ from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import Clocks, SyncTimes
 from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
+from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record, Signer
@@ -29,6 +30,7 @@ from p2pdiloco.protocol.wire import (
     THRIFTY_PROTOCOL_VERSION,
     Head,
     Message,
+    Reading,
 )
 
 ROUNDS_KEPT = 20
@@ -83,6 +85,8 @@ class NodeConfig:
     follows_progress: bool = False
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
     is_robust: bool = False
+    deck: Deck | None = None
+    """If this is set, the training data is dealt out."""
     step_tokens_max: int = TOKENS_MAX
     """The most tokens that the spec allows an inner step to have."""
     end_tokens: int | None = None
@@ -191,6 +195,8 @@ class CoreState:
     tokens_trained: float = 0.0
     """In a run that steers its learners: the merged tokens, and an estimate of those on their way.
     """
+    reading: Reading | None = None
+    """What heartbeats say of the data that is dealt out."""
     tally: Tally = field(default_factory=Tally)
     """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
 

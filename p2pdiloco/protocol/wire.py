@@ -52,6 +52,8 @@ PROOFS_MAX = 32
 """A node keeps the proofs of this many false merges."""
 TALLIES_MAX = 32
 """A heartbeat of a run that gossips carries the token counts of this many members."""
+READING_SPANS_MAX = 3
+"""Of each kind in a `Reading`. For most of an epoch there is one, of about six bytes."""
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 
 
@@ -83,6 +85,20 @@ class Sighting(NamedTuple):
     sequence: Count
     ready: bool = False
     uplink_mb_s: Seconds = 0.0
+
+
+_Spans = Annotated[tuple[Count, ...], Field(max_length=2 * READING_SPANS_MAX)]
+
+
+class Reading(NamedTuple):
+    """Blocks of the training data, as the start and length of each span; see `Dealer`."""
+
+    claim: _Spans
+    """What the sender reads next."""
+    unmerged: _Spans
+    """What it has read, and would take with it if it left."""
+    read: _Spans
+    """Some of what anybody has read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +148,7 @@ class Heartbeat:
         tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
     ] = ()
     """See `Tally`."""
+    reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
 
     @property
     def number(self) -> tuple[int, int]:

@@ -280,8 +280,8 @@ class World(DataPlane):
                 self.training.pause(machine, is_paused)
             case actions.AmendLearner(amendment):
                 machine.learner.amendment = amendment
-            case actions.SteerLearner():
-                pass  # a simulated learner has neither batches nor rates
+            case actions.SteerLearner() | actions.DealBlocks():
+                pass  # a simulated learner has no data, batches or rates
             case actions.MergeGroup():
                 handlers.merge_group(machine, action)
             case actions.DropRound(round_id):

@@ -68,7 +68,7 @@ class Task(ABC):
 
     @property
     def shard(self) -> int | None:
-        """The training shard that the trainer is reading, if it reads shards."""
+        """The training shard that the trainer is reading or lacks, if it reads shards."""
         return None
 
     @cached_property

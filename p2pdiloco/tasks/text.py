@@ -6,6 +6,7 @@ from functools import cached_property
 import torch
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
@@ -16,7 +17,7 @@ from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
 from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.run_files import HELD_OUT_SHARD, shards_in, training_shards
+from p2pdiloco.run_files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Score, Task
 
 SCORE_TOKENS = 3072
@@ -27,12 +28,14 @@ class TextTask(Task):
     """Learns from shards: those that the run carries, or the member's own."""
 
     _stream: ShardStream | None = None
+    _dealt: DealtStream[Example] | None = None
 
     def batches(self, node_key: str) -> Stream:
         """This node's endless stream of batches."""
         num_shards = len(training_shards(self.spec) or shards_in(self.files.data))
         self._stream = ShardStream(self.files.data, num_shards, self.spec.seed, node_key)
-        return self._stream
+        self._dealt = DealtStream(self._stream) if deck_of(self.spec, node_key) else None
+        return self._dealt or self._stream
 
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> InnerLoop:
         fragments = fragments_of(self.spec)
@@ -40,7 +43,8 @@ class TextTask(Task):
 
     @property
     def shard(self) -> int | None:
-        return self._stream.shard if self._stream else None
+        turns = self._dealt.turns if self._dealt else ()
+        return self._stream.wanted_shard(turns) if self._stream else None
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
         examples = list(self.held_out if thorough else self._held_out_sample())
@@ -78,7 +82,8 @@ class LocalTextTask(TextTask):
     """A run of protocol 1 carries no data: every node reads the whole text into its memory."""
 
     def batches(self, node_key: str) -> Stream:
-        return TextStream(self.text, self.spec.data.sequence_length, self.spec.seed, node_key)
+        stream = TextStream(self.text, self.spec.data.sequence_length, self.spec.seed, node_key)
+        return DealtStream(stream) if deck_of(self.spec, node_key) else stream
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
         length = self.spec.data.sequence_length

@@ -9,8 +9,10 @@ from pathlib import Path
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.image_shards import ImageShard, ImageStream
-from p2pdiloco.learn.image_loop import ImageLoop, loss_and_accuracy
+from p2pdiloco.data.records import ImageExample
+from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, loss_and_accuracy
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.image_processing import ImageProcessing
 from p2pdiloco.models.probes import probe_image_logits
@@ -18,7 +20,7 @@ from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.models.vision import rebuild_classifier
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.run_files import HELD_OUT_SHARD, shards_in, training_shards
+from p2pdiloco.run_files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Score, Task
 
 SCORE_BATCHES = 8
@@ -29,15 +31,17 @@ class VisionTask(Task):
     """Learns from shards of images: those that the run carries, or the member's own."""
 
     _stream: ImageStream | None = None
+    _dealt: DealtStream[ImageExample] | None = None
 
     def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
         return rebuild_classifier(self.spec, self.files, precision, device).model
 
-    def batches(self, node_key: str) -> ImageStream:
+    def batches(self, node_key: str) -> ImageBatches:
         """This node's endless stream of images."""
         num_shards = len(training_shards(self.spec) or shards_in(self.files.data))
         self._stream = ImageStream(self.files.data, num_shards, self.spec.seed, node_key)
-        return self._stream
+        self._dealt = DealtStream(self._stream) if deck_of(self.spec, node_key) else None
+        return self._dealt or self._stream
 
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> ImageLoop:
         return ImageLoop(
@@ -53,7 +57,8 @@ class VisionTask(Task):
 
     @property
     def shard(self) -> int | None:
-        return self._stream.shard if self._stream else None
+        turns = self._dealt.turns if self._dealt else ()
+        return self._stream.wanted_shard(turns) if self._stream else None
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
         count = SCORE_BATCHES * self.spec.inner.batch_size

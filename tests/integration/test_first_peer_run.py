@@ -190,3 +190,31 @@ def test_an_rl_run_ends_with_rollouts_in_flight(tmp_path: Path) -> None:
         directories = [*map(finished, nodes), first.directory]
         said(first, "(the final model): p2pdiloco export .*")
     assert len({exported(each, each.with_suffix(".model")) for each in directories}) == 1
+
+
+@pytest.mark.exhaustive
+def test_a_run_without_an_end_deals_its_shards_exports_an_average_and_cools_down(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (text := tmp_path / "text.txt").write_text(" ".join(map(str, range(700_000))))
+    spec = SPEC.replace("[data]", f'[data]\npaths = ["{text}"]\ntokenizer = "bytes"')
+    spec = spec.replace("[inner]", '[inner]\nschedule = "linear"')
+    with ExitStack() as stack:
+        stack.callback((first := BootstrapProcess(tmp_path, spec=spec)).end)
+        nodes = [NodeProcess(tmp_path / name, first.invite) for name in ("ann", "bob")]
+        for node in nodes:
+            stack.callback(node.end)
+        for directory in (first.directory, nodes[0].directory):
+            wait_until("an average", lambda d=directory: any(d.glob("fragments/*/average")))
+        enough = wait_until("merges", lambda: tokens_merged(nodes[0])) + 5000
+        wait_until("more merges", lambda: tokens_merged(nodes[0]) > enough)
+        average = exported(first.directory, tmp_path / "average")
+        assert "it is the average of recent" in capsys.readouterr().out
+        assert main(["finish", "--cool-down", "100%", "--dir", str(first.directory)]) == 0
+        assert "at the members' present speed" in capsys.readouterr().out
+        final = [exported(finished(node), node.directory.with_suffix(".model")) for node in nodes]
+        assert final[0] == final[1] != average
+        assert "it is the newest merged model" in capsys.readouterr().out
+    for node in nodes:
+        read = json.loads((node.directory / "node.json").read_text())["core"]["read"]
+        assert 1 <= len(read) // 2 <= 6, "about one span for each member"

@@ -17,11 +17,13 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 from two_ranks import on_two_ranks
 
+from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import muon
 from p2pdiloco.learn.evaluate import total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.parallel import Replicas, Shards
+from p2pdiloco.learn.text import ByteTokenizer, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.presets import build_model, parameter_shapes
@@ -242,6 +244,28 @@ def _meet_mishaps() -> None:
     loop.model.model.norm.register_forward_hook(lambda _m, _i, output: _lacking_memory(output))
     with pytest.raises(MemoryError, match="micro-batches of 5"):
         loop.step()
+
+
+def _read_dealt_blocks() -> None:
+    text = split_text(bytes(range(29)) * 8000, ByteTokenizer())
+    model, spec = _llama(), InnerSpec(optimizer="adamw", batch_size=4)
+    fragments = plan_fragments(parameter_shapes(model), 2, ())
+    alone, loop = (
+        InnerLoop(copy.deepcopy(model), DealtStream(TextStream(text, 8, 0, "a")), spec, fragments)
+        for _ in range(2)
+    )
+    loop.parallelism = Replicas()
+
+    def step_alike(group: Group) -> None:
+        group.deal([(100, 200)]), alone.deal([(100, 200)])
+        result, expected = group.step(), alone.step()
+        assert result.loss == pytest.approx(expected.loss) and result.blocks == ((100, 101),)
+
+    _lead(loop, step_alike)
+
+
+def test_all_ranks_read_the_blocks_that_were_dealt() -> None:
+    on_two_ranks(_read_dealt_blocks)
 
 
 def test_what_befalls_one_rank_leaves_all_in_step() -> None:

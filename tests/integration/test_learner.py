@@ -20,7 +20,8 @@ from swarm_processes import is_running, wait_until
 
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SyncSpec
+from p2pdiloco.protocol.spans import unpacked
+from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.children.background import NICENESS
 from p2pdiloco_daemon.children.shared_memory import open_memory_file
 from p2pdiloco_daemon.learner.learner import (
@@ -296,6 +297,20 @@ def test_a_stop_remembers_and_leaves_nothing(
     assert [path.name for path in tmp_path.iterdir()] == [CHECKPOINT_NAME]
     assert not list(elsewhere.iterdir())
     assert asyncio.run(second_life()).step == last.step
+
+
+def test_a_learner_of_protocol_6_reads_what_it_is_dealt_and_says_so(tmp_path: Path) -> None:
+    assert SPEC.genesis
+    draft = DRAFT.model_copy(update={"inner": InnerSpec(schedule="linear")})
+    spec = draft.with_genesis(SPEC.genesis.model_copy(update={"epoch_tokens": 4_000_000}))
+
+    async def scene() -> None:
+        async with open_stage(tmp_path, spec) as stage:
+            stage.learner.deal([(700, 900)])
+            stage.install_all(version=0)
+            assert unpacked((await stage.next(StepsDone)).blocks) == ((700, 701),)
+
+    asyncio.run(scene())
 
 
 def test_a_damaged_checkpoint_is_reported_and_done_without(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """A small robust run for `benchmarks.harness.virtual_swarm`, whose learners need no torch."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -9,6 +10,7 @@ from benchmarks.harness.faulty_member import Fault
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector, norm_of_parts
+from p2pdiloco.protocol.spans import Span
 from p2pdiloco.recipes import ADAPTIVE, ERROR_FEEDBACK, SPARSE, SPARSE_OUTER
 from p2pdiloco.spec import (
     GenesisSpec,
@@ -30,6 +32,7 @@ NEW_RUN = {**SPARSE, **ERROR_FEEDBACK, **ADAPTIVE}
 class Step(NamedTuple):
     loss: float
     tokens: int
+    blocks: tuple[Span, ...] = ()
 
 
 class DriftingTrainer:
@@ -53,6 +56,9 @@ class DriftingTrainer:
     def steer(self, rate_factor: float, batch_factor: int) -> None:
         assert batch_factor == 1
 
+    def deal(self, spans: Sequence[Span]) -> None:
+        pass
+
     def follow(self, step: int) -> None:
         pass
 
@@ -68,13 +74,20 @@ class DriftingTrainer:
 
 
 def drifting_swarm(
-    directory: Path, sync: dict[str, Any] = NEW_RUN, seed: int = 0, **tables: Any
+    directory: Path,
+    sync: dict[str, Any] = NEW_RUN,
+    seed: int = 0,
+    epoch_tokens: int | None = None,
+    **tables: Any,
 ) -> VirtualSwarm:
     settings = SyncSpec(**{"inner_steps": 4, "num_fragments": 2, **sync})
     num = settings.num_fragments
     tensors = tuple(TensorLayout(name=f"layer.{i}", shape=(SIZE,)) for i in range(len(TARGET)))
     genesis = GenesisSpec(
-        num_parameters=TARGET.size, tensors=tensors, state_digests=("0" * 64,) * num
+        num_parameters=TARGET.size,
+        tensors=tensors,
+        state_digests=("0" * 64,) * num,
+        epoch_tokens=epoch_tokens,
     )
     tables = {"outer": OuterSpec(**SPARSE_OUTER), "security": SecuritySpec(robust=True), **tables}
     draft = RunSpec(name="drift", model=ModelSpec(preset="tiny"), sync=settings, **tables)

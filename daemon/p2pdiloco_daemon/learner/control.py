@@ -6,6 +6,7 @@ from collections import deque
 from time import perf_counter
 from typing import get_args
 
+from p2pdiloco.protocol.spans import joined, packed, unpacked
 from p2pdiloco_daemon.children.channel import MessageReader, pack
 from p2pdiloco_daemon.learner.messages import Command, Message, Routed, StepsDone
 from p2pdiloco_daemon.learner.stopwatch import Clock
@@ -97,4 +98,5 @@ def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:
         step_queued_s=earlier.step_queued_s + later.step_queued_s,
         stall_queued_s=earlier.stall_queued_s + later.stall_queued_s,
         learning_rate=later.learning_rate,
+        blocks=packed(joined(unpacked(earlier.blocks + later.blocks))),
     )

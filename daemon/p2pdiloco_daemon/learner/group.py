@@ -5,7 +5,7 @@ shares a step between them.
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from enum import IntEnum
 from pathlib import Path
@@ -22,6 +22,7 @@ from p2pdiloco.learn.parallel import Replicas, Shards
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.models.sharding import reshard, shard_model
+from p2pdiloco.protocol.spans import Span, packed, unpacked
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.learner.interface import Evaluator
 from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
@@ -40,6 +41,7 @@ class _Signal(IntEnum):
     SCORE = 4
     PREDICT = 5
     STEER = 6
+    DEAL = 7
 
 
 def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
@@ -119,6 +121,11 @@ class Group(LocalFragments):
         self._ranks.send(_Signal.STEER, batch_factor, rate_factor)
         self._trainer.steer(rate_factor, batch_factor)
 
+    def deal(self, spans: Sequence[Span]) -> None:
+        self._ranks.send(_Signal.DEAL)
+        self._ranks.shared_bytes(packed(spans))
+        self._trainer.deal(spans)
+
     def save(self, path: Path) -> None:
         self._send_if_sharded(_Signal.SAVE)
         self._trainer.save(path)
@@ -144,6 +151,8 @@ class Group(LocalFragments):
                     self._trainer.set_peaks(value, self._ranks.receive()[2])
                 case _Signal.STEER:
                     self._trainer.steer(value, index)
+                case _Signal.DEAL:
+                    self._trainer.deal(unpacked(self._ranks.shared_bytes(b"")))
                 case _Signal.SAVE:
                     self._trainer.help_to_save()
                 case _Signal.SCORE:

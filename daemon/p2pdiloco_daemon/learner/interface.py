@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pdiloco.learn.local_model import StepResult
+from p2pdiloco.protocol.spans import Span
 from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.children.shared_memory import Vector
 
@@ -45,6 +46,8 @@ class Trainer(Fragments, Protocol):
     def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None: ...
 
     def steer(self, rate_factor: float, batch_factor: int) -> None: ...
+
+    def deal(self, spans: Sequence[Span]) -> None: ...
 
     def save(self, path: Path) -> None: ...
 

@@ -19,6 +19,7 @@ import numpy as np
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.child import Child, Connection
 from p2pdiloco_daemon.children.forkserver import Forkserver
@@ -32,6 +33,7 @@ from p2pdiloco_daemon.learner.messages import (
     Blended,
     CheckpointFailed,
     Command,
+    Deal,
     EndRound,
     Evaluate,
     Evaluated,
@@ -279,6 +281,11 @@ class Learner(ChildKeeper[Command, Message]):
         """Scales the rates and the batch of this process. The next one starts with the spec's."""
         if child := self._ready_child():
             child.send(Steer(float(rate_factor), batch_factor))
+
+    def deal(self, spans: Sequence[Span]) -> None:
+        """Names the blocks of the data that this process reads next."""
+        if child := self._ready_child():
+            child.send(Deal(packed(spans)))
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
         """Has the learner go on from base + share * local at its next boundary after a step;

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import assert_never
 
 from p2pdiloco.errors import StoreError
+from p2pdiloco.protocol.spans import packed, unpacked
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.children.channel import ChannelError
@@ -123,6 +124,8 @@ class LearnerProcess:
                 self._trainer.set_peaks(command.learning_rate, command.muon_learning_rate)
             case messages.Steer():
                 self._trainer.steer(command.rate_factor, command.batch_factor)
+            case messages.Deal():
+                self._trainer.deal(unpacked(command.spans))
             case messages.Evaluate():
                 self._evaluation_wanted = True
             case messages.Learn():
@@ -202,6 +205,7 @@ class LearnerProcess:
                 step_queued_s=step_queued_s,
                 stall_queued_s=stall_queued_s,
                 learning_rate=self._trainer.learning_rate,
+                blocks=packed(result.blocks),
             )
         )
         self._after_step()

@@ -113,6 +113,13 @@ class Steer:
 
 
 @dataclass(frozen=True, slots=True)
+class Deal:
+    """The blocks of the data to read next; see `p2pdiloco.protocol.spans.packed`."""
+
+    spans: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class EndRound:
     """`incoming[fragment]` holds the base from which the next round starts: at the first boundary
     after a step, `outgoing` takes the local values, which become base + share * local, this
@@ -181,7 +188,7 @@ class Stop:
     """Makes the learner save the inner checkpoint and exit."""
 
 
-TrainingCommand = SetProgress | SetPeaks | Steer | Evaluate | Learn
+TrainingCommand = SetProgress | SetPeaks | Steer | Deal | Evaluate | Learn
 """The commands that concern the trainer and not the exchange of fragments."""
 
 Command = (
@@ -232,6 +239,8 @@ class StepsDone:
     """The same part of `stall_s`, which a busy machine causes and the swarm does not."""
     learning_rate: float = 0.0
     """AdamW's rate in the last step."""
+    blocks: bytes = b""
+    """The dealt blocks that were begun, packed as in `Deal`."""
 
 
 @dataclass(frozen=True, slots=True)

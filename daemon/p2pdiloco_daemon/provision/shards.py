@@ -23,7 +23,8 @@ RETRY_S = 30.0
 
 
 class ShardKeeper:
-    """The learner reads the shards that are on disk, in a circle that begins at `first`."""
+    """The learner reads the shards that are on disk, in a circle that begins at `first`. Where the
+    data is dealt out it also jumps, and names the missing shard that it is about to jump to."""
 
     def __init__(
         self,
@@ -65,7 +66,7 @@ class ShardKeeper:
         """Gets the next shards that can be had. Returns whether none had to be skipped."""
         failure: Exception | None
         try:
-            failure = await self._fetch(self._circle()[1:], SHARDS_AHEAD)
+            failure = await self._fetch(self._circle(), 1 + SHARDS_AHEAD)
         except StoreError as error:
             failure = error
         with suppress(StoreError):

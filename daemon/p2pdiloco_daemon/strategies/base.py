@@ -4,6 +4,7 @@ import asyncio
 from abc import ABC, abstractmethod
 
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco_bootstrap.peer_api import (
     GossipSource,
 )
@@ -54,7 +55,8 @@ class StrategyHandlers(ABC):
             case learners.StepsDone():
                 step_s = event.step_s / event.steps
                 speed = self._speed.after(event.tokens, _now()) if self._speed else None
-                post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed))
+                blocks = unpacked(event.blocks)
+                post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
             case learners.Idle() | learners.ShareQueued():
                 self._speed = self._speed or RolloutSpeed(_now())
             case learners.Installed(fragment, version, _, tokens, kept_steps, kept_tokens):

@@ -1,0 +1,230 @@
+"""Deals the training data out, so that an epoch shows each example once. Nobody is in charge.
+
+A member reads on from a random free place in the `Deck` until it meets blocks that another has read
+or claimed, and then takes another free place of the earliest epoch that has one. Members are thus
+far apart for most of an epoch, late news costs little, and each needs only the shards that it
+reads. What has been read is a grow-only set that spreads with the heartbeats. Of two claims on the
+same blocks, that of the smaller peer id holds.
+
+A member also says what it has read and not yet merged. If it leaves, the others share that out.
+
+Nothing here can be verified. A lie hides blocks, or has them read once more. It cannot keep the
+swarm on a few blocks: reports of epochs that the merged tokens do not justify are ignored, and in
+those epochs each member reads all blocks by itself.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+
+from p2pdiloco.protocol.actions import DealBlocks
+from p2pdiloco.protocol.deck import BEGUN_KEPT, SHARD_BLOCKS, Deck
+from p2pdiloco.protocol.ending import Progress
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import STRETCH_MAX, VOICES_MAX
+from p2pdiloco.protocol.spans import Span, Spans, flattened, joined, size_of, sliced, unflattened
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.wire import READING_SPANS_MAX, Reading
+
+AHEAD_S = 20.0
+"""A member claims what it reads in this time: several heartbeats, and the download of a shard."""
+AHEAD_EPOCHS_MAX = 0.25
+"""But all claims together cover no more of an epoch, so that a short one is shared too."""
+AHEAD_STEPS_MIN = 2
+"""The learner draws its next batch before the core hears of the last."""
+GONE_S = 30.0
+"""A silent member may still merge its work, so that is dealt again only after this long."""
+NEWS_BEATS = STRETCH_MAX + 1
+"""What was read is news for this many heartbeats, since a slow link skips some."""
+SPANS_MAX = 512
+"""Of what was read. Each reader adds about one. Beyond this, the smallest gaps count as read."""
+OWN_SPANS_MAX = 32
+"""Of a claim, of the unmerged blocks, and of those that are taken over."""
+
+
+class Dealer:
+    def __init__(self, node: CoreState, deck: Deck, progress: Progress) -> None:
+        self._node, self._deck, self._progress = node, deck, progress
+        self._read = Spans()
+        self._begun: list[Span] = []
+        """The blocks that the learner has read last, in order."""
+        self._unmerged: list[Span] = []
+        self._claim: list[Span] = []
+        self._again: list[Span] = []
+        """Blocks that were read but not merged, and that this learner is to read first."""
+        self._dealt_again = Spans()
+        self._others: dict[PeerId, tuple[int, Reading]] = {}
+        """The incarnation and the report of the members that were heard last."""
+        self._next: int | None = None
+        """The block after the learner's last one."""
+        self._news = deque([Spans()], maxlen=NEWS_BEATS)
+        """What the learner has read in each of the last heartbeat periods, the newest first."""
+        self._step_blocks = 1
+        self._dealt: list[Span] = []
+
+    def save(self) -> list[int]:
+        """A restart loses the unmerged work, so those blocks are saved as unread."""
+        return list(flattened(Spans(self._unmerged).outside(self._read)))
+
+    def resume(self, saved: Sequence[int]) -> None:
+        self._read = Spans(unflattened([max(0, int(number)) for number in saved]))
+
+    def learner_started(self) -> None:
+        """An earlier learner has taken its unmerged work with it."""
+        self._again = [*self._unmerged, *self._again][:OWN_SPANS_MAX]
+        self._begun, self._unmerged, self._dealt = [], [], []
+        self._deal(is_starting=True)
+
+    def blocks_read(self, spans: Sequence[Span]) -> None:
+        """Takes the blocks that the learner has begun since its last report."""
+        for span in spans:
+            self._read.add(span)
+            self._news[0].add(span)
+        self._begun = joined([*self._begun, *spans])[-BEGUN_KEPT:]
+        self._unmerged = joined([*self._unmerged, *spans])[-OWN_SPANS_MAX:]
+        self._again = Spans(spans).outside(self._again)
+        self._claim = self._read.outside(self._claim)
+        self._step_blocks = max(1, size_of(spans))
+        self._next = spans[-1][1] if spans else self._next
+        if size_of(self._again + self._claim) < 0.75 * self._num_wanted():
+            self._deal()
+
+    def heard(self, sender: PeerId) -> None:
+        """Takes the sender's newest heartbeat."""
+        member = self._node.membership.members.get(sender)
+        if not (member and (heartbeat := member.heartbeat) and self._node.cooled_down(sender)):
+            return
+        before = self._others.pop(sender, None)
+        if before and before[0] != heartbeat.incarnation:
+            self._take_over(sender, before[1])
+        if (reading := heartbeat.reading) is None:
+            return
+        self._others[sender] = heartbeat.incarnation, reading
+        if len(self._others) > VOICES_MAX:
+            del self._others[next(iter(self._others))]
+        for span in [*self._credible(reading.read), *self._credible(reading.unmerged)]:
+            self._read.add(span)
+        self._read.limit(SPANS_MAX)
+        claimed = Spans(self._credible(reading.claim) if sender < self._node.me else ())
+        if (claim := claimed.outside(self._read.outside(self._claim))) != self._claim:
+            self._claim = claim
+            self._deal()
+
+    def beat(self) -> None:
+        """Brings the claim and `node.reading` up to date; once per heartbeat period."""
+        node = self._node
+        for peer, (_, reading) in list(self._others.items()):
+            if self._is_gone(peer):
+                del self._others[peer]
+                self._take_over(peer, reading)
+        if node.learner_alive:
+            size = size_of(self._unmerged)
+            self._unmerged = sliced(self._unmerged, size - self._num_pending(), size)
+        self._read.limit(SPANS_MAX)
+        self._deal()
+        self._report()
+        self._news.appendleft(Spans())
+
+    def _deal(self, is_starting: bool = False) -> None:
+        node, taken = self._node, Spans(self._read)
+        if (node.learner_alive or is_starting) and not node.is_ending:
+            for peer, (_, reading) in self._others.items():
+                for span in self._credible(reading.claim) if node.is_alive(peer) else ():
+                    taken.add(span)
+            self._fit_claim(taken, self._num_wanted() - size_of(self._again))
+            # The free blocks after the claim serve a batch that has grown all at once.
+            after = self._claim[-1][1]
+            spare = [gap for gap in taken.gaps((after, after + SHARD_BLOCKS)) if gap[0] == after]
+            if (spans := joined([*self._again, *self._claim, *spare])) != self._dealt:
+                self._dealt = spans
+                node.do(DealBlocks(tuple(spans)))
+        else:
+            self._claim = []
+
+    def _fit_claim(self, taken: Spans, num_wanted: int) -> None:
+        num_wanted = max(1, num_wanted)
+        self._claim = sliced(self._claim, 0, 2 * num_wanted)[:OWN_SPANS_MAX]
+        for span in self._claim:
+            taken.add(span)
+        while len(self._claim) < OWN_SPANS_MAX:
+            if (missing := num_wanted - size_of(self._claim)) <= 0:
+                break
+            start, stop = self._free_place(taken, missing)
+            span = start, min(stop, start + missing)
+            self._claim = joined([*self._claim, span])
+            taken.add(span)
+
+    def _free_place(self, taken: Spans, num_blocks: int) -> Span:
+        """The rest of a gap in the earliest epoch that has one; if possible, the one we are in."""
+        epoch_blocks, rng = self._deck.epoch_blocks, self._node.rng
+        first = taken[0][1] if taken and taken[0][0] == 0 else 0
+        start = first - first % epoch_blocks
+        gaps = taken.gaps((start, start + epoch_blocks))
+        after = self._claim[-1][1] if self._claim else self._next
+        if after is None:
+            start += self._deck.first_shard * SHARD_BLOCKS
+            gaps = taken.gaps((start, start + SHARD_BLOCKS)) or gaps
+        if ahead := [gap for gap in gaps if gap[0] == after]:
+            return ahead[0]
+        [(start, stop)] = rng.choices(gaps, [stop - start for start, stop in gaps])
+        if stop - start < 2 * num_blocks:
+            return start, stop
+        return rng.randint(start + num_blocks, stop - num_blocks), stop
+
+    def _report(self) -> None:
+        """News is repeated with all that adjoins it, so that a lost heartbeat leaves no hole.
+        One random span goes along, for newcomers and for members that do not hear the reader."""
+        node, read, most = self._node, self._read, READING_SPANS_MAX
+        claim, unmerged = [] if self._next is None else self._claim[:most], self._unmerged[-most:]
+        news = [read.around(start) for spans in self._news for start, _ in spans]
+        some = [read[node.rng.randrange(len(read))]] if read else []
+        told = list(dict.fromkeys(news + some))[:most]
+        node.reading = Reading(*map(flattened, (claim, unmerged, told))) if claim or read else None
+
+    def _take_over(self, leaver: PeerId, reading: Reading) -> None:
+        """Takes a share of the leaver's unmerged blocks that follows this learner's speed."""
+        speeds = self._speeds()
+        speeds.pop(leaver, None)
+        if not speeds.get(self._node.me):
+            return
+        lost = self._dealt_again.outside(Spans(self._credible(reading.unmerged)))
+        for span in lost:
+            self._dealt_again.add(span)
+        self._dealt_again.limit(SPANS_MAX)
+        peers = sorted(speeds)
+        borders = list(accumulate((speeds[peer] for peer in peers), initial=0.0))
+        i, size = peers.index(self._node.me), size_of(lost)
+        first, last = (round(size * (border / borders[-1])) for border in borders[i : i + 2])
+        ours = Spans(self._begun).outside(sliced(lost, first, last))
+        self._again = [*self._again, *ours][:OWN_SPANS_MAX]
+
+    def _is_gone(self, peer: PeerId) -> bool:
+        membership = self._node.membership
+        member = membership.members.get(peer)
+        return not (member and member.alive(self._node.now - GONE_S * membership.slowness))
+
+    def _credible(self, numbers: Sequence[int]) -> Iterable[Span]:
+        """Honest members are ahead of the merged tokens by their lost and pending work."""
+        deck = self._deck
+        limit = 2 * (self._progress.tokens_merged // deck.epoch_tokens + 1) * deck.epoch_blocks
+        return [(start, min(stop, limit)) for start, stop in unflattened(numbers)]
+
+    def _num_wanted(self) -> int:
+        node, deck, speeds = self._node, self._deck, self._speeds()
+        share = speeds[node.me] / (sum(speeds.values()) or 1.0)
+        in_time = deck.blocks_of(speeds[node.me] * AHEAD_S * node.membership.slowness)
+        in_epoch = round(AHEAD_EPOCHS_MAX * share * deck.epoch_blocks)
+        return max(AHEAD_STEPS_MIN * self._step_blocks, min(in_time, in_epoch))
+
+    def _num_pending(self) -> int:
+        """The blocks whose tokens are not yet in every fragment."""
+        ledger = self._node.ledger
+        fragments = zip(ledger.pending, ledger.carried, strict=True)
+        return self._deck.blocks_of(max(num + sum(carried.values()) for num, carried in fragments))
+
+    def _speeds(self) -> dict[PeerId, float]:
+        """Of the members that read what they are dealt, which an attached script does not."""
+        node = self._node
+        heard = node.membership.ready(node.now)
+        speeds = {m.peer: h.tokens_per_s for m, h in heard if h.reading and h.reading.claim}
+        return speeds | {node.me: 0.0 if self._next is None else node.tokens_per_s}

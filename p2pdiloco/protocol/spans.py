@@ -1,0 +1,98 @@
+"""A set of whole numbers, kept as sorted ranges that neither overlap nor touch."""
+
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+
+Span = tuple[int, int]
+"""From the first number up to, but without, the second."""
+
+
+class Spans:
+    def __init__(self, spans: Iterable[Span] = ()) -> None:
+        self._edges: list[int] = []
+        for span in spans:
+            self.add(span)
+
+    def __len__(self) -> int:
+        return len(self._edges) // 2
+
+    def __iter__(self) -> Iterator[Span]:
+        return zip(self._edges[::2], self._edges[1::2], strict=True)
+
+    def __getitem__(self, index: int) -> Span:
+        return self._edges[2 * index], self._edges[2 * index + 1]
+
+    def add(self, span: Span) -> None:
+        """A span that is empty or reversed adds nothing."""
+        start, stop = span
+        if start < stop:
+            i, j = bisect_left(self._edges, start), bisect_right(self._edges, stop)
+            self._edges[i:j] = [start][i % 2 :] + [stop][j % 2 :]
+
+    def around(self, number: int) -> Span:
+        """The span that has this number, which must be in the set."""
+        return self[bisect_right(self._edges, number) // 2]
+
+    def gaps(self, span: Span) -> list[Span]:
+        """The parts of `span` that are not in the set."""
+        start, stop = span
+        if start >= stop:
+            return []
+        i, j = bisect_right(self._edges, start), bisect_left(self._edges, stop)
+        edges = [start][i % 2 :] + self._edges[i:j] + [stop][j % 2 :]
+        return list(zip(edges[::2], edges[1::2], strict=True))
+
+    def outside(self, spans: Iterable[Span]) -> list[Span]:
+        """What is left of `spans` without the set, in their order."""
+        return [gap for span in spans for gap in self.gaps(span)]
+
+    def limit(self, num_spans: int) -> None:
+        """Closes the smallest gaps until there are at most this many spans."""
+        edges = self._edges
+        while len(self) > num_spans:
+            i = min(range(1, len(edges) - 1, 2), key=lambda i: edges[i + 1] - edges[i])
+            del edges[i : i + 2]
+
+
+def size_of(spans: Iterable[Span]) -> int:
+    return sum(stop - start for start, stop in spans)
+
+
+def joined(spans: Iterable[Span]) -> list[Span]:
+    """The same sequence of numbers in as few spans as possible."""
+    result: list[Span] = []
+    for start, stop in spans:
+        if result and result[-1][1] == start:
+            start = result.pop()[0]
+        result.append((start, stop))
+    return result
+
+
+def sliced(spans: Iterable[Span], first: int, last: int) -> list[Span]:
+    """The slice [first:last] of the sequence of numbers. A negative bound counts as 0."""
+    result = []
+    for start, stop in spans:
+        if (low := start + max(first, 0)) < (high := min(stop, start + last)):
+            result.append((low, high))
+        first, last = first - (stop - start), last - (stop - start)
+    return result
+
+
+def packed(spans: Iterable[Span]) -> bytes:
+    """For another process of this node."""
+    return b"".join(struct.pack("<QQ", *span) for span in spans)
+
+
+def unpacked(data: bytes) -> tuple[Span, ...]:
+    return tuple(struct.iter_unpack("<QQ", data[: len(data) - len(data) % 16]))
+
+
+def flattened(spans: Iterable[Span]) -> tuple[int, ...]:
+    """Start and length of each span, which pack into few bytes."""
+    return tuple(number for start, stop in spans for number in (start, stop - start))
+
+
+def unflattened(numbers: Sequence[int]) -> list[Span]:
+    pairs = zip(numbers[::2], numbers[1::2], strict=False)
+    return [(start, start + length) for start, length in pairs if length > 0]
