@@ -13,6 +13,7 @@ from benchmarks.convergence.tasks_runs import LEARNERS, install, read
 from benchmarks.convergence.worth_cells import FIRST_PEER_MBIT_S, JOBS, TOKENS_S, Cell, Job, Rung
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 
@@ -25,7 +26,7 @@ _SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
 
 
 def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[str, Any]:
-    """One optimizer on the batches of all machines. Its rates fall linearly to zero."""
+    """One optimizer on the batches of all machines. Its rates decay as the swarm's do."""
     spec = with_defaults(job.workload.draft(seed))
     peaks = spec.inner.learning_rate, spec.inner.muon_learning_rate
     changes = {"batch_size": num_machines * rung.batch_size, "schedule": "constant"}
@@ -34,7 +35,7 @@ def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[st
     trainer = job.workload.trainer(model, with_layout_of(model, spec), _names(num_machines))
     steps = job.tokens // (rung.batch_size * job.example_tokens)
     for step in range(steps):
-        trainer.set_peaks(*(peak * rung.rate_factor * (1 - step / steps) for peak in peaks))
+        trainer.set_peaks(*(peak * rung.rate_factor * decay_at(step, steps) for peak in peaks))
         trainer.step()
     return {"loss": round(job.workload.score(model)["loss"], 4), "rung": vars(rung)}
 

@@ -51,7 +51,7 @@ class ShapedExchange(MemoryExchange):
     def __init__(self, me: str, network: MemoryNetwork, links: Mapping[str, Link]) -> None:
         super().__init__(me, network)
         self._links = links
-        self._deflaters = defaultdict(zlib.compressobj)
+        self._deflaters: defaultdict[str, zlib._Compress] = defaultdict(zlib.compressobj)
         """Messages to a peer are compressed against earlier ones, as on its streams."""
 
     async def send(self, peer: str, message: bytes) -> None:

@@ -7,24 +7,17 @@ So steps justify length, and length justifies steps. The result is continuous in
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median_high
-from typing import Protocol
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.sparse import DENSITY_MIN
 from p2pdiloco.optim.merge import norm_of_parts, token_weight
+from p2pdiloco.pacing.scaling import Counters as Counters
 
 OTHERS_MIN = 2
 """Of two contributions, nobody can tell which is wrong."""
 LENGTH_SLACK, STEPS_SLACK = 2.0, 3.0
 DENSITY_EXPONENT = 0.18
 """With error feedback, 64 times the density about doubles the norm."""
-
-
-class Counters(Protocol):
-    @property
-    def tokens(self) -> int: ...
-    @property
-    def steps(self) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)

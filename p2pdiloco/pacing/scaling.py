@@ -10,8 +10,7 @@ roots only, which IEEE 754 defines exactly.
 
 import math
 from collections.abc import Iterable
-
-from p2pdiloco.protocol.lineage import Contributor
+from typing import Protocol
 
 STEPS_PER_PERIOD = 8
 """A larger batch is taken once a period has twice as many updates."""
@@ -22,7 +21,14 @@ MEMBERS_MAX = 64.0
 """More members than this do not enlarge the step."""
 
 
-def effective_members(parts: Iterable[Contributor]) -> float:
+class Counters(Protocol):
+    @property
+    def tokens(self) -> int: ...
+    @property
+    def steps(self) -> int: ...
+
+
+def effective_members(parts: Iterable[Counters]) -> float:
     """How many equal learners would give a merge the same variance; about 1 if one dominates."""
     weights = [part.tokens * part.tokens / part.steps for part in parts]
     total = math.fsum(weights)

@@ -11,9 +11,18 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector, norm_of_parts
 from p2pdiloco.protocol.spans import Span
-from p2pdiloco.recipes import ADAPTIVE, ERROR_FEEDBACK, SPARSE, SPARSE_OUTER
+from p2pdiloco.recipes import (
+    ADAPTIVE,
+    ERROR_FEEDBACK,
+    SCALED,
+    SCALED_OUTER,
+    SCALED_SPARSE,
+    SPARSE,
+    SPARSE_OUTER,
+)
 from p2pdiloco.spec import (
     GenesisSpec,
+    InnerSpec,
     ModelSpec,
     OuterSpec,
     RunSpec,
@@ -27,6 +36,13 @@ TARGET = np.random.default_rng(0).standard_normal((2, SIZE), np.float32) / 10
 PULL, NOISE = 0.01, 0.001
 TOKENS_PER_STEP = 100
 NEW_RUN = {**SPARSE, **ERROR_FEEDBACK, **ADAPTIVE}
+"""The [sync] of a new run of 0.2.0, and of one that does not scale its settings."""
+SCALED_RUN: dict[str, Any] = {
+    "sync": {**SCALED, **SCALED_SPARSE},
+    "outer": OuterSpec(**SCALED_OUTER),
+    "inner": InnerSpec(schedule="linear", autoscale=True),
+}
+"""The arguments of `drifting_swarm` for a new run."""
 
 
 class Step(NamedTuple):
@@ -41,20 +57,23 @@ class DriftingTrainer:
     def __init__(self, fragments: tuple[Fragment, ...], name: str) -> None:
         self.fragments, self.num_steps = fragments, 0
         self.steps, self.tokens = [0] * len(fragments), [0] * len(fragments)
+        self.steerings = [(1.0, 1)]
+        """The factors on rate and batch, for each step."""
         self._values = np.zeros_like(TARGET).reshape(len(fragments), -1)
         self._rng = np.random.default_rng(list(name.encode()))
 
     def step(self) -> Step:
         values = self._values
-        values += PULL * (TARGET.reshape(values.shape) - values)
-        values += NOISE * self._rng.standard_normal(values.shape, np.float32)
-        self.num_steps += 1
-        self.steps = [num + 1 for num in self.steps]
-        self.tokens = [num + TOKENS_PER_STEP for num in self.tokens]
-        return Step(1.0, TOKENS_PER_STEP)
+        rate, steps = self.steerings[-1]
+        values += rate * steps**0.5 * PULL * (TARGET.reshape(values.shape) - values)
+        values += rate * NOISE * self._rng.standard_normal(values.shape, np.float32)
+        self.num_steps += steps
+        self.steps = [num + steps for num in self.steps]
+        self.tokens = [num + steps * TOKENS_PER_STEP for num in self.tokens]
+        return Step(1.0, steps * TOKENS_PER_STEP)
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
-        assert batch_factor == 1
+        self.steerings.append((rate_factor, batch_factor))
 
     def deal(self, spans: Sequence[Span]) -> None:
         pass

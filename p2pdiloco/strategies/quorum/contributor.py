@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.actions import DropContribution, PrepareContribution
+from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareContribution
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.learner import LEARNER_DIED, mark_stopped
 from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED
@@ -129,12 +129,21 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     """A learner that has not received the round's base yet receives it first."""
     offer = register.offer
     if offer and not offer.preparing and register.installed == offer.round.version - 1:
-        if node.is_ending and not register.steps:
+        resume_for_last_step(node)
+        if node.is_ending and not (register.steps or node.lacks_last_step(register)):
             failed(node, events.ContributionFailed(offer.round, NO_NEW_STEP))
             return
         offer.preparing = True
         density = node.density(register.index)
         node.do(PrepareContribution(offer.round, node.config.blocks, node.is_slow, density))
+
+
+def resume_for_last_step(node: QuorumState) -> None:
+    """At the end of the run, lets the learner go on for as long as a fragment lacks a step."""
+    is_wanted = node.is_ending and any(map(node.lacks_last_step, node.registers))
+    if node.is_ending and is_wanted != node.takes_last_step:
+        node.do(PauseLearner(not is_wanted))
+    node.takes_last_step = is_wanted
 
 
 def prepared(node: QuorumState, event: events.ContributionPrepared) -> ContributionReady | None:
@@ -172,6 +181,7 @@ def failed(node: QuorumState, event: events.ContributionFailed) -> None:
 
 def learner_stopped(node: QuorumState, reason: str) -> None:
     mark_stopped(node, reason)
+    node.takes_last_step = False
     for register in node.registers:
         offer = register.offer
         if register.installed is not None:

@@ -57,6 +57,7 @@ class QuorumState(CoreState):
     _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
     """By fragment: a version, a fence, and the lease that follows from them."""
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
+    takes_last_step: bool = False
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
 
@@ -103,11 +104,11 @@ class QuorumState(CoreState):
         payloads = self.config.adaptive
         if not payloads or not (planned := (self.plan or payloads).density):
             return None
-        if is_final and self._ends_dense(self.registers[fragment]):
+        if is_final and self.ends_dense(self.registers[fragment]):
             return DENSE
         return merge_density(payloads.density_of(fragment, planned), num_members)
 
-    def _ends_dense(self, register: QuorumRegister) -> bool:
+    def ends_dense(self, register: QuorumRegister) -> bool:
         """Whether the fragment's last merge is due, and is to be the mean of the learners."""
         if not (self.is_ending and self.config.autoscales and self.config.adaptive):
             return False
@@ -122,7 +123,7 @@ class QuorumState(CoreState):
 
     @property
     def last_merge_s(self) -> float:
-        is_dense = self.is_ending and any(map(self._ends_dense, self.registers))
+        is_dense = self.is_ending and any(map(self.ends_dense, self.registers))
         return DENSE_UPLOADS * self.plan.dense_s if self.plan and is_dense else 0.0
 
     def uplink_of(self, peer: PeerId) -> float:
@@ -182,7 +183,15 @@ class QuorumState(CoreState):
             return False
         drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
         is_late = self.now > self.ending_since + drain_s
-        return not is_late and any(steps for steps, _, _ in self._learners(register, ready))
+        holds_rest = register.version > 0 and self.ends_dense(register)
+        learners = self._learners(register, ready)
+        return not is_late and any(steps or holds_rest for steps, _, _ in learners)
+
+    def lacks_last_step(self, register: QuorumRegister) -> bool:
+        """Whether a sparse merge has taken all our steps, and left the rest of their work for the
+        dense one. A contribution has at least one step, so the learner must make another."""
+        is_idle = register.installed == register.version > 0 and not register.steps
+        return is_idle and self.ends_dense(register) and not self.is_closed(register)
 
     def _all_have_stopped(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]

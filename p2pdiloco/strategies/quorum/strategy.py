@@ -77,6 +77,7 @@ class QuorumStrategy(Strategy):
         elif self.state.config.autoscales and not self.state.plan:
             self.state.replan()
         self._answer_early()
+        contributor.resume_for_last_step(self.state)
         self.fetcher.rollbacks.poll(beats)
         self.synchronizer.poll()
         self.synchronizer.announcer.poll()

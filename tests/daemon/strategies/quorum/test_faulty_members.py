@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from drifting_trainer import NEW_RUN, distance, drifting_swarm, member
+from drifting_trainer import NEW_RUN, SCALED_RUN, distance, drifting_swarm, member
 
 from benchmarks.harness.faulty_member import FAULTS, Fault
 from benchmarks.harness.virtual_swarm import VirtualSwarm
@@ -21,6 +21,7 @@ HONEST = ("anna", "bert", "cleo")
 SHORT_TERMS = {**NEW_RUN, "term_merges": 1}
 RUNS: dict[str, dict[str, Any]] = {
     "sparse": {"sync": SHORT_TERMS},
+    "scaled": {**SCALED_RUN, "sync": {**SCALED_RUN["sync"], "term_merges": 1}},
     "dense with momentum": {"sync": {"wire": "int4", "term_merges": 1}, "outer": OuterSpec()},
     "diloco": {"sync": {"strategy": "diloco", "num_fragments": 1, "term_merges": 1}},
     "gossip below the quorum": {"sync": {**SHORT_TERMS, "quorum": 3, "gossip_below_quorum": True}},

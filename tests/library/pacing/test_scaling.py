@@ -1,0 +1,85 @@
+"""What a run that scales its settings chooses."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pdiloco.pacing import scaling
+from p2pdiloco.pacing.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
+from p2pdiloco.pacing.link_budget import DENSITY_MAX, DENSITY_MIN, LINK_SHARE, sparse_bytes
+from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.protocol.lineage import TOKENS_MAX, Contributor
+
+LEAST = SyncTimes(inner_steps=6, num_fragments=6, overlap_steps=2, quorum=1, grace_factor=0.8)
+PAYLOADS = Payloads(num_values=135 * 10**6, density=1 / 32, largest_share=0.2)
+CARD = Scale(num_members=4, effective_members=4, has_spreader=True, own_step_s=0.05, run_s=1e5)
+MBIT = 125_000
+
+
+def plan(mbit=(20,) * 4, sync_s=8.0, steps_s=(0.05,) * 4, **scale) -> RoundPlan:
+    uplinks = [each * MBIT for each in mbit]
+    measured = Measurements(
+        steps_s=steps_s,
+        uplinks=uplinks,
+        own_uplink=uplinks[0],
+        sync_s=sync_s,
+        scale=replace(CARD, **scale),
+    )
+    return plan_rounds(LEAST, PAYLOADS, measured)
+
+
+def members_of(*tokens: int) -> float:
+    return scaling.effective_members(Contributor("peer", num, 1) for num in tokens)
+
+
+def test_a_member_that_is_alone_or_dominates_trains_as_it_would_without_merges() -> None:
+    assert members_of(7) == 1 and members_of(50, 3, 1, 1) < 1.01
+    factors = scaling.outer_factor, scaling.keep_factor, scaling.lookahead_factor
+    assert [factor(1.0) for factor in factors] == [1, 1, 1] and scaling.rate_factor(1, 1.0) == 1
+
+
+def test_the_outer_step_grows_more_slowly_than_the_noise_of_a_merge_falls() -> None:
+    assert members_of(*[5] * 16) == 16
+    assert 1 < scaling.outer_factor(4) < scaling.outer_factor(16) < 16**0.5
+
+
+@given(st.lists(st.tuples(st.integers(1, TOKENS_MAX), st.integers(1, 2**40)), min_size=1))
+def test_any_counters_of_a_record_give_a_bounded_outer_step(counters) -> None:
+    members = scaling.effective_members(Contributor("peer", *each) for each in counters)
+    assert 1 <= members <= len(counters) * (1 + 1e-9)
+
+
+def test_a_card_takes_a_batch_that_leaves_a_period_a_handful_of_updates() -> None:
+    chosen = plan()
+    assert 8 <= chosen.times.inner_steps / chosen.batch_factor < 16
+    assert chosen.lead_steps == chosen.batch_factor > 1 and chosen.rate_factor > 2
+    assert chosen.slow_step_s > chosen.batch_factor * chosen.pace_s
+
+
+def test_a_slow_member_and_a_short_run_keep_the_batch_of_the_spec() -> None:
+    assert plan(own_step_s=2.0).batch_factor == plan(run_s=100).batch_factor == 1
+
+
+def test_a_faster_link_or_a_spreader_makes_payloads_denser() -> None:
+    assert plan(has_spreader=False).density < plan().density < plan(mbit=(50,) * 4).density
+
+
+def test_a_slow_link_thins_its_own_payloads_and_a_fast_one_sends_as_the_others() -> None:
+    assert plan(mbit=(5, 20, 20, 20)).density < plan(mbit=(900, 20, 20, 20)).density
+    assert plan(mbit=(900, 20, 20, 20)).density == plan().density
+
+
+@given(st.floats(0.1, 1e4), st.floats(0, 1e3), st.integers(1, 2000), st.booleans())
+def test_contributions_fit_the_link(mbit, sync_s, num_members, has_spreader) -> None:
+    chosen = plan((mbit,) * 4, sync_s, num_members=num_members, has_spreader=has_spreader)
+    assert DENSITY_MIN <= chosen.density <= DENSITY_MAX
+    room = LINK_SHARE * mbit * MBIT * (chosen.period_s + chosen.pace_s)
+    assert sparse_bytes(PAYLOADS.num_values, chosen.density) <= room
+
+
+@pytest.mark.parametrize("claim", [1e-300, 1e300])
+def test_any_claim_of_speed_gives_a_bounded_batch(claim: float) -> None:
+    chosen = plan(steps_s=(0.05, claim), run_s=claim)
+    assert 1 <= chosen.batch_factor <= scaling.BATCH_FACTOR_MAX
