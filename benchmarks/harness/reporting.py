@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,12 @@ RESULTS = REPOSITORY / "benchmarks" / "results"
 def machine() -> dict[str, Any]:
     """Returns the core count and load, which are stored with each measurement."""
     return {"cpus": os.cpu_count(), "load_average": round(os.getloadavg()[0], 1)}
+
+
+def commit() -> str:
+    """Returns the repository's commit; an empty string outside a checkout."""
+    git = ["git", "-C", str(REPOSITORY), "rev-parse", "--short", "HEAD"]
+    return subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

@@ -36,11 +36,17 @@ def swarm(
 
 def pace(probes: Sequence[Probe], seconds: float) -> JsonObject:
     """The share of the time in paced steps, and the share of the steps that overran the pace."""
-    steps = [(step["busy_s"], probe.step_s) for probe in probes for step in probe.events("step")]
+    steps = [(step["busy_s"], step["paced_s"]) for probe in probes for step in probe.events("step")]
     return {
         "utilization": _ratio(sum(step_s for _, step_s in steps), len(probes) * seconds),
         "overrun_share": _ratio(sum(busy_s > step_s for busy_s, step_s in steps), len(steps)),
     }
+
+
+def pace_kept(probes: Sequence[Probe]) -> float | None:
+    """The time that the steps should take, over the time that busy cores let them take."""
+    steps = _events(probes, "step")
+    return _ratio(sum(step["paced_s"] for step in steps), sum(step["took_s"] for step in steps))
 
 
 def tokens(statuses: Sequence[JsonObject]) -> JsonObject:

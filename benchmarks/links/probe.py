@@ -8,13 +8,12 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from pydantic import BaseModel
 
+from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco_daemon.status.view import JsonObject
-
-T = TypeVar("T")
 
 POLL_S = 0.1
 _VARIABLE = "P2PDILOCO_BENCHMARK_PROBE"
@@ -52,13 +51,13 @@ class Probe(BaseModel):
         self.log("ready")
         sleep_until(float(wait_for(self.directory / "start")) + self.offset_s)
 
-    def paced(self, step: Callable[[], T]) -> T:
-        """Takes the step, and sleeps for the rest of `step_s`."""
+    def paced(self, step: Callable[[], StepResult]) -> StepResult:
+        """Takes the step, and sleeps for the rest of `step_s` for each batch that it took."""
         began = time.monotonic()
         result = step()
-        busy_s = time.monotonic() - began
-        sleep_until(began + self.step_s)
-        self.log("step", busy_s=busy_s)
+        busy_s, paced_s = time.monotonic() - began, result.steps * self.step_s
+        sleep_until(began + paced_s)
+        self.log("step", busy_s=busy_s, paced_s=paced_s, took_s=time.monotonic() - began)
         return result
 
     def weights_path(self, key: str) -> Path:

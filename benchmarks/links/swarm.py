@@ -51,9 +51,18 @@ class Member:
         return await asyncio.to_thread(self.host.call, _read_status)
 
     def require_running(self) -> None:
-        log = self.node.directory.with_suffix(".log").read_text()
-        if self.node.end or "the learner stopped" in log:
-            raise RuntimeError(f"{self.host.name} has failed:\n{log[-4000:]}")
+        if self.node.end:
+            raise RuntimeError(f"{self.host.name} has ended:\n{self._log[-4000:]}")
+        self.require_sound()
+
+    def require_sound(self) -> None:
+        """It runs, or has ended without an error."""
+        if self.node.process.returncode or "the learner stopped" in self._log:
+            raise RuntimeError(f"{self.host.name} has failed:\n{self._log[-4000:]}")
+
+    @property
+    def _log(self) -> str:
+        return self.node.directory.with_suffix(".log").read_text()
 
 
 class Swarm:
@@ -148,6 +157,18 @@ class Swarm:
             versions = [fragment["version"] for fragment in statuses[0]["fragments"]]
             shares = [figures.tokens([status])["merged_share"] for status in statuses]
             print(f"{self.seconds:.0f} s: versions {versions}, merged {shares}", flush=True)
+
+    async def run_to_its_end(self, seconds_max: float) -> None:
+        """Waits until the nodes of a run with an end have left."""
+        while True:
+            have_left = all(member.node.end for member in self.members)
+            for member in self.members:
+                member.require_sound()
+            if have_left:
+                return
+            if self.seconds > seconds_max:
+                raise RuntimeError(f"the run has not ended after {seconds_max:.0f} s")
+            await asyncio.sleep(0.5)
 
     async def statuses(self) -> list[JsonObject]:
         """Reads each member's status, and leaves a copy beside its log."""

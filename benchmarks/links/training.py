@@ -59,10 +59,19 @@ class Workload:
 
         return self.curve(times, map(held, times))
 
+    def model_after(self, travel: Vector) -> torch.nn.Module:
+        """The initial model, moved by a vector that has all fragments in a row."""
+        initial = weights_of(self.learner("any"))
+        parts = np.split(travel, np.cumsum([len(each) for each in initial])[:-1])
+        return self._model([start + part for start, part in zip(initial, parts, strict=True)])
+
     def _loss(self, weights: Sequence[Vector]) -> float:
+        return held_out_loss(self._model(weights), self._text, self._length)
+
+    def _model(self, weights: Sequence[Vector]) -> torch.nn.Module:
         model = copy.deepcopy(self._initial)
         set_weights(model, self._spec, weights)
-        return held_out_loss(model, self._text, self._length)
+        return model
 
 
 def train_together(
