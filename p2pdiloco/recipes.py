@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from p2pdiloco.gossip_defaults import gossip_defaults
 from p2pdiloco.inner_defaults import MUON_LEARNING_RATE, pretraining
 from p2pdiloco.spec import (
     AdapterSpec,
@@ -18,6 +19,7 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
+from p2pdiloco.strategies.gossip.settings import follows_links, gossip_autoscales
 
 ADAPTIVE: Mapping[str, Any] = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Mapping[str, Any] = {"wire": "sparse", "merge": "senders"}
@@ -78,6 +80,8 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """Fills in what the draft leaves out. If its run has `started`, the values are the run's."""
     security = {"members_only": True, "robust": not draft.sync.gossips}
     draft = _filled(draft, "security", security, started)
+    for table, values in gossip_defaults(draft).items():
+        draft = _filled(draft, table, values, started)
     is_vision = draft.data_format == "images"
     if is_vision and not draft.model.checkpoint:
         draft = _filled(draft, "inner", _vision_inner(draft), started)
@@ -96,7 +100,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     is_new_text_model = not (draft.model.checkpoint or draft.model.module or draft.rl or is_vision)
     if is_new_text_model and "learning_rate" not in inner.model_fields_set:
         keys = {key: getattr(inner, key) for key in _OPTIMIZER_KEYS}
-        keys |= pretraining(draft.model, draft.data, inner, autoscales)
+        keys |= pretraining(draft.model, draft.data, inner, autoscales or gossip_autoscales(draft))
         draft = _filled(draft, "inner", keys, started)
     if not (draft.model.module or draft.rl):
         draft = _filled(draft, "inner", {"schedule": "linear"}, started)
@@ -254,7 +258,11 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
             f'sync.merge "{sync.merge}" may overshoot with inner.autoscale, which enlarges '
             'the outer step for "mean"; leave out one of the two keys'
         )
-    if spec.autoscales or (sync.wire == "sparse") == (sync.merge == "senders"):
+    if (
+        spec.autoscales
+        or follows_links(spec)
+        or (sync.wire == "sparse") == (sync.merge == "senders")
+    ):
         return None
     return (
         f'sync.wire "{sync.wire}" with sync.merge "{sync.merge}" is likely to train worse: '

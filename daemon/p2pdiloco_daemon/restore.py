@@ -16,6 +16,7 @@ from p2pdiloco.round_settings import payloads_of, step_tokens_max, sync_times_of
 from p2pdiloco.run_files import deck_of
 from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.strategies.gossip.settings import (
+    gossip_autoscales,
     gossip_plan,
     mixes_below_quorum,
 )
@@ -97,7 +98,7 @@ def restore_node(
         deck=deck_of(spec, identity.peer_id),
         end_tokens=spec.end_tokens,
         decays=spec.inner.schedule == "linear",
-        autoscales=spec.autoscales,
+        autoscales=spec.autoscales or gossip_autoscales(spec),
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
     storage.store.save_json(SAVED_NODE, saved(node))

@@ -33,7 +33,12 @@ class Sent:
         return number in self._copies
 
     def encode(
-        self, number: int, values: Vector, held: int | None, wire: WireFormat
+        self,
+        number: int,
+        values: Vector,
+        held: int | None,
+        wire: WireFormat,
+        density: float | None = None,
     ) -> tuple[bytes, Vector]:
         """Returns the payload of round `number` and the vector that the partner will decode.
 
@@ -43,7 +48,7 @@ class Sent:
         if held not in self._copies:
             raise PeerError(f"it names round {held} of our vector, which it was never sent")
         base = self._copies[held]
-        payload = encode(values - base, wire, SPARSE_DENSITY)
+        payload = encode(values - base, wire, density or SPARSE_DENSITY)
         arrived = decode_difference(payload, base, wire)
         self._copies = {None: self._copies[None], held: base, number: arrived}
         return payload, arrived

@@ -216,6 +216,8 @@ class OpenMix:
 
     mix: MixId
     partners: tuple[PeerId, ...]
+    density: float | None = None
+    """Of sparse differences, in an adaptive run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +253,9 @@ class FinishRound:
     outers: Row | None
     outer_learning_rate: float | None = None
     """Without one, the spec's applies."""
+    is_last: bool = False
+    """If so, there is no outer step and no FragmentInstalled: the new state is the mean of ours and
+    those of `starts`, as they were swapped in the part `local`."""
 
 
 @dataclass(frozen=True, slots=True)

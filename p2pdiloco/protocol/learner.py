@@ -62,7 +62,7 @@ def _progress(node: CoreState, register: Register) -> int | None:
 
 
 def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
-    if node.config.adaptive and node.step_s:
+    if (node.config.adaptive or node.plan) and node.step_s:
         node.step_s += STEP_SMOOTHING * (event.step_s - node.step_s)
     else:
         node.step_s = event.step_s

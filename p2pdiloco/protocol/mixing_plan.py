@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from p2pdiloco.pacing.gossip import MixSizes
 from p2pdiloco.protocol.ids import PeerId
 
 
@@ -41,6 +42,8 @@ class GossipPlan:
     partners: at most half a period, or a whole one for vectors in transit."""
     mix2_fragments: frozenset[int] | None = None
     """The fragments that have tensors for Mix2; None means all."""
+    sizes: MixSizes | None = None
+    """If this is set, rounds follow the links and step times, and the run ends with a last mix."""
 
     def blocks(self, fragment: int) -> Topology | None:
         """The blocking mix of the fragment, if it has one."""

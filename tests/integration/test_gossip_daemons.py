@@ -1,4 +1,4 @@
-"""Real daemons that mix: below their quorum for a while, and with an outer step by quorum."""
+"""Real daemons that mix: below their quorum, with an outer step by quorum, and adaptively."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -15,6 +15,7 @@ from swarm_processes import (
     wait_until,
 )
 
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [
@@ -28,6 +29,7 @@ BELOW_QUORUM = SPEC + "quorum = 3\ngossip_below_quorum = true\n"
 SEVERAL_BYTES = 40_000
 """Of values: a fragment has 10,000 parameters, in int8."""
 FACTORED = SPEC + 'strategy = "factored"\nquorum = 2\n'
+ADAPTIVE = SPEC.replace("inner_steps = 8\n", "") + 'strategy = "gossip"\n'
 
 
 class Swarm:
@@ -123,6 +125,26 @@ def test_nodes_that_wait_for_a_quorum_tell_how_far_their_predictions_are_apart(
         node.settle()
     settled = [wait_until("all is settled", partial(_settled, node)) for node in nodes]
     assert all(status["tokens"]["adds_up"] and status["tokens"]["merged"] for status in settled)
+
+
+def test_a_new_run_measures_its_uplinks_and_ends_with_the_mean_of_its_members(swarm: Swarm) -> None:
+    nodes = swarm.begin(ADAPTIVE, "anna", "bert")
+    for node in nodes:
+        wait_until("a plan for the measured uplink", partial(_has_measured_plan, node))
+    assert main(["finish", "--dir", str(swarm.root / "boot")]) == 0
+    for node in nodes:
+        wait_until("the last mix", partial(_has_said, node, "averaged with 1 of 1 partners"))
+        wait_until("the end", partial(_has_said, node, "have confirmed the final model"))
+
+
+def _has_said(node: NodeProcess, words: str) -> bool:
+    return words in node.words()
+
+
+def _has_measured_plan(node: NodeProcess) -> bool:
+    status = node.status()
+    plan = status and status["traffic"]["upload_capacity_bytes_per_s"] and status["plan"]
+    return bool(plan and plan["density"] and "not measured" not in plan["density_reason"])
 
 
 def _apart(node: NodeProcess) -> JsonObject | None:

@@ -35,7 +35,7 @@ def test_a_file_that_0_2_0_wrote_keeps_its_meaning() -> None:
         'sync.wire = "int8"',
         "sync.inner_steps = 30",
         "outer.momentum = 0.9",
-        'sync.strategy="gossip"',
+        'sync.strategy = "gossip"\nsync.inner_steps = 30',
     ],
 )
 def test_a_draft_that_was_tuned_for_the_papers_algorithm_keeps_its_tuning(text: str) -> None:
@@ -83,7 +83,6 @@ def test_the_optimizer_follows_a_model_that_is_edited_into_the_written_file() ->
 @pytest.mark.parametrize(
     ("before", "after", "wire", "merge"),
     [
-        ('strategy = "quorum"', 'strategy = "gossip"', "int8", "rda"),
         ('# wire = "sparse"', 'wire = "int4"', "int4", "mean"),
         ('# merge = "mean"', 'merge = "mean"', "sparse", "mean"),
         ("autoscale = true", "autoscale = false", "sparse", "senders"),

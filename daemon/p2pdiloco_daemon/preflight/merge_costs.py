@@ -8,8 +8,10 @@ from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge_payload import merge_density
 from p2pdiloco.pacing.adaptive import Measurements, RoundPlan, plan_rounds
+from p2pdiloco.pacing.gossip import DENSITY_USUAL, plan_mixes
 from p2pdiloco.round_settings import payloads_of, sync_times_of
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.strategies.gossip.settings import follows_links, mix_sizes
 
 UPLINKS_MBIT = (5, 20, 100)
 
@@ -29,10 +31,13 @@ class MergeCost(BaseModel):
 
 def adapts(spec: RunSpec) -> bool:
     """Whether `sync.adaptive` is set and has an effect."""
-    return spec.sync.adaptive and spec.sync.strategy == "quorum" and not spec.rl
+    has_quorum = spec.sync.strategy == "quorum" and not spec.rl
+    return (spec.sync.adaptive and has_quorum) or follows_links(spec)
 
 
 def merge_costs(spec: RunSpec, step_s: float) -> list[MergeCost]:
+    if follows_links(spec):
+        return [_gossip_cost(spec, step_s, mbit) for mbit in UPLINKS_MBIT]
     estimate = _adaptive_cost if adapts(spec) else _cost
     return [estimate(spec, step_s, mbit) for mbit in UPLINKS_MBIT]
 
@@ -55,6 +60,18 @@ def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
     cost = _cost(spec, step_s, mbit, _plan(spec, step_s, mbit, sync_s=0.0).density)
     plan = _plan(spec, step_s, mbit, cost.merge_s / spec.sync.num_fragments)
     return cost.model_copy(update={"inner_steps_min": plan.times.inner_steps})
+
+
+def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
+    uplink, sizes = mbit * 1e6 / 8, mix_sizes(spec)
+    measured = Measurements(steps_s=[step_s], uplinks=[uplink], own_uplink=uplink, sync_s=0.0)
+    plan = plan_mixes(sync_times_of(spec), sizes, measured, MEMBERS)
+    return MergeCost(
+        uplink_mbit=mbit,
+        payload_bytes=round(sizes.mix1_bytes(MEMBERS, plan.density or DENSITY_USUAL)),
+        merge_s=plan.sync_s,
+        inner_steps_min=plan.times.inner_steps,
+    )
 
 
 def _plan(spec: RunSpec, step_s: float, mbit: int, sync_s: float) -> RoundPlan:

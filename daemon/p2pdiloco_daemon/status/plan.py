@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Annotated, Self
 
 from p2pdiloco.pacing.adaptive import RoundPlan
+from p2pdiloco.pacing.gossip import MixPlan
 from p2pdiloco_daemon.status.figures import Figure, Metric
 
 
@@ -31,7 +32,7 @@ class Plan:
     pace_s: float
     """The median step time, weighted by throughput."""
     grace_s: Annotated[
-        float,
+        float | None,
         Metric("plan_grace_seconds", "How long a round waits for a silent member."),
         Figure("Grace window", "duration", "plan", "(until all answer: two steps and a margin)"),
     ]
@@ -41,11 +42,14 @@ class Plan:
         Figure("Values sent", "percent", "plan", "({density_reason})"),
     ]
     density_reason: str
-    offers: Annotated[str, Figure("This learner offers", "text", "plan")]
+    offers: Annotated[str | None, Figure("This learner offers", "text", "plan")]
+    """This and `grace_s` are None in gossip, which has no synchronizer."""
 
     @classmethod
     def of(cls, plan: RoundPlan, step_s: float) -> Self:
         slow = "its last finished step, because it is much slower than the swarm"
+        offers = slow if step_s > plan.slow_step_s else "its work at the end of the current step"
+        gossips = isinstance(plan, MixPlan)
         return cls(
             inner_steps=plan.times.inner_steps,
             period_s=plan.period_s,
@@ -53,8 +57,8 @@ class Plan:
             overlap_steps=plan.times.overlap_steps,
             sync_s=plan.sync_s or None,
             pace_s=plan.pace_s,
-            grace_s=plan.grace_s,
+            grace_s=None if gossips else plan.grace_s,
             density=plan.density,
             density_reason=plan.density_reason,
-            offers=slow if step_s > plan.slow_step_s else "its work at the end of the current step",
+            offers=None if gossips else offers,
         )

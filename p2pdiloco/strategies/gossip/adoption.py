@@ -17,6 +17,8 @@ from p2pdiloco.protocol.wire import Head, Heartbeat
 
 FOLLOW_ROUNDS = 32
 """An observer lags by up to so many rounds. Its copies then add a quarter of one member's Mix1."""
+SPARSE_FOLLOW_ROUNDS = 256
+"""The same for adaptive rounds with sparse differences, which are smaller and more frequent."""
 
 
 class Adoption:
@@ -54,8 +56,9 @@ class Adoption:
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         node = self.node
         if node.config.is_observer and not node.is_ending:
+            lag = SPARSE_FOLLOW_ROUNDS if node.plan and node.plan.density else FOLLOW_ROUNDS
             for register, head in zip(node.registers, heartbeat.heads, strict=True):
-                if head.version >= register.version + FOLLOW_ROUNDS:
+                if head.version >= register.version + lag:
                     self._fetcher.ask(register, sender)
 
     def wanted(

@@ -16,6 +16,9 @@ Mix2 waits for its whole group, for at most half a period (a whole one for a vec
 With `factored` it waits for K outer gradients, ours included, and then for the grace window. A late
 partner counts as the identity at both ends; the paper does not treat that case. Mix2 cannot be a
 quorum merge, because a record vouches for a state, and here every node's state differs.
+
+In an adaptive run H, the density and the rounds that have a Mix2 follow `pacing/gossip.py`. Its
+last round waits for nobody, since `last_mix.py` follows.
 """
 
 import statistics
@@ -23,7 +26,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from p2pdiloco.pacing.schedule import grace_s, steps_due
+from p2pdiloco.pacing.gossip import MixPlan
+from p2pdiloco.pacing.schedule import grace_s
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import CutRound, FetchMix, FinishRound, OpenMix
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
@@ -49,6 +53,8 @@ BLOCKED_MIN_S = 2.0
 LAST_WORD_S = 1.5
 """A partner whose outer gradient we have gets this long beyond the grace window to confirm, as it
 may already count the exchange. That covers one repeat by heartbeat, up to about 30 members."""
+MIX2_PATIENCE = 2
+"""The grace window of an adaptive run is a step, and this many times what Mix2 should take."""
 LAST_ROUND_S = 60.0
 """At the end of the run, steps that no round has taken in by then are given up."""
 
@@ -113,7 +119,7 @@ class Gossiper:
         limits = (
             self._limit(round_, peer)
             for register, round_ in zip(self.node.registers, self.rounds, strict=True)
-            if round_ and round_.stage is GossipStage.MIXING and _has_valid_state(register)
+            if round_ and round_.stage is GossipStage.MIXING and has_valid_state(register)
             if round_.outers and round_.grace_until is not None
             for peer in round_.outers.waiting_for()
         )
@@ -219,7 +225,7 @@ class Gossiper:
     def poll(self, beats: bool) -> None:
         """Called after every event."""
         for register in self.node.registers:
-            if _has_valid_state(register):
+            if has_valid_state(register):
                 self._advance(register, beats)
 
     def _advance(self, register: Register, beats: bool) -> None:
@@ -231,6 +237,8 @@ class Gossiper:
         if round_ is None or (beats and self._has_no_partners(round_)):
             round_ = self._begin(register, round_)
         match round_.stage:
+            case GossipStage.TRAINING if self.plan.sizes and self.node.is_ending:
+                self._end_last(register, round_)
             case GossipStage.TRAINING if self._is_due(register, round_):
                 self._time_out_partners(round_)
                 if not round_.starts.waiting_for():
@@ -256,7 +264,7 @@ class Gossiper:
         round_ = unpartnered or GossipRound(register.version, links)
         round_.starts, self.rounds[register.index] = links, round_
         if links.partners or unpartnered is None:
-            node.do(OpenMix(mix, links.partners))
+            node.do(OpenMix(mix, links.partners, node.plan.density if node.plan else None))
         for peer in links.partners:
             self._tell(peer, [links.link(peer)])
         return round_
@@ -274,7 +282,7 @@ class Gossiper:
         do half of our part first.
         """
         node, p = self.node, register.index
-        mine, due = node.local_steps(register), steps_due(node.config.times, p, register.version)
+        mine, due = node.local_steps(register), node.window(register).opens
         if not mine or node.settling or not node.learner_alive:
             return False
         done, ahead = [mine >= due], [False]
@@ -310,19 +318,22 @@ class Gossiper:
         node, links = self.node, round_.starts
         assert round_.due_since is not None
         timeout_s = max(PATIENCE_S, 3 * (links.arrived - links.begun))
+        # An adaptive round is so short that a partner which is a step behind would miss it.
+        awaits_start = node.plan is not None and node.now < round_.due_since + node.plan.period_s
         for peer in links.waiting_for():
             if not node.is_alive(peer):
                 links.give_up(peer, "it is gone")
             elif not links.has_offered(peer):
-                links.give_up(peer, "it had not begun the round at its end")
+                if not awaits_start:
+                    links.give_up(peer, "it had not begun the round at its end")
             elif not links.is_arriving(peer) and node.now > round_.due_since + timeout_s:
                 links.give_up(peer, "it did not say in time that it has ours")
 
     def _time_out_mix2(self, round_: GossipRound) -> None:
         node, links = self.node, round_.outers
         assert links
-        half_period_s = node.config.times.inner_steps * node.swarm_step_s() / 2
-        timeout_s = max(BLOCKED_MIN_S, half_period_s)
+        half_period_s = node.times.inner_steps * node.swarm_step_s() / 2
+        timeout_s = max(BLOCKED_MIN_S, half_period_s, self._planned_grace_s())
         for peer in links.waiting_for():
             if not node.is_alive(peer):
                 links.give_up(peer, "it is gone")
@@ -339,13 +350,17 @@ class Gossiper:
             quorum_s = node.now - round_.cut_at
             node.clocks.quorum_s.add(quorum_s)
             grace = grace_s(times, node.swarm_step_s(), quorum_s, node.clocks.sync_s.value)
-            round_.grace_until = node.now + grace
+            round_.grace_until = node.now + (self._planned_grace_s() or grace)
         if round_.grace_until is None:
             return
         for peer in links.waiting_for():
             if node.now >= self._limit(round_, peer):
                 links.give_up(peer, "the grace window was over")
                 self._tell(peer, [links.link(peer)])
+
+    def _planned_grace_s(self) -> float:
+        plan = self.node.plan
+        return plan.pace_s + MIX2_PATIENCE * plan.mix2_s if isinstance(plan, MixPlan) else 0.0
 
     @staticmethod
     def _limit(round_: GossipRound, peer: PeerId) -> float:
@@ -355,7 +370,8 @@ class Gossiper:
 
     def _end(self, register: Register, round_: GossipRound) -> None:
         node, plan = self.node, self.plan
-        mix2 = plan.blocks(register.index)
+        every = node.plan.mix2_rounds if isinstance(node.plan, MixPlan) else 1
+        mix2 = None if (round_.round + 1) % every else plan.blocks(register.index)
         row = self._row(mix2, round_.round) if mix2 else ALONE
         if not row.partners:
             self._finish(register, round_)
@@ -364,6 +380,16 @@ class Gossiper:
         mix = MixId(register.index, round_.round, "outer")
         round_.outers = PairExchanges(mix, row, node.now)
         node.do(CutRound(register.index, round_.round, round_.outers.partners))
+
+    def _end_last(self, register: Register, round_: GossipRound) -> None:
+        """Takes the learner's steps into our state as they are, for the last mix to average."""
+        node = self.node
+        if node.local_steps(register) and node.learner_alive:
+            for peer in round_.starts.waiting_for():
+                round_.starts.give_up(peer, "the run has reached its end")
+                self._tell(peer, [round_.starts.link(peer)])
+            round_.due_since = node.now
+            self._finish(register, round_, rate=1.0)
 
     def _cut(self, event: events.RoundCut) -> None:
         round_ = self.rounds[event.fragment]
@@ -374,7 +400,7 @@ class Gossiper:
                 self._tell(peer, [round_.outers.link(peer)])
                 self._fetch(round_.outers, peer)
 
-    def _finish(self, register: Register, round_: GossipRound) -> None:
+    def _finish(self, register: Register, round_: GossipRound, rate: float | None = None) -> None:
         round_.stage, round_.next_version = GossipStage.FINISHING, self._next_version(register)
         round_.closed_at, orders = self.node.now, self.node.orders
         amendment = amendment_of(orders.amendment_for(round_.next_version) if orders else None)
@@ -385,7 +411,7 @@ class Gossiper:
                 round_.next_version,
                 round_.starts.whole(),
                 round_.outers.whole() if round_.outers else None,
-                amendment.outer_learning_rate,
+                rate or amendment.outer_learning_rate,
             )
         )
 
@@ -487,7 +513,7 @@ class Gossiper:
         )
 
 
-def _has_valid_state(register: Register) -> bool:
+def has_valid_state(register: Register) -> bool:
     """Whether the fragment has a valid state, without which its round is suspended."""
     return register.chain is not None and not (register.busy or register.distrusted)
 

@@ -1,7 +1,11 @@
 """What a run spec means for gossip: who mixes with whom, which tensors, and in how much memory."""
 
+from p2pdiloco.compress.codec import PIECE_VALUES, expected_bytes
+from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.mixing import Part, end_tensors, part_of
+from p2pdiloco.pacing.gossip import RETURNING_MAX as RETURNING_MAX
+from p2pdiloco.pacing.gossip import MixSizes
 from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.topology import PAIRS, Groups, exponential, hypercube, ring
@@ -17,8 +21,6 @@ PARTNERS = {
     "ring": 2,
 }
 """The most partners that a node has in one round, by topology."""
-RETURNING_MAX = 4
-"""Partners per fragment to whom differences are sent: 48 bytes per parameter for all of them."""
 SWAP_BYTES_PER_PARAMETER = 8
 """In gossip, per partner of a round: its vector, and ours as it has it."""
 COPIES_BYTES_PER_PARAMETER = 13
@@ -31,6 +33,16 @@ UNMIXED_SHARE_MAX = 0.8
 """The largest lr (1 + momentum) without a Mix2, in a run with the codec `sparse`."""
 SPARSE_MIX_STEP = 0.5
 """CHOCO-SGD's consensus step."""
+
+
+def follows_links(spec: RunSpec) -> bool:
+    """Whether the run gossips in adaptive rounds. Before protocol 6 the key has no such effect."""
+    return spec.sync.gossips and spec.sync.adaptive and spec.steers_learners
+
+
+def gossip_autoscales(spec: RunSpec) -> bool:
+    """Whether `inner.autoscale` has an effect in gossip, where it leaves the outer step alone."""
+    return follows_links(spec) and spec.inner.autoscale
 
 
 def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
@@ -52,10 +64,38 @@ def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
         seed=run_id,
         by_quorum=spec.sync.strategy == "factored",
         mix2_fragments=mixed,
+        sizes=mix_sizes(spec) if follows_links(spec) else None,
     )
 
 
-def _blocking_mix(spec: RunSpec) -> Topology | None:
+def mix_sizes(spec: RunSpec) -> MixSizes:
+    sync, size = spec.sync, sum(fragment.size for fragment in fragments_of(spec))
+    outer_size = sum(part.layout.size for part in outer_parts(spec))
+    mix2 = _blocking_mix(spec)
+    return MixSizes(
+        mix=sync.mix,
+        group_max=GLOBAL_MEMBERS_MAX,
+        num_values=size,
+        whole_bytes=expected_bytes(size, whole_wire(sync.mix_wire)),
+        difference_bytes=None if sync.mix_wire == "sparse" else expected_bytes(size, sync.mix_wire),
+        last_bytes=expected_bytes(size, last_wire(spec)),
+        outer_bytes=expected_bytes(outer_size, sync.wire, sync.density),
+        outer_group=mix2.size if mix2 else 1,
+    )
+
+
+def whole_wire(wire: WireFormat) -> WireFormat:
+    """The codec of whole vectors, given that of differences."""
+    return "int8" if QUANTIZERS[wire].is_coarse else wire
+
+
+def last_wire(spec: RunSpec) -> WireFormat:
+    """The last mix rounds the final model, and int8 is too coarse for a fine-tuned one."""
+    wire = whole_wire(spec.sync.mix_wire)
+    return "bf16" if wire == "int8" and spec.model.checkpoint else wire
+
+
+def _blocking_mix(spec: RunSpec) -> Groups | None:
     if spec.sync.strategy == "factored":
         return Groups(GLOBAL_MEMBERS_MAX)
     return Groups(spec.sync.mix_group) if spec.sync.mix == "GlobalM1LocalM2" else None
@@ -78,6 +118,8 @@ def partners_return(spec: RunSpec) -> bool:
 def mix_step(spec: RunSpec) -> float:
     """The share of the way to its partners' mean that a node goes in Mix1. A whole step overshoots
     if the copies lag, as sparse ones do, or if the outer rate is high (see `unmixed_scale`)."""
+    if follows_links(spec):
+        return SPARSE_MIX_STEP
     sync = spec.sync
     lags = sync.mix_wire == "sparse" and partners_return(spec)
     has_unmixed = _blocking_mix(spec) is None or sync.mix2_tensors != "all"
@@ -90,7 +132,7 @@ def unmixed_scale(spec: RunSpec) -> float:
     A run with the codec `sparse` has a rate near 1. Without a Mix2 that makes nodes swing around
     each other: Mix1 and the inner steps both undo the same deviation from the partners.
     """
-    if spec.sync.wire != "sparse":
+    if spec.sync.wire != "sparse" or follows_links(spec):
         return 1.0
     return min(1.0, UNMIXED_SHARE_MAX / (spec.outer.learning_rate * (1 + spec.outer.momentum)))
 
@@ -107,4 +149,11 @@ def mixing_bytes_per_parameter(spec: RunSpec) -> int:
     swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if spec.sync.strategy == "factored" else 0)
     remembered = min(RETURNING_MAX, partners + 2) if partners_return(spec) else 0
     error = ERROR_BYTES_PER_PARAMETER if spec.sync.wire == "sparse" and _blocking_mix(spec) else 0
-    return error + swaps * SWAP_BYTES_PER_PARAMETER + remembered * REMEMBERED_BYTES_PER_PARAMETER
+    last = GLOBAL_MEMBERS_MAX * _width_of(last_wire(spec)) if follows_links(spec) else 0
+    kept = max(last, remembered * REMEMBERED_BYTES_PER_PARAMETER)  # the last mix forgets partners
+    return error + swaps * SWAP_BYTES_PER_PARAMETER + kept
+
+
+def _width_of(wire: WireFormat) -> int:
+    """The bytes of one value, about."""
+    return round(expected_bytes(PIECE_VALUES, wire) / PIECE_VALUES)

@@ -6,27 +6,32 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import Register
-from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import (
     Heartbeat,
     Message,
     Mixing,
 )
 from p2pdiloco.strategies.base import Strategy
+from p2pdiloco.strategies.gossip.last_mix import LastMix
 from p2pdiloco.strategies.gossip.rounds import Gossiper
+from p2pdiloco.strategies.gossip.state import GossipState
 from p2pdiloco.strategies.gossip.transfer import GossipFetcher
 
 UNSAVED = "in a round that was not on this node's disk when it ended"
 
 
 class GossipStrategy(Strategy):
+    state_type = GossipState
+    state: GossipState
     fetcher: GossipFetcher
 
-    def __init__(self, state: CoreState):
+    def __init__(self, state: GossipState):
         super().__init__(state)
         assert state.config.gossip
         self.fetcher = GossipFetcher(state)
         self.gossiper = Gossiper(state, self.fetcher, state.config.gossip)
+        sizes, seed = state.config.gossip.sizes, state.config.gossip.seed
+        self.last_mix = LastMix(state, sizes, seed) if sizes else None
 
     @property
     def deadline(self) -> float | None:
@@ -34,7 +39,7 @@ class GossipStrategy(Strategy):
 
     @property
     def is_busy(self) -> bool:
-        return self.gossiper.is_busy
+        return self.gossiper.is_busy or (self.last_mix is not None and self.last_mix.is_busy)
 
     @property
     def tokens_merged(self) -> int:
@@ -50,9 +55,18 @@ class GossipStrategy(Strategy):
         return self.fetcher.adoption.better_model() is not None
 
     def handle(self, event: events.Event) -> None:
+        last = self.last_mix
         match event:
             case events.StepsDone() | events.MachineMeasured():
                 pass
+            case events.MixFetched() | events.MixFailed() if last and event.mix.part == "local":
+                last.fetched(event)
+            case events.RoundFinished() | events.RoundUnfinished() if (
+                last and event.fragment in last.averaging
+            ):
+                self.gossiper.rounds[event.fragment] = None
+                last.averaged(event)
+                self.heartbeats.broadcast()
             case events.LearnerStopped(reason):
                 self._learner_stopped(reason)
             case events.FragmentInstalled():
@@ -72,20 +86,22 @@ class GossipStrategy(Strategy):
                 if self.heartbeats.receive(sender, message):
                     self.gossiper.heartbeat(sender, message)
             case Mixing():
-                self.gossiper.mixing(sender, message)
+                self._mixing(sender, message)
             case _:
                 raise PeerError(f"it speaks of a {message.kind}, this run gossips")
 
     def poll(self, beats: bool) -> None:
         self.state.membership.changed.clear()  # only an election reads it
         adoption = self.fetcher.adoption
-        adoption.is_open = self.state.is_ending and (
-            adoption.is_open or not self.gossiper.has_last_work
-        )
+        if beats or not self.state.plan:
+            self.state.replan()
+        is_over = self.state.is_ending and (adoption.is_open or not self.gossiper.has_last_work)
+        is_averaging = self._poll_last_mix(is_over, beats)
+        adoption.is_open = is_over and not is_averaging
         if beats:
             self.gossiper.beat()
             adoption.beat()
-        if not adoption.is_open:
+        if not (adoption.is_open or is_averaging):
             self.gossiper.poll(beats)
 
     def announce_due(self, register: Register) -> None:
@@ -103,6 +119,27 @@ class GossipStrategy(Strategy):
 
     def describe_alone(self) -> str:
         return "mixing with nobody"
+
+    def _mixing(self, sender: PeerId, message: Mixing) -> None:
+        links = []
+        for told in message.links:
+            if self.last_mix and told.part == "local":
+                self.last_mix.heard(sender, told)
+            else:
+                links.append(told)
+        self.gossiper.mixing(sender, Mixing(tuple(links)))
+
+    def _poll_last_mix(self, is_over: bool, beats: bool) -> bool:
+        """Returns whether it is under way. `is_over` says that our last round is."""
+        if not (last := self.last_mix):
+            return False
+        if not self.state.is_ending:
+            last.abandon()
+        elif is_over and not (last.has_begun or last.is_busy):
+            self.heartbeats.broadcast()  # our last tokens tell the others that the run is over
+            last.begin()
+        last.poll(beats)
+        return last.is_busy
 
     def _learner_stopped(self, reason: str) -> None:
         state = self.state

@@ -34,14 +34,18 @@ class GossipHandlers(StrategyHandlers):
     def carry_out(self, action: actions.Action) -> None:
         shell = self._shell
         match action:
-            case actions.OpenMix(mix, partners):
-                self._vectors.open(mix, partners)
+            case actions.OpenMix(mix, partners) if mix.part == "local":
+                self._vectors.open_last(mix, partners)
+            case actions.OpenMix(mix, partners, density):
+                self._vectors.open(mix, partners, density)
             case actions.FetchMix(mix, peer):
                 shell.start(self._vectors.fetch(shell, mix, peer), f"fetch {mix} of {peer}")
             case actions.CutRound(fragment, round_) if shell.learner:
                 self._cuts[shell.learner.snapshot(fragment, round_, hold=True)] = action
             case actions.CutRound():
                 self._unfinished(action, LEARNER_DIED)
+            case actions.FinishRound(is_last=True):
+                shell.start(self._average(action), f"average fragment {action.fragment}")
             case actions.FinishRound():
                 shell.start(self._finish(action), f"end round of fragment {action.fragment}")
             case _:
@@ -95,6 +99,10 @@ class GossipHandlers(StrategyHandlers):
             if not is_sent:
                 del self._endings[p]
                 self._unfinished(action, LEARNER_DIED)
+
+    async def _average(self, action: actions.FinishRound) -> None:
+        with self._reporting_failure(action):
+            self._finished(await self._storage.compute(self._outer.average, action))
 
     def _round_left(self, event: learners.RoundLeft) -> None:
         match self._endings.pop(event.fragment, None):

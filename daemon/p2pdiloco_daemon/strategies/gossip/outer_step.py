@@ -36,7 +36,8 @@ class GossipOuterStep:
         self._vectors = vectors
         self._settings = settings
         self._cuts: dict[int, tuple[Vector, Vector | None]] = {}
-        """Of rounds that were cut: our whole outer gradient, and what a sparse codec left out."""
+        """Of rounds that were cut: our outer gradient, less what was sent if we keep the rest, and
+        the next error buffer."""
         self._errors: dict[int, tuple[int, Vector]] = {}
         """By fragment: the version that our last Mix2 led to, and the rest that is still unsent.
         That rest does not apply to another version, such as one fetched from a partner."""
@@ -73,6 +74,8 @@ class GossipOuterStep:
         candidate = self._with_error(mix, part.take(gradient))
         payload = encode(candidate, wire, self._settings.density)
         own = decode(payload, part.layout.size, wire)
+        if self._settings.keeps_rest:
+            gradient = part.put(gradient, candidate - own)
         self._cuts[mix.fragment] = gradient, candidate - own if self._settings.error_decay else None
         swap = Swap(mix, own, partners)
         swap.coded[self._settings.me] = None, (MixVector(None, payload), own)
@@ -89,6 +92,8 @@ class GossipOuterStep:
         )
         unmixed, error = self._cuts.pop(p)
         unmixed *= np.float32(settings.unmixed_scale)
+        if settings.keeps_rest:
+            mixed_part += part.take(unmixed)
         gradient = part.put(unmixed, mixed_part)
         rate = action.outer_learning_rate or settings.learning_rate
         after = finish_round(_worker(state), mixed, gradient, rate, settings.momentum)
@@ -96,6 +101,23 @@ class GossipOuterStep:
         if error is not None:
             self._errors[p] = action.version, error
         return finished
+
+    def average(self, action: FinishRound) -> FragmentState:
+        """The mean of the last mix. Vectors add as decoded and in the order of names, so that all
+        who have the same ones get the same bits."""
+        state, wire = self._base(action), self._settings.last_wire
+        verify_digest(state)
+        assert wire
+        theirs = self._vectors.offered(MixId(action.fragment, 0, "local")).payloads
+        if not theirs.keys() >= action.starts.partners.keys():
+            raise StaleBaseError(f"the last mix of fragment {action.fragment} is kept no more")
+        payloads = {**theirs, self._settings.me: encode(state.anchor, wire)}
+        members = sorted([self._settings.me, *action.starts.partners])
+        mean = np.zeros(state.anchor.size, np.float32)
+        for member in members:
+            mean += decode(payloads[member], mean.size, wire)
+        mean /= np.float32(len(members))
+        return make_finite_state(action.fragment, action.version, mean, np.zeros_like(mean))
 
     def _with_error(self, mix: MixId, gradient: Vector) -> Vector:
         match self._errors.get(mix.fragment):

@@ -18,7 +18,7 @@ import numpy as np
 
 from p2pdiloco.compress.codec import decode, encode, max_encoded_bytes
 from p2pdiloco.compress.difference import Sent, decode_difference
-from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
+from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PeerError
 from p2pdiloco.optim.merge import MergeRule
 from p2pdiloco.optim.mixing import (
@@ -30,10 +30,13 @@ from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import (
     RETURNING_MAX,
+    follows_links,
+    last_wire,
     mix_step,
     outer_parts,
     partners_return,
     unmixed_scale,
+    whole_wire,
 )
 from p2pdiloco_bootstrap.peer_api import MixVector
 from p2pdiloco_daemon.shell import Expected, Shell
@@ -66,9 +69,14 @@ class MixSettings:
     """The share of what Mix2 did not send that enters the next round; 0 for a dense codec."""
     mix_step: float = 1.0
     unmixed_scale: float = 1.0
+    keeps_rest: bool = False
+    """Whether what Mix2 did not send enters our own outer step, instead of a later Mix2."""
+    last_wire: WireFormat | None = None
+    """The codec of the last mix, in a run that has one."""
 
     @classmethod
     def of(cls, spec: RunSpec, me: PeerId) -> Self:
+        adapts = follows_links(spec)
         return cls(
             me=me,
             learning_rate=spec.outer.learning_rate,
@@ -79,9 +87,11 @@ class MixSettings:
             outer_parts=outer_parts(spec),
             partners_return=partners_return(spec),
             density=spec.sync.density,
-            error_decay=spec.sync.error_decay if spec.sync.wire == "sparse" else 0.0,
+            error_decay=spec.sync.error_decay if spec.sync.wire == "sparse" and not adapts else 0.0,
             mix_step=mix_step(spec),
             unmixed_scale=unmixed_scale(spec),
+            keeps_rest=adapts,
+            last_wire=last_wire(spec) if adapts else None,
         )
 
 
@@ -101,6 +111,9 @@ class Swap:
     arrived: dict[PeerId, Vector] = field(default_factory=dict)
     """Our vector as each partner decoded it."""
     theirs: dict[PeerId, Vector] = field(default_factory=dict)
+    payloads: dict[PeerId, Buffer] = field(default_factory=dict)
+    """In the last mix, which has many partners, their vectors stay encoded."""
+    density: float | None = None
 
     def exchanged(self) -> dict[PeerId, Exchanged]:
         """A partner may have fetched ours before our restart; `own` then stands in for that."""
@@ -125,11 +138,21 @@ class Vectors:
         self.predictions: bytes | None = None
         """What the learner predicted on the probe when it was last evaluated."""
 
-    def open(self, mix: MixId, partners: Sequence[PeerId]) -> None:
+    def open(self, mix: MixId, partners: Sequence[PeerId], density: float | None = None) -> None:
         state = self._replica.state(mix.fragment)
         assert state and state.version == mix.round, mix
-        self._swaps[mix.fragment, "start"] = Swap(mix, state.anchor, tuple(partners))
+        self._swaps[mix.fragment, "start"] = Swap(
+            mix, state.anchor, tuple(partners), density=density
+        )
         self._swaps.pop((mix.fragment, "outer"), None)
+        self._swaps.pop((mix.fragment, "local"), None)
+
+    def open_last(self, mix: MixId, partners: Sequence[PeerId]) -> None:
+        """What returning partners hold is forgotten, which makes room for the last mix."""
+        state = self._replica.state(mix.fragment)
+        assert state, mix
+        self._sent[mix.fragment], self._held[mix.fragment] = OrderedDict(), OrderedDict()
+        self.offer(Swap(mix, state.anchor, tuple(partners)))
 
     def offer(self, swap: Swap) -> None:
         self._swaps[swap.mix.fragment, swap.mix.part] = swap
@@ -173,6 +196,7 @@ class Vectors:
             "int8",
             self._settings.start_wire,
             self._settings.outer_wire,
+            self._settings.last_wire or "int8",
         )
         return max(max_encoded_bytes(size, wire) for wire in wires)
 
@@ -184,7 +208,9 @@ class Vectors:
         """
         p, base = mix.fragment, held[1] if held and vector.held is not None else None
         theirs = await self._storage.compute(self._decode, mix, vector.payload, base)
-        if swap := self._swap(mix):
+        if (swap := self._swap(mix)) and self._last_wire(mix):
+            swap.payloads[peer] = vector.payload
+        elif swap:
             swap.theirs[peer] = theirs
         if mix.part == "start" and self._settings.partners_return:
             _remember(self._held[p], peer, (mix.round, theirs))
@@ -204,6 +230,8 @@ class Vectors:
         if mix.part == "outer":
             payload = encode(swap.own, settings.outer_wire, settings.density)
             return MixVector(None, payload), swap.own
+        if wire := self._last_wire(mix):
+            return MixVector(None, encode(swap.own, wire)), swap.own
         if mix.part == "local" or not settings.partners_return:
             local, p = mix.part == "local", mix.fragment
             own = self._replica.near_anchor(p, swap.own) if local else swap.own
@@ -214,7 +242,7 @@ class Vectors:
             sent = Sent(np.zeros_like(swap.own))
             _remember(self._sent[mix.fragment], peer, sent)
         base = held if sent.knows(held) else None
-        payload, arrived = sent.encode(mix.round, swap.own, base, self._wire(base))
+        payload, arrived = sent.encode(mix.round, swap.own, base, self._wire(base), swap.density)
         return MixVector(base, payload), arrived
 
     def _decode(self, mix: MixId, payload: Buffer, base: Vector | None) -> Vector:
@@ -225,7 +253,7 @@ class Vectors:
             )
             self._replica.check_outer_gradient(p, delta)
             return delta
-        wire = self._wire(None if base is None else 0)
+        wire = self._last_wire(mix) or self._wire(None if base is None else 0)
         known = np.zeros(size, np.float32) if base is None else base
         theirs = decode_difference(bytes(payload), known, wire)
         self._replica.check_partner(p, theirs)
@@ -233,7 +261,10 @@ class Vectors:
 
     def _wire(self, held: int | None) -> WireFormat:
         wire = self._settings.start_wire
-        return "int8" if held is None and QUANTIZERS[wire].is_coarse else wire
+        return whole_wire(wire) if held is None else wire
+
+    def _last_wire(self, mix: MixId) -> WireFormat | None:
+        return self._settings.last_wire if mix.part == "local" else None
 
 
 def _remember(kept: OrderedDict[PeerId, T], peer: PeerId, value: T) -> None:

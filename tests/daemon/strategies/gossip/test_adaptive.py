@@ -1,0 +1,169 @@
+"""Real shells gossip with the settings of a new run, over limited uplinks, until its end."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from drifting_trainer import TOKENS_PER_STEP, DriftingTrainer, distance, drifting_swarm
+
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import norm
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import EndSpec, InnerSpec, RunSpec, SecuritySpec, SyncSpec
+from p2pdiloco_daemon.status.plan import Plan
+
+NAMES = ("anna", "bert", "cleo", "dora")
+STEP_S = 0.25
+
+
+def new_swarm(directory: Path, steps: int | None = None, **sync: Any) -> VirtualSwarm:
+    """The run ends after so many `steps` of all members together."""
+    spec = with_defaults(RunSpec(name="new", sync=SyncSpec(**{"strategy": "gossip", **sync})))
+    end = EndSpec(tokens=steps and steps * TOKENS_PER_STEP)
+    tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec(), "end": end}
+    return drifting_swarm(directory, dict(spec.sync), outer=spec.outer, **tables)
+
+
+def start(
+    swarm: VirtualSwarm, mbit_s: float, steps_s: tuple[float, ...] = 4 * (STEP_S,)
+) -> list[DriftingTrainer]:
+    trainers = [DriftingTrainer(fragments_of(swarm.spec), name) for name in NAMES[: len(steps_s)]]
+    for name, trainer, step_s in zip(NAMES, trainers, steps_s, strict=False):
+        swarm.start(Member(name, trainer, step_s, uplink_mbit_s=mbit_s))
+    return trainers
+
+
+async def until_finished(swarm: VirtualSwarm) -> None:
+    for _ in range(300):
+        await swarm.train(1)
+        if all(shell.finished.is_set() for shell in swarm.shells.values()):
+            assert len(set(map(swarm.digests, swarm.shells))) == 1
+            assert all(s.node.state.ledger.totals().adds_up for s in swarm.shells.values())
+            return
+    pytest.fail("the run has not ended")
+
+
+async def until_the_last_mix(swarm: VirtualSwarm) -> None:
+    await swarm.train(0.1)
+    while not all(shell.node.strategy.last_mix.has_begun for shell in swarm.shells.values()):
+        await swarm.train(0.1)
+
+
+@pytest.mark.parametrize("strategy", ["gossip", "factored"])
+def test_rounds_use_most_of_a_slow_link_and_learners_hardly_wait(
+    tmp_path: Path, strategy: str
+) -> None:
+    swarm = new_swarm(tmp_path, strategy=strategy)
+
+    async def scenario() -> None:
+        trainers = start(swarm, 0.1)
+        await swarm.train(60)
+        assert all(0.5 < link.sent_bytes / link.rate / 60 < 0.95 for link in swarm.links.values())
+        assert min(trainer.num_steps for trainer in trainers) > 0.95 * 60 / STEP_S
+        assert max(distance(swarm, name) for name in NAMES) < 0.2
+        state = swarm.shells["anna"].node.state
+        assert all(round_.outcome == "mixed" for round_ in state.rounds)
+        shown = Plan.of(state.plan, STEP_S)
+        assert "median uplink of 0.1 Mbit/s" in shown.period_reason and shown.offers is None
+
+    swarm.play(scenario)
+
+
+def test_factored_blocks_in_each_round_where_that_is_cheap(tmp_path: Path) -> None:
+    swarm = new_swarm(tmp_path, strategy="factored")
+
+    async def scenario() -> None:
+        start(swarm, 100, 4 * (6.0,))
+        await swarm.train(100)
+        rounds = list(swarm.shells["anna"].node.state.rounds)[-5:]
+        assert all("then 3 of 3" in round_.reason for round_ in rounds)
+
+    swarm.play(scenario)
+
+
+def test_a_slower_learner_finds_partners(tmp_path: Path) -> None:
+    swarm = new_swarm(tmp_path)
+
+    async def scenario() -> None:
+        start(swarm, 100, (STEP_S, STEP_S, STEP_S, 1.1))
+        await swarm.train(60)
+        rounds = swarm.shells["dora"].node.state.rounds
+        assert sum(round_.outcome == "mixed" for round_ in rounds) > 0.7 * len(rounds)
+
+    swarm.play(scenario)
+
+
+def test_the_estimate_of_progress_follows_the_tokens_that_all_have_trained(tmp_path: Path) -> None:
+    swarm = new_swarm(tmp_path, steps=10_000)
+
+    async def scenario() -> None:
+        trainers = start(swarm, 0.1)
+        await swarm.train(20)
+        for _ in range(10):
+            await swarm.train(0.7)
+            trained = TOKENS_PER_STEP * sum(trainer.num_steps for trainer in trainers)
+            assert swarm.shells["anna"].node.state.tokens_trained == pytest.approx(trained, rel=0.1)
+
+    swarm.play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("sync", "num_members"),
+    [({}, 4), ({"num_fragments": 2}, 3), ({"strategy": "factored"}, 4), ({"mix": "pairwise"}, 2)],
+)
+def test_after_few_rounds_all_end_with_the_mean_of_the_learners(
+    tmp_path: Path, sync: dict[str, Any], num_members: int
+) -> None:
+    swarm = new_swarm(tmp_path, steps=20 * num_members, **sync)
+
+    async def scenario() -> None:
+        start(swarm, 0.2, num_members * (STEP_S,))
+        await until_the_last_mix(swarm)
+        models = [np.concatenate(swarm.anchors(name)) for name in swarm.shells]
+        await until_finished(swarm)
+        mean, final = np.mean(models, axis=0), np.concatenate(swarm.anchors("anna"))
+        assert norm(final - mean) < 0.1 * norm(models[0] - mean)
+        for shell in swarm.shells.values():
+            assert shell.node.state.ledger.totals().pending == 0
+            assert not any(isinstance(e, events.StateReached) for _, e in shell.node.history)
+
+    swarm.play(scenario)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_member_that_dies_in_the_last_mix_does_not_hold_up_the_end(
+    tmp_path: Path, returns: bool
+) -> None:
+    swarm = new_swarm(tmp_path, steps=80)
+
+    async def scenario() -> None:
+        start(swarm, 0.2)
+        await until_the_last_mix(swarm)
+        await swarm.kill("dora")
+        if returns:
+            swarm.start(Member("dora", DriftingTrainer(fragments_of(swarm.spec), "dora"), STEP_S))
+        await until_finished(swarm)
+
+    swarm.play(scenario)
+
+
+@pytest.mark.parametrize("after_s", [0.5, 5.5])
+def test_a_run_whose_end_is_moved_mixes_on_and_ends_again(tmp_path: Path, after_s: float) -> None:
+    swarm = new_swarm(tmp_path, steps=80)
+
+    async def scenario() -> None:
+        start(swarm, 0.2)
+        await until_the_last_mix(swarm)
+        await swarm.train(after_s)
+        before = distance(swarm, "anna")
+        later = Amendment(end_tokens=400 * TOKENS_PER_STEP)
+        order = swarm.order_log().issue(later, 0, swarm.owner.sign)
+        swarm.shells["anna"].post(events.OrdersFound((order,)))
+        await until_finished(swarm)
+        assert distance(swarm, "anna") < 0.8 * before
+
+    swarm.play(scenario)
