@@ -3,6 +3,7 @@
 docs/optimizers.md says what was measured, and what is extrapolated.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
@@ -52,5 +53,11 @@ def width_of(model: ModelSpec) -> int:
     """The size of the model's hidden states."""
     if model.preset:
         return _PRESET_WIDTHS[model.preset]
-    widths = map((model.config or {}).get, _WIDTH_KEYS)
-    return next((each for each in widths if isinstance(each, int) and each > 0), _USUAL_WIDTH)
+    return width_in(model.config or {}) or _USUAL_WIDTH
+
+
+def width_in(config: Mapping[str, object]) -> int | None:
+    """The width that a config of transformers names; for a composite model, that of its text."""
+    text = config.get("text_config")
+    widths = map((text if isinstance(text, Mapping) else config).get, _WIDTH_KEYS)
+    return next((each for each in widths if isinstance(each, int) and each > 0), None)

@@ -48,6 +48,13 @@ _TUNING_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adap
 
 LORA_LEARNING_RATE = 2e-3
 FULL_LEARNING_RATE = 1e-4
+TUNED_WIDTH = 576
+"""The two rates were tuned at this width, and fall in proportion beyond it. At 4096, the width of
+models of 7 to 8 B, that gives the usual 2.8e-4 and 1.4e-5."""
+HARMFUL_RATE_FACTOR = 3
+"""Full fine-tuning was clearly worse at this multiple of its rate."""
+FINE_TUNING_EPOCHS = 3
+"""As in the trainers of transformers and TRL."""
 
 LORA_SYNC = SyncSpec(inner_steps=12, overlap_steps=6, adaptive=True)
 FULL_SYNC = SyncSpec(adaptive=True)
@@ -196,16 +203,17 @@ def fine_tuning(
     data: DataSpec,
     adapter: AdapterSpec | None,
     sequence_length: int = SEQUENCE_LENGTH,
+    width: int | None = None,
 ) -> RunSpec:
-    """A draft that fine-tunes the checkpoint on the data."""
+    """A draft without an end that fine-tunes the checkpoint on the data. Without the checkpoint's
+    `width`, the learning rate is a small model's."""
+    rate = _learning_rate(adapter, width)
     return RunSpec(
         name=name,
         model=ModelSpec(checkpoint=checkpoint),
         adapter=adapter,
         data=data.model_copy(update={"sequence_length": sequence_length}),
-        inner=InnerSpec(
-            learning_rate=_learning_rate(adapter), weight_decay=0.0, warmup_steps=5, autoscale=True
-        ),
+        inner=InnerSpec(learning_rate=rate, weight_decay=0.0, warmup_steps=5, autoscale=True),
         sync=LORA_SYNC if adapter else FULL_SYNC,
     )
 
@@ -239,14 +247,14 @@ def num_script_fragments(sizes: Sequence[int], num_special: int, *, is_dense: bo
     return min(SyncSpec().num_fragments, num_special + min(len(sizes), wanted))
 
 
-def learning_rate_warning(spec: RunSpec) -> str | None:
+def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None:
     """A sentence if the spec's learning rate is likely to make its pretrained model worse."""
-    usual = _learning_rate(spec.adapter)
-    if spec.model.checkpoint is None or spec.inner.learning_rate < 5 * usual:
+    usual = _learning_rate(spec.adapter, None if spec.rl else width)
+    if spec.model.checkpoint is None or spec.inner.learning_rate < HARMFUL_RATE_FACTOR * usual:
         return None
     return (
         f"inner.learning_rate {spec.inner.learning_rate:g} is likely to make a pretrained model "
-        f"worse; `p2pdiloco new --model` writes {usual:g}"
+        f"worse; for this one, {usual:g} is usual"
     )
 
 
@@ -270,5 +278,6 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
     )
 
 
-def _learning_rate(adapter: AdapterSpec | None) -> float:
-    return LORA_LEARNING_RATE if adapter else FULL_LEARNING_RATE
+def _learning_rate(adapter: AdapterSpec | None, width: int | None) -> float:
+    tuned = LORA_LEARNING_RATE if adapter else FULL_LEARNING_RATE
+    return float(f"{tuned * TUNED_WIDTH / max(TUNED_WIDTH, width or 0):.2g}")

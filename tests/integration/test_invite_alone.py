@@ -32,6 +32,7 @@ class Swarm:
     def begin(self, *flags: str) -> str:
         """Returns the invite, after deleting the owner's checkpoint and data."""
         spec, chats = self.root / "run.toml", write_chats(self.root / "owner" / "chats.jsonl")
+        flags += ("--end-tokens", "1000M")  # a few epochs would be over before the second join
         run("new", spec, "--model", self.model, "--data", chats, "--adapter", "lora", *flags)
         directory = self.root / "bootstrap"
         where = ["--dir", str(directory), "--listen", "127.0.0.1", "--port", "0"]

@@ -24,7 +24,7 @@ from p2pdiloco.spec import (
 )
 from p2pdiloco_daemon.children.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.cli.directories import data_directory
-from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft, vision_draft
+from p2pdiloco_daemon.cli.drafts import checkpoint_of, data_of, pretrained_draft, vision_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.cli.numbers import count_of, positive_number_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
@@ -252,12 +252,13 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
         raise UserError("--data is not for --task rl; for prompts of your own, see `new --task rl`")
     if arguments.preset:
         return GUESSING.model_copy(update={"model": ModelSpec(preset=arguments.preset)})
-    named = pretrained_draft("demo", arguments.model or CHAT_MODEL, DataSpec(), None, None)
-    return reading.reading_draft(str(named.model.checkpoint))
+    return reading.reading_draft(checkpoint_of(arguments.model or CHAT_MODEL, None))
 
 
 def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
-    """A pretrained model's recipe sets all keys, so that none is filled in later."""
+    """Only a quorum draft of a pretrained model has keys that are left to be filled in later."""
+    if draft.model.checkpoint and strategy in (None, "quorum"):
+        return draft
     keys = dict(draft.sync) if draft.model.checkpoint else {}
     sync = SyncSpec.model_validate(keys | _SYNC[strategy or "quorum"])
     return draft.model_copy(update={"sync": sync})

@@ -8,12 +8,14 @@ import glob
 import json
 import os
 import re
-from collections.abc import Sequence
+import sys
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.data.image_folders import LAYOUT, look_like_images
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.inner_defaults import width_in
 from p2pdiloco.recipes import RL_KEYS, SEQUENCE_LENGTH, fine_tuning, for_images, for_rl
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, ModelSpec, Preset, RunSpec
 
@@ -25,15 +27,33 @@ _FILE_ENDING = re.compile(r"\.[A-Za-z]\w{1,6}$")
 def pretrained_draft(
     name: str, model: str, data: DataSpec, adapter: AdapterSpec | None, base: Path | None
 ) -> RunSpec:
-    """A draft that fine-tunes `model`, a folder or a name on the hub."""
+    """A draft that fine-tunes `model`, a folder or a name on the hub. It warns if the model's
+    width, which sets the learning rate, cannot be found."""
+    checkpoint, folder = checkpoint_of(model, base), Path(os.path.expanduser(model))
+    try:
+        config = _read_config(folder / "config.json" if folder.is_dir() else _fetch(checkpoint))
+        problem = "names no width"
+    except Exception as error:  # whichever HTTP library the hub client uses
+        config, problem = {}, f"cannot be read ({one_line(error)})"
+    if (width := width_in(config)) is None:
+        print(
+            f"warning: config.json of {model} {problem}, so inner.learning_rate is that of a "
+            "small model; lower it for a large one",
+            file=sys.stderr,
+        )
+    return fine_tuning(name, checkpoint, data, adapter, _length_for(config), width)
+
+
+def checkpoint_of(model: str, base: Path | None) -> str:
+    """How a spec names `model`."""
     folder = os.path.expanduser(model)
     if os.path.isdir(folder):
-        return fine_tuning(name, _seen_from(base, model), data, adapter, _length_for(Path(folder)))
+        return _seen_from(base, model)
     if os.path.exists(folder) or (hub_name := _hub_name(model)) is None:
         raise UserError(
             f"--model {model}: expected a folder with config.json, or a name on the hub"
         )
-    return fine_tuning(name, hub_name, data, adapter)
+    return hub_name
 
 
 def vision_draft(
@@ -59,14 +79,23 @@ def vision_draft(
     return RunSpec(name=name, task="vision", model=new, data=data)
 
 
-def rl_draft(pretrained: RunSpec, code: str, prompts: str | None, base: Path | None) -> RunSpec:
-    """Turns a draft of `pretrained_draft` into one that learns from the rewards in `code`."""
+def rl_draft(
+    name: str,
+    model: str,
+    adapter: AdapterSpec | None,
+    code: str,
+    prompts: str | None,
+    base: Path | None,
+) -> RunSpec:
+    """A draft in which `model` learns from the rewards in `code`. No hub is asked."""
+    length = _length_for(_config_in(model))
+    pretrained = fine_tuning(name, checkpoint_of(model, base), DataSpec(), adapter, length)
     files = {"code": code} | ({"prompts": prompts} if prompts is not None else {})
-    for key, name in files.items():
-        if not os.path.exists(os.path.expanduser(name)):
-            raise UserError(f"--{key} {name}: no such file")
-    keys = {key: _seen_from(base, name) for key, name in files.items()}
-    answer_tokens = min(RL_KEYS["answer_tokens_max"], pretrained.data.sequence_length // 2)
+    for key, path in files.items():
+        if not os.path.exists(os.path.expanduser(path)):
+            raise UserError(f"--{key} {path}: no such file")
+    keys = {key: _seen_from(base, path) for key, path in files.items()}
+    answer_tokens = min(RL_KEYS["answer_tokens_max"], length // 2)
     return for_rl(pretrained, **keys, answer_tokens_max=answer_tokens)
 
 
@@ -74,7 +103,7 @@ def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | No
     """Whether the preset, the model's folder or the data is for images. No hub is asked."""
     if preset:
         return preset in VISION_PRESETS
-    match _config_in(Path(os.path.expanduser(model))) if model else None:
+    match _config_in(model) if model else None:
         case {"architectures": [str(name), *_]} if "ForImageClassification" in name:
             return True
     return look_like_images(paths, Path())
@@ -111,15 +140,29 @@ def _seen_from(base: Path | None, name: str) -> str:
     return os.path.relpath(name, os.path.realpath(base)) if base else os.path.abspath(name)
 
 
-def _length_for(folder: Path) -> int:
+def _length_for(config: Mapping[str, object]) -> int:
     """Caps the sequence length at the model's limit. `check` reports an invalid config."""
-    match _config_in(folder):
+    match config:
         case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
             return min(SEQUENCE_LENGTH, positions)
     return SEQUENCE_LENGTH
 
 
-def _config_in(folder: Path) -> object:
+def _config_in(folder: str) -> Mapping[str, object]:
+    """Empty unless it is a folder with a valid config."""
     with suppress(OSError, ValueError):
-        return json.loads((folder / "config.json").read_bytes())
-    return None
+        return _read_config(Path(os.path.expanduser(folder), "config.json"))
+    return {}
+
+
+def _read_config(path: Path) -> Mapping[str, object]:
+    if not isinstance(config := json.loads(path.read_bytes()), dict):
+        raise ValueError("it is no JSON object")
+    return config
+
+
+def _fetch(hub_name: str) -> Path:
+    """Returns the model's config.json in the hub's cache, which also serves without a network."""
+    from huggingface_hub import hf_hub_download  # imported late: most commands do without
+
+    return Path(hf_hub_download(hub_name, "config.json"))

@@ -11,14 +11,13 @@ import tomlkit
 from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import with_defaults
+from p2pdiloco.recipes import FINE_TUNING_EPOCHS, with_defaults
 from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES, TASKS
 from p2pdiloco.spec import (
     IMAGE_KEYS,
     TEXT_KEYS,
     VISION_PRESETS,
     AdapterSpec,
-    DataSpec,
     EndSpec,
     ModelSpec,
     Preset,
@@ -61,6 +60,14 @@ _SECTION_COMMENTS = {
     "security": "What the run defends itself against.",
     "end": "When the run ends: after so many tokens or epochs, or else by `p2pdiloco finish`.",
 }
+_DEFAULT_END = (
+    f"the run ends after {FINE_TUNING_EPOCHS} epochs, and its learning rate decays towards that "
+    "end; --epochs or --end-tokens chooses another"
+)
+_NO_END = (
+    "the run has no end, so its learning rate does not decay and the model will be worse; epochs "
+    "cannot be counted with --own-data, so set end.tokens (--end-tokens)"
+)
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -138,14 +145,15 @@ def _add_end_options(parser: argparse.ArgumentParser) -> None:
         "--end-tokens",
         type=token_count,
         metavar="N",
-        help="end the run after this many merged tokens or images, such as 50M (default: it goes "
-        "on until `p2pdiloco finish`)",
+        help="end the run after this many merged tokens or images, such as 50M (default: see "
+        "--epochs; else it goes on until `p2pdiloco finish`)",
     )
     end.add_argument(
         "--epochs",
         type=positive_number_of("epochs"),
         metavar="N",
-        help="end it after N times the tokens of the training data, such as 3 or 0.5",
+        help="end it after N times the tokens of the training data, such as 2 or 0.5 (default "
+        f"with --model: {FINE_TUNING_EPOCHS}, except for rl and --own-data)",
     )
 
 
@@ -159,7 +167,12 @@ def run(arguments: argparse.Namespace) -> int:
     is_rl = arguments.task == "rl" or arguments.code or arguments.prompts
     draft = _rl_draft(arguments) if is_rl else _draft(arguments)
     end = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs)
+    lacks_end = arguments.model and not is_rl and end == EndSpec()
+    if lacks_end and not arguments.own_data:
+        end = EndSpec(epochs=FINE_TUNING_EPOCHS)
     write_draft(path, draft.model_copy(update={"end": end}))
+    if lacks_end:
+        print(_DEFAULT_END if end.epochs else _NO_END)
     if draft.data.dataset:
         print(f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub")
     if draft.task and not arguments.task:
@@ -206,8 +219,7 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
         raise UserError("--epochs cannot be counted in an rl run; use --end-tokens")
     name, base = _name_from(arguments.file), arguments.file.parent
     adapter = AdapterSpec() if arguments.adapter == "lora" else None
-    pretrained = pretrained_draft(name, arguments.model, DataSpec(), adapter, base)
-    return rl_draft(pretrained, arguments.code, arguments.prompts, base)
+    return rl_draft(name, arguments.model, adapter, arguments.code, arguments.prompts, base)
 
 
 def owner_key_path(spec_path: Path) -> Path:

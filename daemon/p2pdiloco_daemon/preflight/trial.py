@@ -14,6 +14,7 @@ from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import P2PDilocoError, UserError, one_line
+from p2pdiloco.inner_defaults import width_in
 from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
@@ -65,6 +66,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
             require_decodable(model, spec)
     if spec.data.source == "own":
         shutil.rmtree(files.data, ignore_errors=True)
+    width = width_in(model.config.to_dict())
     found = report.Report(
         name=spec.name,
         task=spec.task_name,
@@ -81,7 +83,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         end=report.end_of(spec),
         warnings=[
             *inputs.warnings,
-            *filter(None, [learning_rate_warning(spec), merge_rule_warning(spec)]),
+            *filter(None, [learning_rate_warning(spec, width), merge_rule_warning(spec)]),
         ],
     )
     assert spec.genesis

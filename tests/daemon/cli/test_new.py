@@ -1,15 +1,17 @@
 """`p2pdiloco new`: the draft it writes says everything and reads back as written."""
 
+import json
 import re
 import stat
 from argparse import ArgumentTypeError
 from pathlib import Path
 
+import huggingface_hub
 import pytest
 from pydantic import JsonValue
 
 from p2pdiloco import registry
-from p2pdiloco.recipes import with_defaults
+from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning, with_defaults
 from p2pdiloco.spec import (
     DataSpec,
     EndSpec,
@@ -21,9 +23,32 @@ from p2pdiloco.spec import (
     SyncSpec,
 )
 from p2pdiloco.spec_file import parse_spec, read_spec_file
-from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.cli import demo
+from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.new import draft_text
 from p2pdiloco_daemon.cli.numbers import token_count
+
+MODEL = "some/model-0.5B"
+
+
+@pytest.fixture(autouse=True)
+def hub_config(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The config.json of `MODEL`, on a hub that cannot be reached for anything else."""
+    config = tmp_path_factory.mktemp("hub") / "config.json"
+    config.write_text('{"hidden_size": 896}')
+
+    def download(name: str, file: str) -> str:
+        if (name, file) != (MODEL, config.name):
+            raise ConnectionError("no route to the hub")
+        return str(config)
+
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    return config
+
+
+def written(folder: Path, *options: str) -> RunSpec:
+    assert main(["new", str(folder / "run.toml"), *options]) == 0
+    return read_spec_file(folder / "run.toml")
 
 
 def test_it_writes_spec_and_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -143,6 +168,77 @@ def test_it_writes_settings_that_suit_a_pretrained_model(tmp_path: Path, prefix:
     assert (draft.model.checkpoint, draft.data.dataset) == ("some/model-0.5B", "some/dataset")
     assert draft.inner.learning_rate <= InnerSpec().learning_rate / 10
     assert "tokenizer" not in draft.data.model_fields_set
+
+
+@pytest.mark.parametrize(
+    ("config", "lora", "full"),
+    [
+        ({"hidden_size": 64}, 2e-3, 1e-4),
+        ({"hidden_size": 576}, 2e-3, 1e-4),
+        ({"n_embd": 1600}, 7.2e-4, 3.6e-5),
+        ({"hidden_size": 4096}, 2.8e-4, 1.4e-5),
+        ({"hidden_size": 1024, "text_config": {"hidden_size": 4096}}, 2.8e-4, 1.4e-5),
+    ],
+)
+def test_the_rates_fall_with_the_width_of_a_model_on_the_hub_or_in_a_folder(
+    tmp_path: Path, hub_config: Path, config: JsonValue, lora: float, full: float
+) -> None:
+    hub_config.write_text(json.dumps(config))
+    adapted = written(tmp_path / "a", "--model", MODEL, "--adapter", "lora")
+    whole = written(tmp_path / "b", "--model", str(hub_config.parent))
+    assert (adapted.inner.learning_rate, whole.inner.learning_rate) == (lora, full)
+
+
+@pytest.mark.parametrize(
+    ("model", "config", "cause"),
+    [
+        ("other/model", "{}", "no route to the hub"),
+        (MODEL, "[", "cannot be read"),
+        (MODEL, "[]", "no JSON object"),
+        (MODEL, '{"hidden_size": "wide"}', "names no width"),
+    ],
+)
+def test_an_unknown_width_is_told_and_so_is_a_rate_that_then_proves_too_high(
+    tmp_path: Path,
+    hub_config: Path,
+    model: str,
+    config: str,
+    cause: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    hub_config.write_text(config)
+    draft, told = written(tmp_path, "--model", model), capsys.readouterr().err
+    assert cause in told and "that of a small model" in told
+    assert learning_rate_warning(draft, 576) is None
+    assert "2.8e-05 is usual" in str(learning_rate_warning(draft, 2048))
+
+
+@pytest.mark.parametrize(
+    ("options", "end", "words"),
+    [
+        ([], EndSpec(epochs=3), "the run ends after 3 epochs"),
+        (["--epochs", "1"], EndSpec(epochs=1), ""),
+        (["--end-tokens", "5"], EndSpec(tokens=5), ""),
+        (["--own-data"], EndSpec(), "does not decay"),
+        (["--own-data", "--end-tokens", "5"], EndSpec(tokens=5), ""),
+        (["--code", __file__], EndSpec(), ""),
+    ],
+    ids=["default", "epochs", "tokens", "own data", "own data and tokens", "rl"],
+)
+def test_fine_tuning_gets_an_end_where_epochs_can_be_counted(
+    tmp_path: Path, options: list[str], end: EndSpec, words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert written(tmp_path, "--model", MODEL, *options).end == end
+    told = capsys.readouterr().out
+    assert words in told and ("decay" in told) == bool(words)
+
+
+@pytest.mark.parametrize("task", ["chat", "vision"])
+def test_a_demo_fine_tunes_as_a_new_run_does_but_without_an_end(task: str) -> None:
+    draft = demo._draft(build_parser().parse_args(["demo", "--task", task, "--model", MODEL]))
+    assert draft
+    run = with_defaults(parse_spec(draft_text(draft), "demo"))
+    assert run.end == EndSpec() and run.autoscales and merge_rule_warning(run) is None
 
 
 @pytest.mark.parametrize(
