@@ -7,11 +7,13 @@ from importlib.metadata import version
 from typing import Protocol
 
 from p2pdiloco.node import Node
+from p2pdiloco.pacing.gain import GainWarning
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.register import Register
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.serving import Traffic
 from p2pdiloco_daemon import run_report
@@ -24,6 +26,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.counters import Counters
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.gain import estimate_gain
 from p2pdiloco_daemon.status.merge_rate import MergeRate
 from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -76,6 +79,9 @@ class Reporter:
     """Only the first peer has this and `evaluation`."""
     episodes: RecentEpisodes = field(default_factory=RecentEpisodes)
     _rate: MergeRate = field(default_factory=MergeRate, init=False)
+    _versions: MergeRate = field(default_factory=MergeRate, init=False)
+    """Counts merges in place of tokens."""
+    _gain: GainWarning = field(default_factory=GainWarning, init=False)
     _counters: Counters = field(init=False)
 
     def __post_init__(self) -> None:
@@ -84,12 +90,22 @@ class Reporter:
     async def keep_measuring(self) -> None:
         """Samples the run's progress, so that the first reader already sees the time left."""
         while True:
-            registers = self.node.state.registers
-            is_current = all(
-                r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
-            )
-            self._rate.add(self.now(), self.node.strategy.tokens_merged if is_current else None)
+            self.measure()
             await asyncio.sleep(MEASURE_EVERY_S)
+
+    def measure(self) -> None:
+        registers, now = self.node.state.registers, self.now()
+        is_current = all(
+            r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
+        )
+        self._rate.add(now, self.node.strategy.tokens_merged if is_current else None)
+        self._versions.add(now, min(r.version for r in registers) if is_current else None)
+        estimate = None
+        if is_current and not self.spec.rl:  # the rule is not for rollouts
+            num_values = sum(fragment.size for fragment in self.storage.replica.fragments)
+            rates = self._rate.tokens_per_s(now), self._versions.tokens_per_s(now)
+            estimate = estimate_gain(self.node, num_values, *rates)
+        self._gain.add(now, estimate)
 
     def status(self, known: Facts | None = None) -> view.Status:
         """`known` are the facts that do not come from the node's core and children."""
@@ -114,7 +130,7 @@ class Reporter:
             recent_episodes=tuple(self.episodes.newest_first),
             tokens=self._ledger(),
             learning=learner.shares.status() if self.spec.rl else None,
-            plan=view.Plan.of(state.plan, state.step_s) if state.plan else None,
+            plan=self._plan(),
             pacing=self._pacing() if state.config.times.slack_steps else None,
         )
 
@@ -207,6 +223,8 @@ class Reporter:
             num_ready=num_ready,
             num_unready=sum(m.alive(state.now) and not m.ready for m in others),
             num_silent=len(others) - num_alive,
+            poor_gain=self._gain.poor,
+            could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
         )
         return self._with_learner(facts, learner) if learner else facts
 
@@ -283,6 +301,14 @@ class Reporter:
     def _first_merge_s(self) -> float | None:
         at = self.shell.first_merge_at
         return at - self.started if at is not None else None
+
+    def _plan(self) -> view.Plan | None:
+        state = self.node.state
+        if state.plan is None:
+            return None
+        decays = state.config.decays and state.end_tokens
+        decay = decay_at(state.tokens_trained, state.end_tokens) if decays else None
+        return view.Plan.of(state.plan, state.step_s, scales=state.config.autoscales, decay=decay)
 
     def _pacing(self) -> view.Pacing:
         state, pacer = self.node.state, self.node.state.pacer

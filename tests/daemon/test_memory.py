@@ -95,7 +95,7 @@ def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
     assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, 1.0))
     slow, _, fast = merge_costs(with_defaults(SPEC), 1.0)
     assert slow.payload_bytes < fast.payload_bytes
-    assert slow.inner_steps_min > fast.inner_steps_min >= SPEC.sync.inner_steps
+    assert slow.inner_steps_min > fast.inner_steps_min >= with_defaults(SPEC).sync.inner_steps
 
 
 def test_sharding_fits_a_model_that_no_single_gpu_holds(

@@ -105,6 +105,7 @@ def test_the_rate_of_merges_is_measured_while_nobody_looks(tmp_path: Path) -> No
         completion = reporter.status().completion
         average = completion.tokens_merged / reporter.now()
         assert completion.tokens_per_s == pytest.approx(average, rel=0.3)
+        assert [each.cause for each in reporter.status().findings] == [Cause.TRAINING]
 
     play_swarm(tmp_path, scenario)
 

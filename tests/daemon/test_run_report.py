@@ -5,6 +5,7 @@ from dataclasses import replace
 from types import SimpleNamespace as Stub
 from typing import Any
 
+import pytest
 from protocol_builders import (
     BOOT,
     RUN,
@@ -19,6 +20,7 @@ from protocol_builders import (
 )
 
 from p2pdiloco.node import Node
+from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderLog, Revocation
 from p2pdiloco.protocol.suspicion import Suspicion
@@ -111,6 +113,49 @@ def test_the_end_says_what_it_waits_for_and_then_how_to_export() -> None:
     assert "ended by the owner" in run.text() and "export" not in run.text()
     run.node.ending.is_finished = True
     assert run.metrics()['state{state="finished"}'] and "p2pdiloco export" in run.text()
+
+
+def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
+    """The status after so long among `peers`, which make a step of 100 tokens per second."""
+    for _ in range(seconds):
+        run.now += 1
+        run.beat(*peers, heads=run.node.state.heads, **heartbeat)
+        run.do(events.Woke())
+        run.reporter.measure()
+    return run.text()
+
+
+@pytest.mark.parametrize("is_observer", [False, True])
+def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
+    run = Reported(end_tokens=13_000, is_observer=is_observer)
+    assert "unlikely" not in watched(run, 40, B)
+    assert "unlikely" not in watched(run, 20, B, C)
+    told = watched(run, 20, B, C)
+    assert "has about 10 merges;" in told and "could make the run longer, use faster" in told
+    assert run.metrics()['cause{cause="little_gain"}'] == 1
+    run.order(Amendment(end_tokens=10**6))
+    assert "unlikely" not in watched(run, 40, B, C)
+
+
+@pytest.mark.parametrize(
+    ("end_tokens", "uplink_mb_s", "is_told"),
+    [(10**6, 0.01, True), (10**6, 1.0, False), (10**6, 0.0, False), (None, 0.01, False)],
+    ids=["slow", "fast", "not measured", "no end"],
+)
+def test_slow_links_are_told(end_tokens: int | None, uplink_mb_s: float, is_told: bool) -> None:
+    run = Reported(end_tokens=end_tokens, adaptive=Payloads(num_values=10**7, density=None))
+    run.reporter.storage.replica.fragments = [Stub(size=5 * 10**6)] * 2
+    assert ("40 bits of uplink" in watched(run, 40, B, C, uplink_mb_s=uplink_mb_s)) == is_told
+    assert run.metrics()['cause{cause="little_gain"}'] == is_told
+
+
+def test_the_plan_shows_only_the_factors_that_the_run_has() -> None:
+    payloads = Payloads(num_values=2, density=None)
+    plain = Reported(adaptive=payloads, end_tokens=1250)
+    assert "steps per merge" in watched(plain, 2, B) and "factor" not in plain.text()
+    scaled = Reported(adaptive=payloads, end_tokens=2000, autoscales=True, decays=True)
+    assert "rate after decay    62.5 %" in watched(scaled, 2, B)
+    assert scaled.metrics()["plan_batch_factor"] == 1 and scaled.metrics()["plan_rate_factor"] >= 1
 
 
 def test_an_open_run_says_so() -> None:

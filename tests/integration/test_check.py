@@ -20,7 +20,7 @@ from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.recipes import fine_tuning
+from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.rollout.policy import overwrite
 from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, InnerSpec, ModelSpec, RunSpec
@@ -34,8 +34,8 @@ from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
-FULL = fine_tuning("a", "base", CHATS, None, 128)
-LORA = fine_tuning("a", "base", CHATS, AdapterSpec(), 128)
+FULL = with_defaults(fine_tuning("a", "base", CHATS, None, 128))
+LORA = with_defaults(fine_tuning("a", "base", CHATS, AdapterSpec(), 128))
 BASE, FIRST = Path("base"), Path("first")
 Tensors = dict[str, torch.Tensor]
 
@@ -242,6 +242,19 @@ def test_a_checkpoint_without_a_tokenizer_is_not_fed_bytes() -> None:
         check(RunSpec(name="a", model=ModelSpec(checkpoint="bare")))
 
 
+def test_a_run_that_is_too_short_for_a_swarm_is_pointed_out() -> None:
+    report = check(FULL.model_copy(update={"end": EndSpec(epochs=1)})).report
+    [warning] = report.warnings
+    assert "unlikely to beat one of them alone" in warning and "longer, or train on" in warning
+    assert sum("the run is too short" in line for line in report.lines()) == 2
+
+
+def test_the_rate_is_compared_with_the_width_of_the_model() -> None:
+    write_checkpoint(BASE, tiny_model(hidden_size=2048, head_dim=8, num_hidden_layers=1))
+    [warning] = check(FULL).report.warnings
+    assert "2.8e-05 is usual" in warning
+
+
 def test_the_defaults_of_an_old_draft_are_pointed_out() -> None:
     data = CHATS.model_copy(update={"tokenizer": "bytes"})
     report = check(RunSpec(name="a", model=FULL.model, data=data)).report
@@ -300,6 +313,7 @@ def test_the_commands_work_from_any_directory(
     report = json.loads(capsys.readouterr().out)
     assert (report["task"], report["model"]["logit_difference"]) == ("chat", 0)
     assert [cost["uplink_mbit"] for cost in report["merges"]] == [5, 20, 100]
+    assert [each["members"] for each in report["outlook"]][1:] == ["gaming cards"]
 
     chats.write_text('{"foo": 1}\n')
     assert main(["check", spec, "--examples", "1"]) == 1

@@ -1,13 +1,14 @@
 """Estimates what a run's merges cost on typical uplinks."""
 
 import math
+from collections.abc import Sequence
 
 from pydantic import BaseModel
 
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge_payload import merge_density
-from p2pdiloco.pacing.adaptive import Measurements, RoundPlan, plan_rounds
+from p2pdiloco.pacing.adaptive import Measurements, RoundPlan, Scale, plan_rounds
 from p2pdiloco.pacing.gossip import DENSITY_USUAL, plan_mixes
 from p2pdiloco.round_settings import payloads_of, sync_times_of
 from p2pdiloco.spec import RunSpec
@@ -17,6 +18,8 @@ UPLINKS_MBIT = (5, 20, 100)
 
 MEMBERS = 4
 """Merge times assume this many members: one upload to the synchronizer, and three from it."""
+ROUND_TRIPS_S = 0.2
+"""What an adaptive round is assumed to take beside its uploads."""
 
 
 class MergeCost(BaseModel):
@@ -27,6 +30,7 @@ class MergeCost(BaseModel):
     merge_s: float
     inner_steps_min: int
     """The H that keeps up with the measured step, or that adaptive rounds would choose."""
+    batch_factor: int = 1
 
 
 def adapts(spec: RunSpec) -> bool:
@@ -35,11 +39,15 @@ def adapts(spec: RunSpec) -> bool:
     return (spec.sync.adaptive and has_quorum) or follows_links(spec)
 
 
-def merge_costs(spec: RunSpec, step_s: float) -> list[MergeCost]:
+def merge_costs(
+    spec: RunSpec, step_s: float, run_s: float = 0.0, uplinks_mbit: Sequence[int] = UPLINKS_MBIT
+) -> list[MergeCost]:
+    """`run_s` is the duration of a run with an end."""
     if follows_links(spec):
-        return [_gossip_cost(spec, step_s, mbit) for mbit in UPLINKS_MBIT]
-    estimate = _adaptive_cost if adapts(spec) else _cost
-    return [estimate(spec, step_s, mbit) for mbit in UPLINKS_MBIT]
+        return [_gossip_cost(spec, step_s, mbit) for mbit in uplinks_mbit]
+    if adapts(spec):
+        return [_adaptive_cost(spec, step_s, mbit, run_s) for mbit in uplinks_mbit]
+    return [_cost(spec, step_s, mbit) for mbit in uplinks_mbit]
 
 
 def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None) -> MergeCost:
@@ -55,11 +63,16 @@ def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None)
     )
 
 
-def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
-    """The link decides the density, and the time that such merges take decides the period."""
-    cost = _cost(spec, step_s, mbit, _plan(spec, step_s, mbit, sync_s=0.0).density)
-    plan = _plan(spec, step_s, mbit, cost.merge_s / spec.sync.num_fragments)
-    return cost.model_copy(update={"inner_steps_min": plan.times.inner_steps})
+def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int, run_s: float) -> MergeCost:
+    """The link decides the density, and the time that such merges take decides the period. A plan
+    that fills the link has allowed for that time already."""
+    plan = _plan(spec, step_s, mbit, run_s, ROUND_TRIPS_S)
+    cost = _cost(spec, step_s, mbit, plan.density)
+    if not (spec.autoscales and plan.density):
+        sync_s = ROUND_TRIPS_S + cost.merge_s / spec.sync.num_fragments
+        plan = _plan(spec, step_s, mbit, run_s, sync_s)
+    chosen = {"inner_steps_min": plan.times.inner_steps, "batch_factor": plan.batch_factor}
+    return cost.model_copy(update=chosen)
 
 
 def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
@@ -74,10 +87,21 @@ def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
     )
 
 
-def _plan(spec: RunSpec, step_s: float, mbit: int, sync_s: float) -> RoundPlan:
+def _plan(spec: RunSpec, step_s: float, mbit: int, run_s: float, sync_s: float) -> RoundPlan:
     uplink = mbit * 1e6 / 8
+    scale = Scale(
+        num_members=MEMBERS,
+        effective_members=MEMBERS,
+        has_spreader=False,
+        own_step_s=step_s,
+        run_s=run_s,
+    )
     measured = Measurements(
-        steps_s=[step_s] * MEMBERS, uplinks=[uplink] * MEMBERS, own_uplink=uplink, sync_s=sync_s
+        steps_s=[step_s] * MEMBERS,
+        uplinks=[uplink] * MEMBERS,
+        own_uplink=uplink,
+        sync_s=sync_s,
+        scale=scale if spec.autoscales else None,
     )
     return plan_rounds(sync_times_of(spec), payloads_of(spec), measured)
 

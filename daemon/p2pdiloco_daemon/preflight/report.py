@@ -10,6 +10,8 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco_daemon.own_task.contents import Contents
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
+from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Prospect
+from p2pdiloco_daemon.status.figures import UNITS
 
 CLASSES_SHOWN = 12
 """`check --json` lists all."""
@@ -114,6 +116,8 @@ class Report(BaseModel):
     merges: list[MergeCost]
     method: Method
     end: EndFacts
+    outlook: list[Prospect] = []
+    """Empty for rl and for a run without an end."""
     warnings: list[str]
 
     def lines(self) -> list[str]:
@@ -129,6 +133,7 @@ class Report(BaseModel):
             "a node": _node_lines(self.node),
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
+            "outlook": _outlook_lines(self.outlook),
             "warning": self.warnings,
         }
         return [
@@ -233,7 +238,23 @@ def _adaptive_line(cost: MergeCost) -> str:
     return (
         f"{cost.uplink_mbit:3} Mbit/s: each contributes about {decimal(cost.payload_bytes)} "
         f"every {cost.inner_steps_min:,} steps"
+        + (f", taken {cost.batch_factor} at a time" if cost.batch_factor > 1 else "")
     )
+
+
+def _outlook_lines(prospects: list[Prospect]) -> list[str]:
+    head = f"a rough estimate of whether {MEMBERS} members beat one of them alone:"
+    return [head, *map(_prospect_line, prospects)] if prospects else []
+
+
+def _prospect_line(prospect: Prospect) -> str:
+    least = prospect.uplink_mbit_min
+    verdict = f"likely with uplinks of {least} Mbit/s or more"
+    if least is None:
+        verdict = "unlikely on any uplink, because the run is too short"
+    elif least > UPLINKS_TRIED_MBIT[0]:
+        verdict = f"unlikely with uplinks much below {least} Mbit/s"
+    return f"{prospect.members} take about {UNITS['duration'](prospect.run_s)}: {verdict}"
 
 
 def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:

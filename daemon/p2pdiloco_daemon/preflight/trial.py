@@ -23,6 +23,7 @@ from p2pdiloco.models.probes import require_same_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning
+from p2pdiloco.round_settings import step_tokens_max
 from p2pdiloco.run_files import RunFiles, listed, training_shards
 from p2pdiloco.signed_spec import canonical_bytes, spec_from_bytes
 from p2pdiloco.spec import RunSpec
@@ -30,7 +31,7 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes
-from p2pdiloco_daemon.preflight import report
+from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
 from p2pdiloco_daemon.preflight.inputs import Inputs
@@ -67,6 +68,8 @@ def try_draft(request: TrialRequest) -> report.Checked:
     if spec.data.source == "own":
         shutil.rmtree(files.data, ignore_errors=True)
     width = width_in(model.config.to_dict())
+    step_tokens = _step_tokens(spec, built)
+    outlook = _outlook(spec, built, model_facts, step.step_s)
     found = report.Report(
         name=spec.name,
         task=spec.task_name,
@@ -78,12 +81,14 @@ def try_draft(request: TrialRequest) -> report.Checked:
         step=step,
         node=_needs(spec),
         inner_steps=spec.sync.inner_steps,
-        merges=merge_costs(spec, step.step_s),
+        merges=merge_costs(spec, step.step_s, prospects.run_s_of(spec, step.step_s, step_tokens)),
         method=report.method_of(spec),
         end=report.end_of(spec),
+        outlook=outlook,
         warnings=[
             *inputs.warnings,
             *filter(None, [learning_rate_warning(spec, width), merge_rule_warning(spec)]),
+            *filter(None, [prospects.prospect_warning(spec, each) for each in outlook[:1]]),
         ],
     )
     assert spec.genesis
@@ -148,6 +153,31 @@ def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.
         raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
     step_s = (time.process_time() - started) * inner.batch_size / size
     return report.StepFacts(loss=result.loss, step_s=step_s)
+
+
+def _step_tokens(spec: RunSpec, built: Built) -> float:
+    """What a step counts towards the end. Of conversations, only the answers count."""
+    if spec.task_name == "chat" and built.data:
+        return spec.inner.batch_size * built.data.num_targets / built.data.num_examples
+    return step_tokens_max(spec)
+
+
+def _outlook(
+    spec: RunSpec, built: Built, model: report.ModelFacts, step_s: float
+) -> list[prospects.Prospect]:
+    """For members like this machine, and then for gaming cards."""
+    if spec.rl or not spec.end_tokens:
+        return []
+    counted = passed = _step_tokens(spec, built)
+    if built.images:
+        passed *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN
+    elif built.data:
+        passed *= built.data.num_tokens / built.data.num_targets
+    size = model.num_trained_parameters + model.num_frozen_parameters
+    return [
+        prospects.prospect_of(spec, "CPU threads like this one", step_s, counted),
+        prospects.prospect_of(spec, "gaming cards", prospects.card_step_s(size, passed), counted),
+    ]
 
 
 def _require_room_for_answers(spec: RunSpec) -> None:

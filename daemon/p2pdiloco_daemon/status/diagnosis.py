@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from p2pdiloco.pacing.gain import GainEstimate, remedies
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.figures import plural
@@ -68,6 +69,9 @@ class Facts:
     num_unready: int = 0
     num_silent: int = 0
     """These three count the other nodes that train, and have not left."""
+
+    poor_gain: GainEstimate | None = None
+    could_use_adapter: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,6 +317,20 @@ def _training(facts: Facts) -> Finding:
     return Finding.of(Cause.ALONE, locally, why, "Nothing is wrong with this machine's connection.")
 
 
+# ---------------------------------------------------------------- problems of the whole run
+
+
+def _little_gain(facts: Facts) -> Finding | None:
+    if not facts.poor_gain or facts.condition not in (Condition.TRAINING, Condition.FOLLOWING):
+        return None
+    return Finding.of(
+        Cause.LITTLE_GAIN,
+        "This swarm is unlikely to beat its fastest member.",
+        f"By a rough estimate, {facts.poor_gain.reason}.",
+        f"The run's owner could {remedies(could_use_adapter=facts.could_use_adapter)}.",
+    )
+
+
 RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _finished,
     _paused,
@@ -329,6 +347,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _waiting_for_learner,
     _isolated,
     _training,
+    _little_gain,
 )
 
 

@@ -46,6 +46,7 @@ class Cause(Enum):
     ISOLATED = "isolated", "Isolated", "warn", NodeState.ISOLATED
     ALONE = "alone", "Training alone", "busy", NodeState.ISOLATED
     TRAINING = "training", "Training", "good", NodeState.TRAINING
+    LITTLE_GAIN = "little_gain", "Little gain", "warn", None
 
     def __new__(cls, value: str, label: str, tone: Tone, state: NodeState | None) -> Self:
         cause = object.__new__(cls)

@@ -34,7 +34,12 @@ class Plan:
     grace_s: Annotated[
         float | None,
         Metric("plan_grace_seconds", "How long a round waits for a silent member."),
-        Figure("Grace window", "duration", "plan", "(until all answer: two steps and a margin)"),
+        Figure(
+            "Grace window",
+            "duration",
+            "plan",
+            "(until all answer: two of the swarm's updates and a margin)",
+        ),
     ]
     density: Annotated[
         float | None,
@@ -42,15 +47,37 @@ class Plan:
         Figure("Values sent", "percent", "plan", "({density_reason})"),
     ]
     density_reason: str
+    batch_factor: Annotated[
+        int | None,
+        Metric("plan_batch_factor", "Factor on the spec's batch."),
+        Figure("Batch factor", "count", "plan", "(one update counts as this many steps)"),
+    ] = None
+    rate_factor: Annotated[
+        float | None,
+        Metric("plan_rate_factor", "Factor on the inner learning rates, before the decay."),
+        Figure("Rate factor", "times", "plan", "(follows the batch and the number of members)"),
+    ] = None
+    """This and `batch_factor` are None unless the run scales its settings."""
+    decay: Annotated[
+        float | None,
+        Metric("plan_decay_ratio", "Share of the inner learning rates that the decay leaves."),
+        Figure("Rate after decay", "percent", "plan", "(of the peak; falls to zero at the end)"),
+    ] = None
+    """None unless the rates decay towards an end."""
     offers: Annotated[str | None, Figure("This learner offers", "text", "plan")]
     """This and `grace_s` are None in gossip, which has no synchronizer."""
 
     @classmethod
-    def of(cls, plan: RoundPlan, step_s: float) -> Self:
+    def of(
+        cls, plan: RoundPlan, step_s: float, *, scales: bool = False, decay: float | None = None
+    ) -> Self:
         slow = "its last finished step, because it is much slower than the swarm"
         offers = slow if step_s > plan.slow_step_s else "its work at the end of the current step"
         gossips = isinstance(plan, MixPlan)
         return cls(
+            batch_factor=plan.batch_factor if scales else None,
+            rate_factor=plan.rate_factor if scales else None,
+            decay=decay,
             inner_steps=plan.times.inner_steps,
             period_s=plan.period_s,
             period_reason=plan.period_reason,

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from p2pdiloco.pacing.gain import GainEstimate
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.diagnosis import REASON_CHARACTERS_MAX, Facts, diagnose
@@ -18,6 +19,7 @@ NO_FILE = (
     "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt'"
 )
 FULL = "Cannot use /node/3.state: No space left on device. What was there before is kept."
+SHORT = GainEstimate(period_s=10, num_merges=12, num_values=10**7, uplink=625e3, fastest_share=0.25)
 
 AMONG_OTHERS = {"hears_anybody": True, "num_ready": 2, "activity": "Training with 2 other nodes."}
 PHASES: dict[str, dict[str, Any]] = {
@@ -57,6 +59,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "silent": {"num_silent": 2},
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
+    "short": {"poor_gain": SHORT},
     "paused": {"pause": Pause(cause="asked", until=None, sentence="Paused until 18:00.")},
     "stopping": {"is_stopping": True},
 }
@@ -95,6 +98,10 @@ swarm full dead            | error     | disk_full learner_dead        | No spac
 swarm no_p2pd              | training  | network_down training         | p2pd ended
 swarm no_file              | training  | file_unavailable training     | Cannot get base/w
 swarm faulty               | training  | faulty training               | leave this node's work out
+swarm short                | training  | training little_gain          | 12 merges and 60 bits
+first short                | following | following little_gain         | unlikely to beat
+alone short                | isolated  | alone                         | No other node trains
+ending short               | finishing | finishing                     | the last work is merged
 swarm stopping dead        | stopping  | leaving                       | Leaving
 swarm stopping paused      | paused    | paused                        | Paused until 18:00.
 swarm paused full          | paused    | paused disk_full              | The disk is full.

@@ -1,0 +1,100 @@
+"""Estimates whether a swarm will beat its fastest member, from how often it exchanges each value.
+
+Four equal members, at 5 tokens per parameter each, were worth about 3 machines when an uplink
+carried 1,250 bits per trained parameter during the run, 2 with 300 bits, and 1 with 125 bits and
+35 merges. The limits below are drawn from that, and are rough.
+"""
+
+import math
+from dataclasses import dataclass
+
+BITS_PER_PARAMETER_MIN = 100
+MERGES_MIN = 20
+DOMINANT_SHARE = 0.5
+"""A member with more of the throughput than this leaves the swarm little to gain, and so little to
+lose. Both limits rise in proportion to its share, to at most twice their value."""
+OPEN_PERIOD_MAX_S = 3600.0
+"""A run without an end can make up for slow links, unless `MERGES_MIN` merges take about a day."""
+STEADY_S = 30.0
+"""A verdict must hold for this long, which outlasts the first measurements of a new member."""
+ALL_CLEAR_MARGIN = 1.25
+"""A warning is withdrawn only at this margin, so that a run at the limit does not flicker."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GainEstimate:
+    period_s: float
+    num_merges: float | None
+    """Of each fragment in the whole run; None in a run without an end."""
+    num_values: int
+    """The trained parameters."""
+    uplink: float | None
+    """The median member's in bytes per second, if it is known."""
+    fastest_share: float
+    """The fastest member's share of the throughput."""
+
+    @property
+    def bits_per_parameter(self) -> float | None:
+        """What an uplink can carry during the run."""
+        if self.num_merges is None or self.uplink is None:
+            return None
+        return 8 * self.uplink * self.num_merges * self.period_s / self.num_values
+
+    @property
+    def margin(self) -> float:
+        """What the run has, as a multiple of what it needs."""
+        if self.num_merges is None:
+            return OPEN_PERIOD_MAX_S / self.period_s
+        bits = math.inf if self.bits_per_parameter is None else self.bits_per_parameter
+        return min(self.num_merges / MERGES_MIN, bits / BITS_PER_PARAMETER_MIN) / self._strictness
+
+    @property
+    def is_poor(self) -> bool:
+        return self.margin < 1
+
+    @property
+    def reason(self) -> str:
+        """What the margin rests on, in words."""
+        if self.num_merges is None:
+            return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
+        merges = max(1, round(self.num_merges))  # the end of a run brings one
+        has = f"about {_rough(merges)} merge{'s' * (merges > 1)}"
+        needs = f"{_rough(round(MERGES_MIN * self._strictness))} merges"
+        if (bits := self.bits_per_parameter) is not None:
+            has += f" and {_rough(bits)} bits of uplink per trained parameter"
+            needs += f" and {_rough(BITS_PER_PARAMETER_MIN * self._strictness)} bits"
+        if self._strictness > 1:
+            needs += f", since one member does {100 * self.fastest_share:.0f} % of the work"
+        return f"the whole run has {has}; a swarm begins to gain at roughly {needs}"
+
+    @property
+    def _strictness(self) -> float:
+        return max(1.0, self.fastest_share / DOMINANT_SHARE)
+
+
+class GainWarning:
+    """Turns estimates that waver into a warning that does not."""
+
+    def __init__(self) -> None:
+        self.poor: GainEstimate | None = None
+        """The estimate to warn of. It changes at most once in `STEADY_S`."""
+        self._was_poor, self._since = False, -math.inf
+
+    def add(self, now: float, estimate: GainEstimate | None) -> None:
+        """`estimate` is None while there is nothing to estimate."""
+        is_poor = estimate is not None and estimate.margin < (ALL_CLEAR_MARGIN if self.poor else 1)
+        if is_poor != self._was_poor:
+            self._was_poor, self._since = is_poor, now
+        elif now - self._since >= STEADY_S:
+            self.poor, self._since = estimate if is_poor else None, now
+
+
+def remedies(*, could_use_adapter: bool, could_be_links: bool = True) -> str:
+    """What helps against a poor estimate, as part of a sentence."""
+    for_links = "train an adapter, " * could_use_adapter + "use faster uplinks, "
+    return f"make the run longer, {for_links * could_be_links}or train on the fastest machine alone"
+
+
+def _rough(number: float) -> str:
+    rounded = float(f"{number:.2g}")
+    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:g}"
