@@ -121,6 +121,10 @@ def load_weights(
         )
     if unused:
         warn(f"the model does not use {_some(unused)} of the checkpoint")
+    for module in model.modules():
+        # In an evaluation, bitsandbytes would repack the layer for a kernel without gradients.
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False
     return model.train()
 
 
