@@ -52,14 +52,23 @@ _TEXT = TextWorkload(DENSE)
 _WIDER = {"hidden_size": 128, "intermediate_size": 352, "num_hidden_layers": 5}
 _TEXT_1M = TextWorkload(DENSE | _WIDER | {"num_attention_heads": 4, "num_key_value_heads": 4})
 _VISION = VisionWorkload(FASHION_MNIST, has_experts=False)
+_TEXT_LADDER = {
+    1: Rung(8, 1.2),
+    2: Rung(4, 1.4),
+    4: Rung(4, 1.7),
+    8: Rung(2, 1.5),
+    16: Rung(2, 1.9),
+}
+"""The best of a few batches and factors on seed 0. Their neighbours were within 0.005."""
 
 JOBS = {
-    "text": Job(_TEXT, 614_400, LENGTH, {k: Rung(4, 1.0) for k in (1, 2, 4, 8, 16)}),
-    "short text": Job(_TEXT, 61_440, LENGTH, {k: Rung(4, 1.0) for k in (1, 2, 4)}),
+    "text": Job(_TEXT, 614_400, LENGTH, _TEXT_LADDER),
+    "short text": Job(_TEXT, 61_440, LENGTH, {k: Rung(2, 1.7) for k in (1, 2, 4)}),
     "text, 1 M": Job(_TEXT_1M, 5_120_000, LENGTH, {k: Rung(16, 1.0) for k in (2, 4)}),
     "vision": Job(_VISION, 614_400, 4, {k: Rung(32, 1.0) for k in (1, 2, 4)}),
 }
-"""5 tokens per parameter, and a tenth of that for the short run."""
+"""5 tokens per parameter, and a tenth of that for the short run. The rungs of the last two jobs
+are not tuned yet."""
 
 _FOUR = (1.0,) * 4
 CELLS = {
