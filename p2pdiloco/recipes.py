@@ -56,7 +56,7 @@ HARMFUL_RATE_FACTOR = 3
 FINE_TUNING_EPOCHS = 3
 """As in the trainers of transformers and TRL."""
 
-LORA_SYNC = SyncSpec(inner_steps=12, overlap_steps=6, adaptive=True)
+LORA_SYNC = SyncSpec(inner_steps=SPARSE_INNER_STEPS, adaptive=True)
 FULL_SYNC = SyncSpec(adaptive=True)
 
 RL_LORA_LEARNING_RATE, RL_FULL_LEARNING_RATE = 5e-4, 1e-5

@@ -56,10 +56,11 @@ _TEXT_LADDER = {
     1: Rung(8, 1.2),
     2: Rung(4, 1.4),
     4: Rung(4, 1.7),
-    8: Rung(2, 1.5),
-    16: Rung(2, 1.9),
+    8: Rung(4, 1.9),
+    16: Rung(4, 2.2),
 }
-"""The best of a few batches and factors on seed 0. Their neighbours were within 0.005."""
+"""The best of a few batches and factors on seed 0. Their neighbours were within 0.005. That of 16
+is extrapolated."""
 
 JOBS = {
     "text": Job(_TEXT, 614_400, LENGTH, _TEXT_LADDER),
