@@ -9,7 +9,7 @@ enforced uplinks and a first peer. It runs until `end.tokens`, and a member's fi
 Settings are tuned on seed 0. Seeds 1 to 3 are reported, and seed 1 alone from 16 members on.
 
     python -m benchmarks.worth 4-at-250 gossip     these cells and their ladder
-    python -m benchmarks.worth 4-at-250 --try sync.merge='"mean"'       seed 0, not stored
+    python -m benchmarks.worth 4-at-250 --try inner.batch_size=8        seed 0, not stored
     python -m benchmarks.worth --try-rung text 4 8 1.5                  the same for a rung
 """
 
@@ -18,7 +18,6 @@ import fcntl
 import json
 import math
 import statistics
-import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
@@ -26,9 +25,9 @@ from typing import Any
 
 import torch
 
-from benchmarks.convergence import worth_runs
+from benchmarks.convergence import worth_plot, worth_runs
 from benchmarks.convergence.worth_cells import CELLS, JOBS, Rung
-from benchmarks.harness.reporting import REPOSITORY, RESULTS, read_json, table, write_json
+from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write_json
 
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
 ONE_SEED_FROM = 16
@@ -58,7 +57,9 @@ def report(stored: Mapping[str, Any]) -> str:
     for job in JOBS:
         for k, loss in ladder_of(stored, job).items():
             runs = stored[f"{job} on {k}"]
-            rungs.append((job, k, f"{loss:.3f}", len(runs), *runs["1"]["rung"].values()))
+            rungs.append(
+                (job, k, f"{loss:.3f}", len(runs), *next(iter(runs.values()))["rung"].values())
+            )
     for name, cell in CELLS.items():
         runs, ladder = list(stored.get(name, {}).values()), ladder_of(stored, cell.job)
         figures = (
@@ -94,16 +95,29 @@ def _measure(output: Path, name: str, seed: int, run: Callable[..., Any], *args:
     """Skips what is stored. Several processes may fill one file."""
     if str(seed) in read_json(output).get(name, {}):
         return
-    git = ["git", "-C", str(REPOSITORY), "rev-parse", "--short", "HEAD"]
-    commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
-    result = run(*args) | {"commit": commit}
+    result = {"commit": commit()} | run(*args)
     print(name, seed, result, flush=True)
     with Path(__file__).open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         stored = read_json(output)
         stored.setdefault(name, {})[str(seed)] = result
         write_json(output, stored)
-        output.with_suffix(".md").write_text(report(stored) + "\n")
+        _write_report(output)
+
+
+def _write_report(output: Path) -> None:
+    """The plot also has the opponents of `benchmarks.links.scarce`, if they are stored."""
+    stored, race = read_json(output), read_json(output.with_name("scarce")).get("4-at-250", {})
+    output.with_suffix(".md").write_text(report(stored) + "\n")
+    if len(ladder := ladder_of(stored, "text")) < 2:
+        return
+    cells = {n: stored[name].values() for n in (4, 16, 64) if (name := f"{n}-at-250") in stored}
+    ours = {n: statistics.mean(worth_of(run, ladder) for run in runs) for n, runs in cells.items()}
+    others = {
+        arm: {4: worth_of(race[arm], ladder)} for arm in ("torchft", "hivemind") if arm in race
+    }
+    title = "250 bits of uplink per trained token"
+    worth_plot.draw({"p2pdiloco": ours, **others}, title, output.with_suffix(".svg"))
 
 
 def _seeds(num_machines: int, wanted: Sequence[int]) -> Sequence[int]:
@@ -119,6 +133,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(CELLS))
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--only", choices=("ladder", "swarm"))
+    parser.add_argument("--report", action="store_true", help="only write what is stored")
     parser.add_argument("--try", dest="settings", nargs="*", metavar="TABLE.KEY=JSON")
     parser.add_argument("--try-rung", nargs=4, metavar=("JOB", "MACHINES", "BATCH", "FACTOR"))
     parser.add_argument("--output", type=Path, default=RESULTS / "worth")
@@ -131,6 +146,9 @@ def _arguments() -> argparse.Namespace:
 def main() -> None:
     arguments = _arguments()
     torch.set_num_threads(1)
+    if arguments.report:
+        _write_report(arguments.output)
+        return
     if arguments.try_rung:
         name, k, batch, factor = arguments.try_rung
         rung = Rung(int(batch), float(factor))

@@ -193,8 +193,8 @@ class InnerSpec(Section):
     """Sequences, conversations or images per step and node, in as many micro-batches as needed."""
     autoscale: bool = added(False)
     """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
-    with the outer step, to suit the period and the number of members. It is for adaptive quorum
-    merges."""
+    with the outer step, to suit the period and the number of members. It needs sync.adaptive, and
+    has no effect on rl, scripts and paced runs."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -225,7 +225,7 @@ class SyncSpec(Section):
     gossip in which learners also wait for a quorum of outer gradients, plus the grace window;
     `diloco`: the baseline, in which all learners block and merge at once."""
     adaptive: bool = added(False)
-    """For quorum, except in rl: H, tau, the grace window and the density follow the measured links
+    """Except in rl and diloco: H, tau, the grace window and the density follow the measured links
     and step times. inner_steps and overlap_steps are then minimums."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""

@@ -14,16 +14,16 @@ ARMS = {
     "alone": "one machine alone",
 }
 
-_INK = "#768390"
+INK = "#768390"
 _LINES: dict[str, dict[str, Any]] = {
     "p2pdiloco": {"color": "#2f81f7", "linewidth": 2.6, "zorder": 3},
     "hivemind": {"color": "#db6d28", "marker": "o"},
     "hivemind-our-inner": {"color": "#db6d28", "marker": "o", "fillstyle": "none", "ls": ":"},
-    "alone": {"color": _INK, "linestyle": "--"},
+    "alone": {"color": INK, "linestyle": "--"},
 }
-_STYLE = {
-    **dict.fromkeys(("text.color", "axes.labelcolor", "axes.edgecolor"), _INK),
-    **dict.fromkeys(("xtick.color", "ytick.color", "grid.color"), _INK),
+STYLE = {
+    **dict.fromkeys(("text.color", "axes.labelcolor", "axes.edgecolor"), INK),
+    **dict.fromkeys(("xtick.color", "ytick.color", "grid.color"), INK),
     "axes.spines.top": False,
     "axes.spines.right": False,
     "font.size": 11,
@@ -46,7 +46,7 @@ def draw(results: Mapping[str, JsonObject], path: Path) -> None:
     races = {title: arms for cell, title in MODELS.items() if (arms := arms_of(results, cell))}
     if not races:
         return
-    with rc_context(_STYLE):
+    with rc_context(STYLE):
         figure = Figure(figsize=(9.6, 3.9), layout="constrained")
         panels = figure.subplots(1, len(races), squeeze=False)[0]
         for panel, (title, arms) in zip(panels, races.items(), strict=True):
