@@ -398,7 +398,7 @@ class Checkers:
             if machine.is_observer:
                 continue
             step_s = machine.learner.step_s * machine.learner.slowdown
-            due = PACE * (self.world.now - earlier.at) / step_s - 1
+            due = PACE * (self.world.now - earlier.at) / step_s - machine.learner.update_steps
             now = sight_of(machine, self.world.now)
             self.hold(machine.name, promises.kept_training(earlier, now, steps_min=due))
 

@@ -114,7 +114,7 @@ class Training:
         """A step boundary: counters first, then arrivals, then the snapshots that can be taken."""
         world, learner = self.world, machine.learner
         if learner.stepping:
-            num, step_s = learner.num_ahead, learner.step_s * learner.slowdown
+            num, step_s = learner.num_ahead * learner.update_steps, learner.step_s * learner.slowdown
             learner.step(num)
             world.handle(machine, events.StepsDone(num, num * learner.tokens_per_step, step_s))
         for p in sorted(learner.waiting):
@@ -140,7 +140,9 @@ class Training:
         world, learner = self.world, machine.learner
         learner.stepping = learner.alive and learner.complete and not (learner.cut or learner.rests)
         if learner.stepping:
-            learner.pace_s = learner.step_s * learner.slowdown * world.rng.uniform(0.9, 1.1)
+            learner.update_steps = learner.steering.batch_factor
+            update_s = learner.update_steps * learner.step_s
+            learner.pace_s = update_s * learner.slowdown * world.rng.uniform(0.9, 1.1)
             has_requests = learner.asked or learner.ending or learner.visits
             learner.num_ahead = 1 if has_requests else world.swarm.quiet_steps
             learner.next_boundary = world.now + learner.num_ahead * learner.pace_s

@@ -150,6 +150,11 @@ class LearnerModel:
     density: float | None = None
     is_paused: bool = False
     amendment: Amendment = field(default_factory=Amendment)
+    steering: actions.SteerLearner = field(default_factory=actions.SteerLearner)
+    update_steps: int = 1
+    """The batch factor of the updates that are under way."""
+    counts_all: bool = False
+    """Whether the counters of kept work go on whole, as in a scaled run."""
     steps_max: int | None = None
     """In an rl run, it waits for the merge after this many steps."""
 
@@ -160,7 +165,7 @@ class LearnerModel:
         self.tokens, self.offered, self.keeps = [0] * self.num_fragments, {}, {}
         self.waiting, self.asked, self.ending = {}, {}, {}
         self.visits, self.held_for, self.cut = [], set(), set()
-        self.is_paused, self.amendment = False, Amendment()
+        self.is_paused, self.amendment, self.steering = False, Amendment(), actions.SteerLearner()
 
     def stop(self) -> None:
         self.alive, self.stepping, self.resume = False, False, None
@@ -183,6 +188,7 @@ class LearnerModel:
         self.cut.discard(fragment)
         steps, tokens = self.steps[fragment], self.tokens[fragment]
         share, offered_steps, offered_tokens = self.keeps.pop(fragment, (0.0, 0, 0))
+        share = 1.0 if share and self.counts_all else share
         kept = kept_counters(share, steps - offered_steps, tokens - offered_tokens)
         self.steps[fragment], self.tokens[fragment] = kept
         self.held[fragment] = self.waiting.pop(fragment)

@@ -26,6 +26,10 @@ STRATEGIES: Mapping[str, Callable[[Swarm], Swarm]] = {
         swarm, adaptive=Payloads(num_values=1_000_000, density=1 / 32), keep_in_flight=0.75
     ),
     "two-stage": lambda swarm: replace(STRATEGIES["adaptive"](swarm), contributors_max=3),
+    "scaled": lambda swarm: replace(
+        STRATEGIES["adaptive"](swarm), keep_in_flight=1.0, autoscales=True
+    ),
+    "scaled two-stage": lambda swarm: replace(STRATEGIES["scaled"](swarm), contributors_max=3),
     "diloco": lambda swarm: replace(swarm, blocks=True, num_fragments=1, overlap_steps=1),
     "hybrid": lambda swarm: replace(swarm, mixes_below_quorum=True, quorum=2),
     "rl": lambda swarm: replace(swarm, rolls_out=True, num_fragments=1, overlap_steps=1),
@@ -84,7 +88,7 @@ def new_world(
 def run_robust_trial(seed: int, trace: Trace | None = None) -> World:
     """Runs all kinds of fault on one to seven members, of whom one may be far faster or slower."""
     rng = random.Random(seed)
-    strategy = ("fixed", "adaptive", "two-stage")[seed % 3]
+    strategy = ("fixed", "adaptive", "two-stage", "scaled", "scaled two-stage")[seed % 5]
     world = new_world(seed, strategy, rng.randint(1, 7), trace)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} robust"
     next(iter(world.machines.values())).learner.step_s *= rng.choice((1 / 12, 1, 12))

@@ -10,6 +10,7 @@ from functools import partial
 from p2pdiloco import recipes
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId, RoundId
@@ -73,26 +74,32 @@ class Swarm:
     """Protocol 4, which the settings below need. Members leave once they are finished."""
     is_robust: bool = False
     end_tokens: int | None = None
+    autoscales: bool = False
+    """Protocol 6, with `adaptive`: the run scales its settings, and its rates decay."""
     has_observer: bool = False
     """Whether the first peer runs a node, beside `num_machines`."""
 
     def with_defaults(self, num_parameters: int) -> "Swarm":
         """Returns the same machines with the settings that a new run gets."""
-        sync = recipes.with_defaults(RunSpec(name="simulation")).sync
+        spec = recipes.with_defaults(RunSpec(name="simulation"))
+        sync, share = spec.sync, 1 / spec.sync.num_fragments
         return replace(
             self,
             num_fragments=sync.num_fragments,
             inner_steps=sync.inner_steps,
             overlap_steps=sync.overlap_steps,
             quorum=sync.quorum,
-            adaptive=Payloads(num_values=num_parameters, density=sync.density),
+            adaptive=Payloads(num_values=num_parameters, density=sync.density, largest_share=share),
             keep_in_flight=sync.keep_in_flight,
             takes_orders=True,
             is_robust=True,
+            autoscales=spec.autoscales,
         )
 
     def bytes_at(self, density: float | None) -> int:
         """Returns the size of one fragment's payload."""
+        if self.adaptive and density == DENSE:
+            return self.adaptive.num_values // self.num_fragments
         if self.adaptive and (density := density or self.adaptive.density):
             return int(self.adaptive.num_bytes(density) / self.num_fragments)
         return self.payload_bytes
@@ -144,10 +151,12 @@ class Runtime(ABC):
         steps_max = swarm.inner_steps if swarm.rolls_out else None
         self.network.attach(name, swarm.links.draw(rng))
         step_s = swarm.step_s * (1 + swarm.step_spread * rng.uniform(-1, 1))
+        learner = LearnerModel(num, step_s, rng.choice(TOKENS_PER_STEP), steps_max=steps_max)
+        learner.counts_all = swarm.autoscales
         return Machine(
             name=name,
             disk=Disk.empty(num),
-            learner=LearnerModel(num, step_s, rng.choice(TOKENS_PER_STEP), steps_max=steps_max),
+            learner=learner,
             clock=Clock(rate=1 + rng.uniform(-DRIFT, DRIFT), offset=rng.uniform(0, 1e4)),
             replica=[None] * num,
             newest=[None] * num,

@@ -23,7 +23,7 @@ from p2pdiloco.simulation.learner import LEARNER_START_S, Training
 from p2pdiloco.simulation.machine import INBOX_MAX, KeyedSigner, Machine
 from p2pdiloco.simulation.owner import Owner, order_log
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, TOKENS_PER_STEP, Swarm, Trace
-from p2pdiloco.spec import ORDERS_PROTOCOL_VERSION
+from p2pdiloco.spec import ORDERS_PROTOCOL_VERSION, STEERING_PROTOCOL_VERSION
 
 ANNOUNCED_S = 60.0
 """How long discovery still lists a machine after it went down."""
@@ -164,10 +164,12 @@ class World(DataPlane):
             follows_progress=self.swarm.adaptive is not None,
             contributors_max=self.swarm.contributors_max,
             rolls_out=self.swarm.rolls_out,
-            protocol_version=version,
+            protocol_version=STEERING_PROTOCOL_VERSION if self.swarm.autoscales else version,
             is_robust=self.swarm.is_robust,
             step_tokens_max=max(TOKENS_PER_STEP),
             end_tokens=self.swarm.end_tokens,
+            decays=self.swarm.autoscales,
+            autoscales=self.swarm.autoscales,
             is_observer=machine.is_observer,
         )
 
@@ -280,8 +282,10 @@ class World(DataPlane):
                 self.training.pause(machine, is_paused)
             case actions.AmendLearner(amendment):
                 machine.learner.amendment = amendment
-            case actions.SteerLearner() | actions.DealBlocks():
-                pass  # a simulated learner has no data, batches or rates
+            case actions.SteerLearner():
+                machine.learner.steering = action
+            case actions.DealBlocks():
+                pass  # a simulated learner has no data
             case actions.MergeGroup():
                 handlers.merge_group(machine, action)
             case actions.DropRound(round_id):

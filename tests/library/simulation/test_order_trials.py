@@ -47,7 +47,7 @@ def saved_ledger(machine: Machine) -> Ledger:
 # -------------------------------------------------------------------- drawn faults
 
 
-@pytest.mark.parametrize("seed", seeds(9, quick=3))
+@pytest.mark.parametrize("seed", seeds(10, quick=4))
 def test_a_robust_run_keeps_every_promise_and_names_no_honest_member(seed: int) -> None:
     run_robust_trial(seed)
 
