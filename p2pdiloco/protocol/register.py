@@ -24,6 +24,7 @@ class Offer:
     preparing: bool = False
     report: ContributionReady | None = None
     parent: str = ""
+    is_dense: bool = False
 
     @property
     def tokens(self) -> int:

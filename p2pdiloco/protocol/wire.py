@@ -170,6 +170,8 @@ class RoundOpened:
     kind: Literal["round_opened"] = "round_opened"
     upstream: Annotated[PeerText | None, OMITTED_IF_EMPTY] = None
     """The synchronizer, if the sender is only the aggregator of a group."""
+    is_dense: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether it is for the dense last merge of a scaled run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +183,7 @@ class GroupOpened:
     opening: Count
     members: Annotated[tuple[PeerText, ...], Field(max_length=GROUP_MAX - 1)]
     kind: Literal["group_opened"] = "group_opened"
+    is_dense: Annotated[bool, OMITTED_IF_EMPTY] = False
 
 
 @dataclass(frozen=True, slots=True)

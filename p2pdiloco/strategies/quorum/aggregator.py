@@ -42,6 +42,7 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
         gather_deadline=node.now + node.gather_s(),
         upstream=sender,
         is_final=node.is_ending,
+        is_dense=message.is_dense and node.is_ending and node.config.autoscales,
     )
     rounds.invite(register, group)
 

@@ -47,11 +47,14 @@ def round_opened(
         is_repeated = (offer.synchronizer, offer.opening) == (sender, message.opening)
         if is_repeated or not offer.report:
             offer.synchronizer, offer.opening = sender, message.opening
+            offer.is_dense = message.is_dense
             return offer.report
     register.fence = round_id.fence
     if offer:
         node.do(DropContribution(register.index))
-    register.offer = Offer(round_id, sender, message.opening, parent=message.parent)
+    register.offer = Offer(
+        round_id, sender, message.opening, parent=message.parent, is_dense=message.is_dense
+    )
     prepare_if_possible(node, register)
     return None
 
@@ -134,7 +137,7 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
             failed(node, events.ContributionFailed(offer.round, NO_NEW_STEP))
             return
         offer.preparing = True
-        density = node.density(register.index)
+        density = node.density(register.index, is_dense=offer.is_dense and node.ends_dense(register))
         node.do(PrepareContribution(offer.round, node.config.blocks, node.is_slow, density))
 
 

@@ -63,6 +63,8 @@ class Round:
     result: ContributionReady | None = None
     is_final: bool = False
     """Whether it takes in the last work of the run, and so waits for everybody."""
+    is_dense: bool = False
+    """The synchronizer decides this for all, since the members' own densities differ."""
     density: float | None = None
     amendment: Order | None = None
     """This and `density` are set when the merge begins."""
@@ -80,9 +82,10 @@ class Round:
         self.refused[peer] = reason
 
     def invitation(self, peer: PeerId) -> RoundOpened | GroupOpened:
+        head = self.id, self.parent, self.opening
         if self.groups:
-            return GroupOpened(self.id, self.parent, self.opening, self.groups[peer])
-        return RoundOpened(self.id, self.parent, self.opening, upstream=self.upstream)
+            return GroupOpened(*head, self.groups[peer], is_dense=self.is_dense)
+        return RoundOpened(*head, upstream=self.upstream, is_dense=self.is_dense)
 
     @property
     def num_members(self) -> int:

@@ -98,24 +98,26 @@ class QuorumState(CoreState):
         period_s = self.plan.period_s if self.plan else 0.0
         self.syncs_s.append(min(sync_s, max(period_s, adaptive.PERIOD_LONG_S)))
 
-    def density(self, fragment: int, num_members: int = 1, is_final: bool = True) -> float | None:
-        """Returns the density of our contribution, or of our merge of so many members. A round
-        that was opened before the end of the run is not final."""
+    def density(self, fragment: int, num_members: int = 1, is_dense: bool = False) -> float | None:
+        """Returns the density of our contribution, or of our merge of so many members."""
         payloads = self.config.adaptive
         if not payloads or not (planned := (self.plan or payloads).density):
             return None
-        if is_final and self.ends_dense(self.registers[fragment]):
+        if is_dense:
             return DENSE
         return merge_density(payloads.density_of(fragment, planned), num_members)
 
     def ends_dense(self, register: QuorumRegister) -> bool:
-        """Whether the fragment's last merge is due, and is to be the mean of the learners."""
+        """Whether the fragment's last merge is due, and is to be the mean of the learners. If its
+        synchronizer has decided so, our own estimate does not count."""
         if not (self.is_ending and self.config.autoscales and self.config.adaptive):
             return False
         density = (self.plan or self.config.adaptive).density
         has_decayed = self.config.decays and self._is_at_end()
         least = TURNOVERS_MIN_DECAYED if has_decayed else TURNOVERS_MIN
-        return density is not None and register.version * density < least
+        offer, head = register.offer, register.chain.head if register.chain else None
+        is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
+        return density is not None and bool(is_decided or register.version * density < least)
 
     def _is_at_end(self) -> bool:
         """Whether the learners have trained the run's tokens, which may not be merged yet."""

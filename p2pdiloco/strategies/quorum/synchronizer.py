@@ -220,6 +220,7 @@ class Synchronizer:
             gather_deadline=node.now + node.gather_s() * (GROUP_PATIENCE if groups else 1),
             groups=groups,
             is_final=node.is_ending,
+            is_dense=node.ends_dense(register),
         )
         self.invite(register, round_)
 
@@ -375,7 +376,7 @@ class Synchronizer:
             self._fails(register, round_, f"{num} of {quorum} needed were pulled")
             return
         round_.stage = RoundStage.MERGING
-        round_.density = self.node.density(register.index, num, round_.is_final)
+        round_.density = self.node.density(register.index, num, round_.is_dense)
         self.node.do(self._merge_action(register, round_))
 
     def _merge_action(self, register: QuorumRegister, round_: Round) -> MergeGroup | MergeRound:

@@ -1,0 +1,40 @@
+"""The end of a scaled run, where a dense merge takes far longer than the rounds before it."""
+
+import pytest
+
+from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.protocol import actions
+from p2pdiloco.protocol.ids import RoundId
+from p2pdiloco.protocol.wire import RoundOpened
+from p2pdiloco.simulation.network import Link
+from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.world import World
+from p2pdiloco.strategies.quorum import contributor, election, state
+
+
+def started(millions: int, mbit: list[float], **keys: int) -> World:
+    swarm = Swarm(num_machines=len(mbit), state_bytes=1000, step_spread=0, **keys)
+    world = World(1, swarm.with_defaults(millions * 10**6))
+    for machine, up in zip(world.machines.values(), mbit, strict=True):
+        world.network.attach(machine.name, Link(up_mbit_s=up, latency_s=0.02))
+    world.start_all()
+    return world
+
+
+@pytest.mark.parametrize(("is_dense", "turnovers"), [(False, 10**6), (True, 0)])
+def test_at_the_end_a_member_sends_what_the_round_asks_for(
+    monkeypatch: pytest.MonkeyPatch, is_dense: bool, turnovers: int
+) -> None:
+    monkeypatch.setattr(state, "TURNOVERS_MIN", turnovers)
+    world = started(1, [5, 5])
+    world.run(15)
+    node, other = world.up[0].node.state, world.up[1].name
+    register = next(r for r in node.registers if r.steps and r.installed == r.version)
+    node.ending_since, register.offer, version = node.now, None, register.version + 1
+    round_id = RoundId(
+        register.index, version, election.term_of(version, node.config.term_merges), 9
+    )
+    opened = RoundOpened(round_id, register.chain.digest, is_dense=is_dense)
+    contributor.round_opened(node, other, opened)
+    (prepare,) = (each for each in node.out if isinstance(each, actions.PrepareContribution))
+    assert (prepare.density == DENSE) == is_dense == bool(is_dense and node.last_merge_s)
