@@ -32,6 +32,7 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
         return
     rounds.give_up(register, f"{sender[-8:]} has opened it anew")
     register.fence = round_id.fence
+    is_dense = message.is_dense and node.is_ending and node.config.autoscales
     group = Round(
         id=round_id,
         parent=message.parent,
@@ -39,10 +40,10 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
         quorum=1,
         opening=message.opening,
         opened=node.now,
-        gather_deadline=node.now + node.gather_s(),
+        gather_deadline=node.now + node.gather_s() + (node.dense_gather_s if is_dense else 0.0),
         upstream=sender,
         is_final=node.is_ending,
-        is_dense=message.is_dense and node.is_ending and node.config.autoscales,
+        is_dense=is_dense,
     )
     rounds.invite(register, group)
 

@@ -136,6 +136,12 @@ class QuorumState(CoreState):
         """The step time in which H and tau are counted."""
         return self.plan.pace_s if self.plan else self.swarm_step_s()
 
+    @property
+    def dense_gather_s(self) -> float:
+        """How much longer each stage of a dense round waits for its members. The merge before it
+        may queue behind the dense uploads of other fragments."""
+        return self.last_merge_s / 3
+
     def gather_s(self) -> float:
         """How long a round waits for its quorum."""
         return max(GATHER_MIN_S, 4 * (self.times.overlap_steps * self.pace_s()))

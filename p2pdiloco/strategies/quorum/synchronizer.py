@@ -210,6 +210,9 @@ class Synchronizer:
             self.explanation = f"quorum {quorum} needed, {len(invited)} could contribute"
             return
         self.last_launch = register.opened_at = node.now
+        gather_s = node.gather_s() * (GROUP_PATIENCE if groups else 1)
+        if is_dense := node.ends_dense(register):
+            gather_s += node.dense_gather_s * (2 if groups else 1)
         round_ = Round(
             id=round_id,
             parent=chain.digest,
@@ -217,10 +220,10 @@ class Synchronizer:
             quorum=quorum,
             opening=node.rng.getrandbits(32),
             opened=node.now,
-            gather_deadline=node.now + node.gather_s() * (GROUP_PATIENCE if groups else 1),
+            gather_deadline=node.now + gather_s,
             groups=groups,
             is_final=node.is_ending,
-            is_dense=node.ends_dense(register),
+            is_dense=is_dense,
         )
         self.invite(register, round_)
 

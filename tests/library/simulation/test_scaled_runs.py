@@ -1,13 +1,18 @@
 """The end of a scaled run, where a dense merge takes far longer than the rounds before it."""
 
+from functools import partial
+
 import pytest
 
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol import actions
 from p2pdiloco.protocol.ids import RoundId
+from p2pdiloco.protocol.orders import Finish
 from p2pdiloco.protocol.wire import RoundOpened
 from p2pdiloco.simulation.network import Link
+from p2pdiloco.simulation.order_trials import has_ended
 from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum import contributor, election, state
 
@@ -38,3 +43,16 @@ def test_at_the_end_a_member_sends_what_the_round_asks_for(
     contributor.round_opened(node, other, opened)
     (prepare,) = (each for each in node.out if isinstance(each, actions.PrepareContribution))
     assert (prepare.density == DENSE) == is_dense == bool(is_dense and node.last_merge_s)
+
+
+@pytest.mark.parametrize(
+    ("mbit", "most"), [([5, 5, 2], 64), ([2] * 4, 3)], ids=["one stage", "two stages"]
+)
+def test_a_dense_merge_that_takes_many_periods_is_waited_for(mbit: list[float], most: int) -> None:
+    world = started(30, mbit, contributors_max=most)
+    world.run(40)
+    world.owner.issue(Finish())
+    run_until(world, 1500, partial(has_ended, world))
+    finals = [record for record in world.records.values() if record.is_final]
+    assert [record.density for record in finals] == [DENSE] * 3
+    assert min(record.num_members for record in finals) >= 3
