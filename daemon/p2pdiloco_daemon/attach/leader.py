@@ -153,6 +153,7 @@ class _Session:
         finally:
             os.close(attachment.memory_fd)
         self._say = say
+        self._was_steered = False
         self.num_steps = 0
         self.connection = attachment.connection
         self.control = Control(attachment.connection)
@@ -178,3 +179,9 @@ class _Session:
     def _on_command(self, command: messages.TrainingCommand) -> None:
         if isinstance(command, messages.SetPeaks):
             self._say("the owner has amended the learning rates; this script keeps its own")
+        elif isinstance(command, messages.Steer) and not self._was_steered:
+            self._was_steered = True
+            self._say(
+                "the run scales its learning rates or lowers them towards its end; this script "
+                "keeps its own, and is left out of merges if they are far higher"
+            )
