@@ -114,7 +114,10 @@ class Training:
         """A step boundary: counters first, then arrivals, then the snapshots that can be taken."""
         world, learner = self.world, machine.learner
         if learner.stepping:
-            num, step_s = learner.num_ahead * learner.update_steps, learner.step_s * learner.slowdown
+            num, step_s = (
+                learner.num_ahead * learner.update_steps,
+                learner.step_s * learner.slowdown,
+            )
             learner.step(num)
             world.handle(machine, events.StepsDone(num, num * learner.tokens_per_step, step_s))
         for p in sorted(learner.waiting):

@@ -137,7 +137,9 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
             failed(node, events.ContributionFailed(offer.round, NO_NEW_STEP))
             return
         offer.preparing = True
-        density = node.density(register.index, is_dense=offer.is_dense and node.ends_dense(register))
+        density = node.density(
+            register.index, is_dense=offer.is_dense and node.ends_dense(register)
+        )
         node.do(PrepareContribution(offer.round, node.config.blocks, node.is_slow, density))
 
 
