@@ -63,7 +63,7 @@ TORCHFT = {
 }
 HIVEMIND = {
     "4-at-250": Schedule(STEP_S, 50, 0, outer_rate=0.9, outer_momentum=0.6),
-    "4-at-5000": Schedule(STEP_S, 12, 0, outer_rate=0.9, outer_momentum=0.6),
+    "4-at-5000": Schedule(STEP_S, 15, 0, outer_rate=0.9, outer_momentum=0.6),
 }
 
 

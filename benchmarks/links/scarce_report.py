@@ -28,7 +28,8 @@ token. Each arm is one run. torchft sends float32, since its 8-bit all-reduce ne
 | time share | The time until it held that model, over the 300 s that the cell's tokens take. |
 | worth | In machines, as in `benchmarks.worth`, if its ladder is stored. Less time earns nothing. |
 | uplink used | What the interfaces sent, with headers. |
-| pace kept | The time that the steps should take, over the time that they took, without syncs. |"""
+| pace kept | The time that the steps should take, over the time that they took, without syncs. |
+| CPU | The use of all cores, by any program. Near 100 %, steps and syncs wait for a core. |"""
 
 _FIGURES = {
     "loss": ("loss", ".3f"),
@@ -38,6 +39,7 @@ _FIGURES = {
     "tokens": ("tokens of each", ","),
     "link_share": ("uplink used", ".0%"),
     "pace_kept": ("pace kept", ".1%"),
+    "cpu_share": ("CPU", ".0%"),
     "seed": ("seed", ""),
     "commit": ("commit", ""),
 }
