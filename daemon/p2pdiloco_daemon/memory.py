@@ -58,6 +58,9 @@ REFERENCE_BYTES_PER_PARAMETER = 4
 
 PAYLOADS_PER_ROUND = 4
 """Two contributions, their merge and the merge before. Each further contributor adds one."""
+DENSE_END_BYTES_PER_PARAMETER = 2
+"""Our contribution to a dense last merge, and that merge. A synchronizer adds its fragment for each
+further contributor."""
 STATES_ON_DISK = 3
 """Two snapshots, and the current state in a scratch file."""
 MERGES_ON_DISK = 8
@@ -138,6 +141,7 @@ def daemon_bytes(spec: RunSpec) -> int:
         + sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
         + _snapshot_values(spec, sizes) * VECTOR_BYTES_PER_PARAMETER
         + PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
+        + (sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if num_held and spec.autoscales else 0)
         + num_held * _payload_bytes(spec, sum(sizes))
         + sum(sizes) * _strategy_bytes_per_parameter(spec)
         + trajectory_cache_bytes(spec)

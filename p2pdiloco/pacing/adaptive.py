@@ -46,6 +46,9 @@ SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
 SLOW_MIN_S = 0.25
 """Waiting for a shorter step costs less than a snapshot at each boundary."""
+UPLINK_ASSUMED, SLOWER_UPLINK_MAX = 625e3, 4
+"""A dense merge allows for 5 Mbit/s if no uplink is known, and for one that is at most this many
+times slower than the median."""
 STEP_MIN_S, UPLINK_MIN = 1e-4, 8e3
 """Step times and uplinks come from peers, and are divided by."""
 
@@ -197,8 +200,15 @@ def _scaled(plan: RoundPlan, payloads: Payloads, measured: Measurements, scale: 
         batch_factor=own,
         rate_factor=scaling.rate_factor(own, scale.effective_members),
         lead_steps=batch_factor(plan.pace_s),
-        dense_s=payloads.num_values / max(UPLINK_MIN, min(measured.uplinks, default=0.0)),
+        dense_s=payloads.num_values / _slowest_awaited(measured),
     )
+
+
+def _slowest_awaited(measured: Measurements) -> float:
+    """One member's claim of a slow uplink must not put off the end of the run for a day."""
+    if not measured.uplinks:
+        return UPLINK_ASSUMED
+    return max(min(measured.uplinks), _median_uplink(measured) / SLOWER_UPLINK_MAX)
 
 
 def _budget(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget | None:

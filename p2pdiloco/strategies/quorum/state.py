@@ -32,6 +32,9 @@ SYNCS_KEPT = 9
 """The plan rests on the median of this many sync times, which a failed round does not move."""
 STALLED_STEPS, STALLED_MIN_S = 10, 5.0
 """A learner that has finished no step for so long counts as slow, whatever its step time."""
+SLOW_PERIODS_KEPT = 4
+"""In a scaled run a slow learner keeps up to this many times H steps. Rounds follow so closely that
+it misses most of them."""
 DRAIN_GATHERINGS = 10
 """Steps that no round could merge in this many timeouts do not hold up the end of the run."""
 TURNOVERS_MIN, TURNOVERS_MIN_DECAYED = 32, 2
@@ -161,7 +164,8 @@ class QuorumState(CoreState):
         head = register.chain.head if register.chain else None
         if not self.config.keep_in_flight or not head or head.parent != register.handed:
             return 0.0
-        if self.is_slow and register.steps <= self.times.inner_steps:
+        periods = SLOW_PERIODS_KEPT if self.config.autoscales else 1
+        if self.is_slow and register.steps <= periods * self.times.inner_steps:
             return 1.0
         if register.offered_for != head.version:
             return 0.0

@@ -45,9 +45,8 @@ def test_every_promise_holds_under_faults(seed: int) -> None:
     [([10, 1, 1, 1], [5] * 4), ([30, 1, 1, 1], [5] * 4), ([1] * 4, [0.5, 5, 5, 5])],
     ids=["ten times slower", "a step longer than the period", "a tenth of the uplink"],
 )
-def test_a_weak_member_contributes_and_holds_up_nobody(steps_s, mbit) -> None:
-    """The rounds of a scaled run follow so closely that a slow learner misses most of them."""
-    settings = UNSCALED if max(steps_s) > 1 else {}
+@pytest.mark.parametrize("settings", [{}, UNSCALED], ids=["scaled", "unscaled"])
+def test_a_weak_member_contributes_and_holds_up_nobody(steps_s, mbit, settings) -> None:
     world = trained(10, steps_s, mbit, **settings)
     equals = trained(10, [1] * 4, [5] * 4, **settings)
     assert min(merged_shares(world) + merged_shares(equals)) > 0.9
