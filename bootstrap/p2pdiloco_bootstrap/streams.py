@@ -160,5 +160,5 @@ def new_session(
         connector=StreamConnector(open_stream, on_silence, throttle),
         cookie_jar=aiohttp.DummyCookieJar(),  # peers leave nothing with us
         auto_decompress=False,  # nor do they choose how big an answer grows
-        skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
+        skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
     )
