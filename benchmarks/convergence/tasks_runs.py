@@ -96,9 +96,9 @@ def _train_as_swarm(
         swarm.start(*members)
         while any(each.num_steps < steps for each in trainers):
             await swarm.train(STEP_S / 2)
-            for member in members:
-                learner = swarm.shells[member.name].learner
-                if learner and member.trainer.num_steps >= steps - 1:
+            for name, trainer in zip(LEARNERS, trainers, strict=True):
+                learner = swarm.shells[name].learner
+                if learner and trainer.num_steps >= steps - 1:
                     learner.pause()  # the step under way is completed
         await swarm.settle()
         assert all(each.num_steps == steps for each in trainers)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from benchmarks.links.plot import INK, STYLE
+from benchmarks.harness.plot_style import INK, STYLE
 
 Points = Mapping[int, float]
 """Machines -> worth."""

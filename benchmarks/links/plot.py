@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.plot_style import INK, STYLE
 from p2pdiloco_daemon.status.view import JsonObject
 
 MODELS = {"1m": "1 M parameters", "10m": "10 M parameters"}
@@ -14,20 +15,11 @@ ARMS = {
     "alone": "one machine alone",
 }
 
-INK = "#768390"
 _LINES: dict[str, dict[str, Any]] = {
     "p2pdiloco": {"color": "#2f81f7", "linewidth": 2.6, "zorder": 3},
     "hivemind": {"color": "#db6d28", "marker": "o"},
     "hivemind-our-inner": {"color": "#db6d28", "marker": "o", "fillstyle": "none", "ls": ":"},
     "alone": {"color": INK, "linestyle": "--"},
-}
-STYLE = {
-    **dict.fromkeys(("text.color", "axes.labelcolor", "axes.edgecolor"), INK),
-    **dict.fromkeys(("xtick.color", "ytick.color", "grid.color"), INK),
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "font.size": 11,
-    "svg.hashsalt": "links",
 }
 _LOSS_MAX = 3.4
 """Just above the loss of guessing by byte frequencies."""

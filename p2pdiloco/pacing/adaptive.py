@@ -156,6 +156,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         bounds = _full_bounds(budget, measured) if budget else _bounds(payloads, measured, pace_s)
         period_s, period_reason = max((period_s, period_reason), *bounds)
     budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
+    density: float | None
     if budget and measured.own_uplink:
         density, density_reason = _full_density(budget, measured, budget_s)
     else:
