@@ -97,6 +97,7 @@ def restore_node(
         step_tokens_max=step_tokens_max(spec),
         deck=deck_of(spec, identity.peer_id),
         end_tokens=spec.end_tokens,
+        pretrains=not spec.model.checkpoint and spec.data_format != "images",
         decays=spec.inner.schedule == "linear",
         autoscales=spec.autoscales or gossip_autoscales(spec),
     )

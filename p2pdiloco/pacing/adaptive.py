@@ -98,6 +98,7 @@ class Scale:
     own_step_s: float
     run_s: float
     """How long the whole run takes at the swarm's speed."""
+    rates_follow_length: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,10 +197,11 @@ def _scaled(plan: RoundPlan, payloads: Payloads, measured: Measurements, scale: 
         return scaling.batch_factor(plan.period_s * _speed(step_s), scale.run_s * _speed(step_s))
 
     own = batch_factor(scale.own_step_s) if scale.own_step_s else 1
+    run_steps = scale.run_s / plan.pace_s if scale.rates_follow_length else math.inf
     return replace(
         plan,
         batch_factor=own,
-        rate_factor=scaling.rate_factor(own, scale.effective_members),
+        rate_factor=scaling.rate_factor(own, scale.effective_members, run_steps),
         lead_steps=batch_factor(plan.pace_s),
         dense_s=payloads.num_values / _slowest_awaited(measured),
     )

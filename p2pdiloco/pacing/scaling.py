@@ -16,6 +16,8 @@ STEPS_PER_PERIOD = 8
 """A larger batch is taken once a period has twice as many updates."""
 STEPS_PER_RUN = 2000
 """The batch stays small enough for this many updates in the whole run."""
+SHORTNESS_MAX = 16.0
+"""Rates rise as a run gets shorter, until it is this many times shorter than that."""
 BATCH_FACTOR_MAX = 256
 MEMBERS_MAX = 64.0
 """More members than this do not enlarge the step."""
@@ -58,6 +60,10 @@ def batch_factor(period_steps: float, run_steps: float) -> int:
     return 1 << max(0, int(most).bit_length() - 1)
 
 
-def rate_factor(batch_factor: int, members: float) -> float:
-    """The factor on the inner learning rates. It is rounded, so that it seldom changes."""
-    return round(math.pow(batch_factor, 0.4) * math.pow(members, 0.2), 1)
+def rate_factor(batch_factor: int, members: float, run_steps: float = math.inf) -> float:
+    """The factor on the inner learning rates, which were tuned for `STEPS_PER_RUN` steps or more.
+    It is rounded, so that it seldom changes."""
+    shortness = min(SHORTNESS_MAX, max(1.0, STEPS_PER_RUN / max(1.0, run_steps)))
+    return round(
+        math.pow(batch_factor, 0.4) * math.pow(members, 0.2) * math.pow(shortness, 0.25), 1
+    )

@@ -94,6 +94,8 @@ class NodeConfig:
     """Whether the learning rates fall to zero at the run's end."""
     autoscales: bool = False
     """Whether batch, rates and outer step follow the plan and the number of members."""
+    pretrains: bool = False
+    """Whether the run trains a new language model. Its rates alone were tuned on long runs."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
 

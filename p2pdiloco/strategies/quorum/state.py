@@ -94,6 +94,7 @@ class QuorumState(CoreState):
             has_spreader=spreader_for(self, self.uplink_of(self.me)) is not None,
             own_step_s=self.step_s,
             run_s=tokens / (max(1, num_members) * statistics.mean(speeds)) if speeds else 0.0,
+            rates_follow_length=self.config.pretrains and bool(self.end_tokens and speeds),
         )
 
     def add_sync_time(self, sync_s: float) -> None:

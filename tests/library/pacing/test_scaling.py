@@ -62,6 +62,11 @@ def test_a_slow_member_and_a_short_run_keep_the_batch_of_the_spec() -> None:
     assert plan(own_step_s=2.0).batch_factor == plan(run_s=100).batch_factor == 1
 
 
+def test_a_short_run_of_a_new_model_gets_higher_rates_and_a_long_one_does_not() -> None:
+    short, long = (plan(run_s=seconds, rates_follow_length=True) for seconds in (10, 1e5))
+    assert 1.5 < short.rate_factor / plan(run_s=10).rate_factor <= 2 and long == plan()
+
+
 def test_a_faster_link_or_a_spreader_makes_payloads_denser() -> None:
     assert plan(has_spreader=False).density < plan().density < plan(mbit=(50,) * 4).density
 
