@@ -231,7 +231,7 @@ def _full_bounds(budget: LinkBudget, measured: Measurements) -> list[tuple[float
     link_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
     return [
         (SYNCS_PER_FULL_PERIOD * sync_s, f"lengthened, because a merge takes {sync_s:.1f} s"),
-        (link_s, f"lengthened to fit the median uplink of {_mbit_s(uplink)}"),
+        (link_s, f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"),
     ]
 
 
@@ -239,7 +239,7 @@ def _full_density(budget: LinkBudget, measured: Measurements, period_s: float) -
     """A fast member sends no more than the median one, since everybody downloads what it adds."""
     uplink = min(measured.own_uplink, _median_uplink(measured))
     whose = "this uplink" if uplink == measured.own_uplink else "the median uplink"
-    return budget.density(period_s, uplink), f"as many as fit {whose} of {_mbit_s(uplink)}"
+    return budget.density(period_s, uplink), f"as many as fit {whose} of {mbit_s_of(uplink)}"
 
 
 def _median_uplink(measured: Measurements) -> float:
@@ -258,7 +258,7 @@ def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[t
             COPIES * payloads.num_bytes(density) / uplink / LINK_SHARE
             for density in (payloads.density, DENSITY_MIN)
         )
-        reason = f"lengthened to fit the median uplink of {_mbit_s(uplink)}"
+        reason = f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"
         bounds.append((min(upload_s, max(sparsest_s, PERIOD_LONG_S)), reason))
     return bounds
 
@@ -276,14 +276,17 @@ def _density(
     spare = (
         min(period_s, SPARE_PERIOD_S) / COPIES * min([uplink * LINK_SHARE_SPARE, *measured.uplinks])
     )
-    reason = f"the run's setting; it fits this uplink of {_mbit_s(uplink)}"
+    reason = f"the run's setting; it fits this uplink of {mbit_s_of(uplink)}"
     while density / 2 >= DENSITY_MIN and payloads.num_bytes(density) > room:
-        density, reason = density / 2, f"lowered to fit this uplink of {_mbit_s(uplink)}"
+        density, reason = density / 2, f"lowered to fit this uplink of {mbit_s_of(uplink)}"
     while 2 * density <= DENSITY_MAX and payloads.num_bytes(2 * density) <= spare:
-        density, reason = 2 * density, f"raised, because this uplink of {_mbit_s(uplink)} has room"
+        density, reason = (
+            2 * density,
+            f"raised, because this uplink of {mbit_s_of(uplink)} has room",
+        )
     return density, reason
 
 
-def _mbit_s(bytes_per_s: float) -> str:
+def mbit_s_of(bytes_per_s: float) -> str:
     mbit_s = bytes_per_s * 8e-6
     return f"{mbit_s:,.{1 if mbit_s < 10 else 0}f} Mbit/s"

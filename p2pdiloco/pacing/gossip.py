@@ -10,7 +10,14 @@ import statistics
 from dataclasses import dataclass, replace
 
 from p2pdiloco.pacing import scaling
-from p2pdiloco.pacing.adaptive import STEP_MIN_S, UPLINK_MIN, Measurements, RoundPlan, Scale
+from p2pdiloco.pacing.adaptive import (
+    STEP_MIN_S,
+    UPLINK_MIN,
+    Measurements,
+    RoundPlan,
+    Scale,
+    mbit_s_of,
+)
 from p2pdiloco.pacing.schedule import SyncTimes
 
 LINK_SHARE = 0.7
@@ -105,7 +112,7 @@ def plan_mixes(
         (least.inner_steps, "the fewest steps that the run allows"),
         (round(PERIOD_MIN_S / pace_s), "lengthened, because an exchange takes its time"),
         (round(slow_s / pace_s), "lengthened, so that the slowest learner takes part"),
-        (math.ceil(link_s / pace_s), f"lengthened to fit {whose} of {_mbit_s(uplink)}"),
+        (math.ceil(link_s / pace_s), f"lengthened to fit {whose} of {mbit_s_of(uplink)}"),
     ]
     steps, reason = max(bounds, key=lambda bound: bound[0])
     own_uplink = max(UPLINK_MIN, measured.own_uplink or uplink)
@@ -156,9 +163,4 @@ def _density(
         return density, "this uplink is not measured yet"
     if density == DENSITIES[-1]:
         return density, "the most that the codec sends"
-    return density, f"chosen for this uplink of {_mbit_s(own_uplink)}"
-
-
-def _mbit_s(bytes_per_s: float) -> str:
-    mbit_s = bytes_per_s * 8e-6
-    return f"{mbit_s:,.{1 if mbit_s < 10 else 0}f} Mbit/s"
+    return density, f"chosen for this uplink of {mbit_s_of(own_uplink)}"

@@ -89,6 +89,7 @@ class Method(BaseModel):
     merge_rule: str
     adaptive: bool
     keep_in_flight: float
+    autoscales: bool = False
 
 
 class EndFacts(BaseModel):
@@ -178,6 +179,7 @@ def method_of(spec: RunSpec) -> Method:
         merge_rule=spec.sync.merge,
         adaptive=adapts(spec),
         keep_in_flight=spec.sync.keep_in_flight,
+        autoscales=spec.autoscales,
     )
 
 
@@ -227,7 +229,9 @@ def _method_lines(method: Method) -> list[str]:
     ]
     if method.adaptive:
         lines.append("rounds adapt to the members' links and step times")
-    if method.keep_in_flight:
+    if method.autoscales:
+        lines.append("batch, learning rates and outer step follow the size of the swarm")
+    elif method.keep_in_flight:
         lines.append(
             f"learners keep {100 * method.keep_in_flight:.0f} % of the work done in flight"
         )
