@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import warnings
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import wraps
 from typing import Any, cast
 from uuid import UUID
@@ -118,10 +118,29 @@ async def p2p_client(
     p2p._client.control._pending_calls = PendingCalls()
     for task in (p2p._client.control._read_task, p2p._client.control._write_task):
         task.add_done_callback(note_lost_connection)
+    with _closing_connections(p2p._client.control.daemon_connector):
+        try:
+            yield p2p
+        finally:
+            await p2p.shutdown()
+
+
+@contextmanager
+def _closing_connections(connector: Any) -> Iterator[None]:
+    """hivemind leaves the connection of a request open if p2pd dies before it has answered."""
+    connect, writers = connector.open_connection, list[asyncio.StreamWriter]()
+
+    async def open_connection() -> Any:
+        reader, writer = await connect()
+        writers[:] = [*(each for each in writers if not each.is_closing()), writer]
+        return reader, writer
+
+    connector.open_connection = open_connection
     try:
-        yield p2p
+        yield
     finally:
-        await p2p.shutdown()
+        for writer in writers:
+            writer.transport.abort()
 
 
 @asynccontextmanager
