@@ -308,7 +308,9 @@ def test_a_learner_of_protocol_6_reads_what_it_is_dealt_and_says_so(tmp_path: Pa
         async with open_stage(tmp_path, spec) as stage:
             stage.learner.deal([(700, 900)])
             stage.install_all(version=0)
-            assert unpacked((await stage.next(StepsDone)).blocks) == ((700, 701),)
+            report = await stage.next(StepsDone)  # it sums as many steps as were made by then
+            [(start, stop)] = unpacked(report.blocks)
+            assert start == 700 < stop <= 700 + report.steps
 
     asyncio.run(scene())
 
