@@ -1,8 +1,8 @@
 """Estimates whether a swarm will beat its fastest member, from how often it exchanges each value.
 
-Four equal members, at 5 tokens per parameter each, were worth about 3 machines when an uplink
-carried 1,250 bits per trained parameter during the run, 2 with 300 bits, and 1 with 125 bits and
-35 merges. The limits below are drawn from that, and are rough.
+In `benchmarks.worth`, four equal members barely beat one machine in a run with 46 merges, in which
+an uplink could carry 125 bits per trained parameter. The limits below lie under that, and are
+rough: no shorter run was measured.
 """
 
 import math
