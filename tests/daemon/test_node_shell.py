@@ -1,7 +1,6 @@
 """The shell around a core that wants whatever the test wants: each action is answered."""
 
 import asyncio
-import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
@@ -10,7 +9,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 import pytest
-from memory_swarm import FRAGMENTS, GENESIS, A, B, C, Living, Network, open_node, rot
+from memory_swarm import FRAGMENTS, GENESIS, A, B, C, Living, Network, open_node, rot, stalled_disk
 from merge_history import Donor, History, P, make_history
 from virtual_clock import run_virtual
 
@@ -713,17 +712,12 @@ def test_nobody_is_told_of_a_merge_that_is_being_written(tmp_path: Path) -> None
     async def scenario(bench: Bench) -> None:
         history, arrived = make_history(1), bench.count_messages(B)
         hold(bench)
-        writing = threading.Event()
-        before = asyncio.create_task(bench.storage.disk.run(writing.wait))
-        await asyncio.sleep(0)
-        await bench.storage.apply(history.records[0], history.payloads[0])
-        bench.want(actions.Send(B, LEFT))
-        page = asyncio.create_task(bench.network.shelves[A].records(P, 0))
-        for _ in range(20):
-            await asyncio.sleep(0)
-        assert arrived == [] and not page.done()
-        writing.set()
-        await before
+        with stalled_disk(bench.storage):
+            await bench.storage.apply(history.records[0], history.payloads[0])
+            bench.want(actions.Send(B, LEFT))
+            page = asyncio.create_task(bench.network.shelves[A].records(P, 0))
+            await asyncio.sleep(disk_queue.DISK_PATIENCE_S / 2)
+            assert arrived == [] and not page.done()
         await page
         await asyncio.sleep(0.1)
         assert arrived == [A]
@@ -731,22 +725,14 @@ def test_nobody_is_told_of_a_merge_that_is_being_written(tmp_path: Path) -> None
     play(tmp_path, scenario)
 
 
-def test_a_disk_that_takes_too_long_holds_nobody_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(disk_queue, "DISK_PATIENCE_S", 0)
-
+def test_a_disk_that_takes_too_long_holds_nobody_up(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         history = make_history(1)
         hold(bench)
-        writing = threading.Event()
-        before = asyncio.create_task(bench.storage.disk.run(writing.wait))
-        await asyncio.sleep(0)
-        await bench.storage.apply(history.records[0], history.payloads[0])
-        await bench.storage.written()
-        assert "the disk is too slow" in (bench.storage.disk.error or "")
-        writing.set()
-        await before
+        with stalled_disk(bench.storage):
+            await bench.storage.apply(history.records[0], history.payloads[0])
+            await bench.storage.written()
+            assert "the disk is too slow" in (bench.storage.disk.error or "")
         await bench.storage.disk.run(lambda: None)
         await asyncio.sleep(0.1)
         assert bench.storage.disk.error is None

@@ -5,8 +5,8 @@ The learner is a fake whose numbers drift towards `TARGET`, at a pace in virtual
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from memory_network import MemoryExchange as MemoryExchange
 from memory_network import MemoryNetwork
-from virtual_clock import CountedExecutor, run_virtual
+from virtual_clock import VirtualExecutor, run_virtual
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import plan_fragments
@@ -296,10 +296,19 @@ async def open_storage(directory: Path, is_robust: bool = False) -> AsyncIterato
     replica.is_robust = is_robust
     with (
         Store(directory, len(FRAGMENTS)) as store,
-        CountedExecutor(loop) as worker,
-        CountedExecutor(loop) as disk,
+        VirtualExecutor(loop) as worker,
+        VirtualExecutor(loop) as disk,
     ):
         yield NodeStorage(replica, store, worker, disk)
+
+
+@contextmanager
+def stalled_disk(storage: NodeStorage) -> Iterator[None]:
+    disk = storage.disk._disk
+    assert isinstance(disk, VirtualExecutor)
+    disk.is_stalled = True
+    yield
+    disk.is_stalled = False
 
 
 @asynccontextmanager

@@ -1,4 +1,8 @@
-"""An event loop whose clock jumps to the next timer instead of waiting for it."""
+"""An event loop whose clock jumps to the next timer, and which has no threads.
+
+A thread would finish before or after the loop's other callbacks as the machine's load has it, and
+one seed would give many histories.
+"""
 
 import asyncio
 import math
@@ -11,69 +15,86 @@ from typing import Any, ParamSpec, TypeVar
 P = ParamSpec("P")
 T = TypeVar("T")
 
+TURNS_MAX = 100
+"""A job waits for so many turns of a busy loop, which may be polling for its result."""
+
 
 class _JumpingSelector(selectors.DefaultSelector):
-    """Waits for busy threads only: what else it would have waited is added to the clock."""
+    """Instead of waiting, it runs the oldest job of an executor, or adds the time to the clock."""
 
-    now = 0.0
-    threads_busy = 0
+    def __init__(self) -> None:
+        super().__init__()
+        self.now, self._turns = 0.0, 0
+        self.jobs: list[tuple[VirtualExecutor, Callable[[], None]]] = []
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if self.threads_busy and timeout != 0:
-            return super().select(None)
         ready = super().select(0)
+        self._turns += 1
+        if (not ready and timeout != 0) or self._turns >= TURNS_MAX:
+            self._turns = 0
+            if self.run_job(lambda executor: not executor.is_stalled):
+                return ready
         if not ready and timeout is None:
             raise RuntimeError("deadlock: everything waits and nothing is scheduled")
         if not ready and timeout is not None:
             self.now = math.nextafter(self.now + max(timeout, 0.0), math.inf)
         return ready
 
+    def run_job(self, is_wanted: Callable[["VirtualExecutor"], bool]) -> bool:
+        """Returns whether there was one."""
+        for index, (executor, job) in enumerate(self.jobs):
+            if is_wanted(executor):
+                del self.jobs[index]
+                job()
+                return True
+        return False
+
 
 class VirtualClockLoop(asyncio.SelectorEventLoop):
-    """`time()` starts at 0 and is a hair later than the timer it jumped to. It stands still while
-    threads of a `CountedExecutor` work, as the default executor is; sockets do not belong here.
-    """
+    """`time()` starts at 0 and is a hair later than the timer it jumped to. Sockets do not belong
+    here."""
 
     def __init__(self) -> None:
         self.selector = _JumpingSelector()
         super().__init__(self.selector)
         self._clock_resolution = 0.0  # no timer fires a hair too early, to be set again for ever
-        self._counted = CountedExecutor(self, max_workers=4)
-        self.set_default_executor(self._counted)
+        self._executor = VirtualExecutor(self)
+        self.set_default_executor(self._executor)
 
     def time(self) -> float:
         return self.selector.now
 
     async def shutdown_default_executor(self) -> None:
-        """asyncio's waits in a thread that nobody counts."""
-        self._counted.shutdown()
+        """asyncio's waits in a thread."""
+        self._executor.shutdown()
 
 
-class CountedExecutor(ThreadPoolExecutor):
-    """Threads for which a virtual clock waits. `submit` is for the loop's own thread."""
+class VirtualExecutor(ThreadPoolExecutor):
+    """Its jobs take no time, and run in their order once the loop has nothing else to do."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, max_workers: int = 1) -> None:
-        super().__init__(max_workers)
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(1)
         assert isinstance(loop, VirtualClockLoop)
-        self._loop = loop
+        self._selector = loop.selector
+        self.is_stalled = False
+        """While it is set, the jobs wait as behind a slow disk."""
 
     def submit(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         answer: Future[T] = Future()
-        self._loop.selector.threads_busy += 1
-        super().submit(self._run, answer, partial(call, *args, **kwargs))
+        self._selector.jobs.append((self, partial(_run, answer, partial(call, *args, **kwargs))))
         return answer
 
-    def _run(self, answer: Future[T], call: Callable[[], T]) -> None:
-        """The loop hears of the answer before it hears that the thread is free."""
-        if answer.set_running_or_notify_cancel():
-            try:
-                answer.set_result(call())
-            except BaseException as error:
-                answer.set_exception(error)
-        self._loop.call_soon_threadsafe(self._finished)
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        while self._selector.run_job(lambda executor: executor is self):
+            pass
 
-    def _finished(self) -> None:
-        self._loop.selector.threads_busy -= 1
+
+def _run(answer: Future[T], call: Callable[[], T]) -> None:
+    if answer.set_running_or_notify_cancel():
+        try:
+            answer.set_result(call())
+        except Exception as error:
+            answer.set_exception(error)
 
 
 def run_virtual(main: Coroutine[Any, Any, T]) -> T:

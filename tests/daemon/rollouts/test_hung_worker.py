@@ -9,7 +9,7 @@ from typing import cast
 
 import numpy as np
 import pytest
-from virtual_clock import CountedExecutor, run_virtual
+from virtual_clock import VirtualExecutor, run_virtual
 
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
@@ -127,7 +127,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
         options = RolloutOptions(
             spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: policy
         )
-        with CountedExecutor(asyncio.get_running_loop()) as executor:
+        with VirtualExecutor(asyncio.get_running_loop()) as executor:
             async with running_rollouts(options, harness.hear, executor) as rollouts:
                 await harness.serves()
                 await scenario(harness, rollouts)

@@ -3,14 +3,13 @@
 import asyncio
 import errno
 import os
-import threading
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 
 import numpy as np
 import pytest
 from full_disk import FullDisk
-from memory_swarm import FRAGMENTS, GENESIS, RUN, A, B, open_storage
+from memory_swarm import FRAGMENTS, GENESIS, RUN, A, B, open_storage, stalled_disk
 from merge_history import P, make_history
 from virtual_clock import run_virtual
 
@@ -230,14 +229,10 @@ def test_a_small_file_that_fits_does_not_hide_a_large_one_that_does_not(
 
 def test_writes_wait_within_bounds(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
-        slow = threading.Event()
-        waiting = asyncio.create_task(storage.disk.run(slow.wait))
-        await asyncio.sleep(0)
-        for number in range(WRITES_WAITING_MAX + 10):
-            storage.save_json("node", {"number": number})
-        assert storage.disk.error and "64 writes are waiting" in storage.disk.error
-        slow.set()
-        await waiting
+        with stalled_disk(storage):
+            for number in range(WRITES_WAITING_MAX + 10):
+                storage.save_json("node", {"number": number})
+            assert storage.disk.error and "64 writes are waiting" in storage.disk.error
         await all_written(storage)
         assert storage.load_json("node") == {"number": WRITES_WAITING_MAX - 1}
         assert storage.disk.error is None

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from memory_swarm import RUN, A, B, rot
-from virtual_clock import CountedExecutor, run_virtual
+from virtual_clock import VirtualExecutor, run_virtual
 
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.compress.error_feedback import error_after
@@ -120,7 +120,7 @@ class Pair:
 @contextmanager
 def open_storage(directory: Path, me: PeerId) -> Iterator[NodeStorage]:
     loop = asyncio.get_running_loop()
-    with CountedExecutor(loop) as worker, CountedExecutor(loop) as disk:
+    with VirtualExecutor(loop) as worker, VirtualExecutor(loop) as disk:
         store = Store(directory / me, 1, is_locked=True)
         storage = NodeStorage(replica_of(SPEC, FRAGMENTS), store, worker, disk)
         storage.me = me

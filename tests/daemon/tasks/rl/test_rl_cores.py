@@ -273,14 +273,16 @@ def test_a_node_whose_worker_lies_is_found_out_and_the_run_goes_on(tmp_path: Pat
         swarm.start(A, B, C)
         await swarm.until(lambda: C in swarm.nodes)
         swarm.nodes[C].worker.manner = "other tokens"
-        await swarm.until_version(4, 900)
-        said = [
-            text
-            for node in swarm.nodes.values()
-            for _, text in node.living.shell.notes
-            if f"{C} gave a turn that is not true" in text or f"share of {C} is not true" in text
-        ]
-        assert said
+
+        def is_found_out() -> bool:
+            return any(
+                f"{C} gave a turn that is not true" in text or f"share of {C} is not true" in text
+                for node in swarm.nodes.values()
+                for _, text in node.living.shell.notes
+            )
+
+        await swarm.until(is_found_out, 900)  # only a tenth of the turns is replayed
+        await swarm.until_version(swarm.version() + 3, 900)
 
     play(tmp_path, scenario)
 
