@@ -1,4 +1,4 @@
-"""Reads a run spec from TOML, and explains its errors."""
+"""Reads a run spec from TOML, and explains its errors. spec_lines.py finds their lines."""
 
 import difflib
 import json
@@ -10,16 +10,21 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from p2pdiloco.data.exclusions import private_name
 from p2pdiloco.data.unicode import unicode_encoding
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
 from p2pdiloco.spec import VISION_PRESETS, RunSpec
+from p2pdiloco.spec_lines import BACKSLASHES, key_line, syntax_advice
 
 SPEC_BYTES_MAX = 1 << 20
 """A signed spec must fit one message of this size."""
 
 SPEC_NESTING_MAX = 32
 """Levels of tables and lists. The config of a model has about four."""
+
+LINES_SHOWN_MAX = 20
+"""Mistakes whose line is shown. Each takes a pass over the file."""
 
 _PATH_KEYS = (
     "model.checkpoint",
@@ -29,13 +34,13 @@ _PATH_KEYS = (
     "data.tokenizer",
     "data.chat_template",
 )
-_BACKSLASHES = "in double quotes a backslash begins an escape; write paths with / in its place"
-_HINTS = {
-    "^```": "remove the lines with ``` around the spec",
-    r"\\": _BACKSLASHES,
-    "[\u2018-\u201f\xab\xbb]": 'replace the typographic quotes with straight ones (")',
-    "[\xa0\u2000-\u200b\u202f\u3000\ufeff]": "replace the no-break or invisible space",
+_OTHER_NAMES = {
+    "lr": "inner.learning_rate",
+    "per_device_train_batch_size": "inner.batch_size",
+    **dict.fromkeys(("max_length", "max_seq_length", "cutoff_len"), "data.sequence_length"),
+    **dict.fromkeys(("base_model", "model_name", "model_name_or_path"), "model.checkpoint"),
 }
+"""What other trainers call our keys."""
 _DEEP_KEY = re.compile(
     rf"""(\.[ \t]*+([\w-]++|"(\\.|[^"\\\n])*+"|'[^'\n]*+')[ \t]*+){{{SPEC_NESTING_MAX}}}"""
 )
@@ -71,7 +76,7 @@ def read_spec_file(path: Path) -> RunSpec:
 def parse_spec(text: str, source: str) -> RunSpec:
     """Parses a draft in TOML; `source` names it in errors."""
     values = _parse_toml(text, source)
-    _check_paths(values, source)
+    _check_paths(values, source, text)
     if isinstance(data := values.get("data"), dict):
         _complete_data(data)
     if values.get("task") == "vision":
@@ -79,15 +84,16 @@ def parse_spec(text: str, source: str) -> RunSpec:
     if "genesis" in values:
         raise UserError(
             f"{source}: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table"
+            + key_line(text, ["genesis"])
         )
     version = values.get("protocol_version", PROTOCOL_VERSION)
     if isinstance(version, int) and (problem := protocol_problem(version)):
-        raise UserError(f"{source}: {problem}")
+        raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
     try:
         # By way of JSON, because strict mode takes a list for a tuple only from there.
         return RunSpec.model_validate_json(json.dumps(values, default=str))
     except ValidationError as error:
-        raise UserError(describe_errors(error, source)) from error
+        raise UserError(describe_errors(error, source, text)) from error
 
 
 def _parse_toml(text: str, source: str) -> dict[str, Any]:
@@ -97,16 +103,14 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
     except RecursionError:
         values = None
     except ValueError as error:
-        raise UserError(f"{source}: not valid TOML: {error}{_hint(text, error)}") from error
+        is_secret = private_name(Path(source).name) is not None
+        advice = (
+            "; this is a key file, not a spec" if is_secret else syntax_advice(text, str(error))
+        )
+        raise UserError(f"{source}: not valid TOML: {error}{advice}") from error
     if values is None or _is_deeper(values, SPEC_NESTING_MAX):
         raise UserError(f"{source}: tables or lists are nested more than {SPEC_NESTING_MAX} deep")
     return values
-
-
-def _hint(text: str, error: ValueError) -> str:
-    number = re.search(r"\(at line (\d+), column \d+\)$", str(error))
-    line = text.split("\n")[int(number[1]) - 1 if number else -1]
-    return "".join(f"; {hint}" for pattern, hint in _HINTS.items() if re.search(pattern, line))
 
 
 def _is_deeper(value: object, levels: int) -> bool:
@@ -116,7 +120,7 @@ def _is_deeper(value: object, levels: int) -> bool:
     return levels == 0 or any(_is_deeper(item, levels - 1) for item in items)
 
 
-def _check_paths(values: Mapping[str, Any], source: str) -> None:
+def _check_paths(values: Mapping[str, Any], source: str, text: str) -> None:
     """Refuses a Windows path whose backslashes TOML has turned into tabs and line breaks."""
     flat = flatten(values)
     for key in _PATH_KEYS:
@@ -124,7 +128,8 @@ def _check_paths(values: Mapping[str, Any], source: str) -> None:
         for path in value if isinstance(value, list) else [value]:
             if isinstance(path, str) and re.search("[\0\b\t\n\f\r]", path):
                 raise UserError(
-                    f"{source}: {key}: {_shown(path)} has a control character: {_BACKSLASHES}"
+                    f"{source}: {key}: {_shown(path)} has a control character: {BACKSLASHES}"
+                    + key_line(text, key.split("."))
                 )
 
 
@@ -161,9 +166,15 @@ def differences(
     ]
 
 
-def describe_errors(error: ValidationError, source: str) -> str:
-    """One line per mistake: where, what was expected, what was got, the nearest known key."""
-    return "\n".join(f"{source}: {_describe_error(dict(item))}" for item in error.errors())
+def describe_errors(error: ValidationError, source: str, text: str = "") -> str:
+    """One line per mistake: where, what was expected, what was got, the likely cause. Below each of
+    the first stands its line of the TOML `text`."""
+    lines = []
+    for index, item in enumerate(error.errors()):
+        about = item["msg"] if item["type"] == "value_error" else ""
+        line = key_line(text, item["loc"], about) if index < LINES_SHOWN_MAX else ""
+        lines.append(f"{source}: {_describe_error(dict(item))}{line}")
+    return "\n".join(lines)
 
 
 def _describe_error(item: Mapping[str, Any]) -> str:
@@ -183,13 +194,35 @@ def _describe_error(item: Mapping[str, Any]) -> str:
     if item["type"] == "value_error":
         return f"{key}: {expected}" if key else expected
     expected = expected.removeprefix("Input should be ").removeprefix("String should ")
-    return f"{key}: expected {expected}, got {_shown(item['input'])}"
+    return f"{key}: expected {expected}, got {_shown(item['input'])}{_likely_cause(item)}"
+
+
+def _likely_cause(item: Mapping[str, Any]) -> str:
+    match item["type"], item["input"]:
+        case "int_type" | "float_type", str(text) if re.fullmatch(r"[-+]?[\d_.]+(e-?\d+)?", text):
+            return "; write it without quotes"
+        case "int_type", float(number) if number.is_integer():
+            return f"; write it as {int(number)}"
+        case "bool_type", _:
+            return "; write true or false, without quotes"
+        case "string_type", int() | float():
+            return "; put it in quotes"
+        case "tuple_type", str() | int() | float():
+            return "; put it in [ ]"
+        case "model_type", _ if len(item["loc"]) == 1:
+            keys = ", ".join(_section_at(item["loc"]).model_fields)
+            return f"; write [{item['loc'][0]}] on a line of its own, and below it keys of: {keys}"
+    return ""
 
 
 def _nearest_keys(location: tuple[str | int, ...]) -> str:
     """Advice for an unknown key: a near one in its table, or its right table, or all keys."""
     table, name = location[:-1], str(location[-1])
     known = sorted(_section_at(table).model_fields)
+    if table and name in RunSpec.model_fields and not _section_type(RunSpec, name):
+        return "if it is meant for the whole run, move it above the first [table]"
+    if name in _OTHER_NAMES:
+        return f"did you mean {_OTHER_NAMES[name]}?"
     if near := difflib.get_close_matches(name, known, n=1):
         return f"did you mean {near[0]}?"
     elsewhere = [path for path in _all_keys() if path.split(".")[-1] == name]

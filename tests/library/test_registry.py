@@ -20,7 +20,7 @@ from p2pdiloco.tasks.base import Task
 )
 def test_a_spec_with_an_unknown_name_is_told_the_known_ones(key: str, known: list[str]) -> None:
     names = ".*".join(map(re.escape, known))
-    with pytest.raises(UserError, match=f'^run.toml: {key}: expected .*{names}.*, got "other"$'):
+    with pytest.raises(UserError, match=f'^run.toml: {key}: expected .*{names}.*, got "other"\n'):
         parse_spec(f'name = "a"\n{key} = "other"', "run.toml")
 
 

@@ -86,7 +86,10 @@ def test_lists_become_tuples() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("name = ", "run.toml: not valid TOML: Invalid value (at end of document)"),
+        (
+            "name = ",
+            "run.toml: not valid TOML: Invalid value (at end of document); the value is missing",
+        ),
         ("", "run.toml: name: missing; add it"),
         (
             'name = "Big Run"',
@@ -101,7 +104,10 @@ def test_lists_become_tuples() -> None:
         ),
         (
             'name = "a"\n[sync]\ninner_steps = "24"',
-            'run.toml: sync.inner_steps: expected a valid integer, got "24"',
+            (
+                'run.toml: sync.inner_steps: expected a valid integer, got "24"; write it '
+                "without quotes"
+            ),
         ),
         (
             'name = "a"\n[sync]\ninner_step = 5',
@@ -208,7 +214,54 @@ def test_lists_become_tuples() -> None:
     ],
 )
 def test_a_mistake_is_named(text: str, words: str) -> None:
-    assert refusal(text) == words
+    assert refusal(text).partition("\n  line ")[0] == words
+
+
+@pytest.mark.parametrize(
+    ("lines", "number", "cause"),
+    [
+        ("task = chat", 2, "put text in quotes"),
+        ("[data]\npaths = [data/a.txt]", 3, "put text in quotes"),
+        ('task = "D:\\texts\\"', 2, "a backslash begins an escape"),
+        ("task: chat", 2, "= in place of the colon"),
+        ('task = "chat\nseed = 1', 2, "a quote is not closed"),
+        ("task = 'chat\nseed = 1", 2, "not closed"),
+        ('[data]\npaths = ["a",\n\nsplit = "b"\nencoding = "c"', 3, "bracket or quote that opens"),
+        ('[data]\npaths = ["a"', 3, "a bracket is not closed"),
+        ('[data]\npaths = [\n"a"\n"b"\n]', 5, "a comma is missing"),
+        ('[data]\npaths = "a", "b"', 3, "several values in [ ]"),
+        ("[data\nsplit = 1", 2, "lacks its ]"),
+        ("[sync]\nadaptive = True # on", 3, "in lower case"),
+        ("seed = None", 2, "remove the line"),
+        ("seed =\n[data]", 2, "the value is missing"),
+        ("[inner]\nlearning_rate = 0,001", 3, "numbers such as 0.5"),
+        ("[end]\ntokens = 10M", 3, "numbers such as 0.5"),
+        ("[inner]\nbatch size = 1", 3, "_ in place of blanks"),
+        ("seed = 1 // mine", 2, "a comment begins with #"),
+        ("seed = 1\nseed = 2\n", 3, "set twice"),
+        ("[data]\n[sync]\n[data]\n", 4, "begun twice"),
+        ('[inner]\nlearning_rate = "1e-4"', 3, "without quotes"),
+        ("[end]\n# tokens = 5\ntokens = 1e6", 4, "write it as 1000000"),
+        ('[data]\nsplit = "a"\ntask = "chat"', 4, "above the first [table]"),
+        ("[inner]\nlr = 0.1", 3, "did you mean inner.learning_rate?"),
+        ('model = "gpt2"', 2, "write [model]"),
+        ("seed = 1\n[dta]\nsplit = 1", 3, "did you mean data?"),
+        ("data = {split = 1}", 2, "put it in quotes"),
+        ("[sync]\nquorum = 1\noverlap_steps = 12", 4, "smaller than inner_steps"),
+        ("[sync]\ninner_steps = 20\nquorum = 65", 4, "at most limits.max_contributors"),
+    ],
+)
+def test_a_mistake_is_shown_with_its_line_and_cause(lines: str, number: int, cause: str) -> None:
+    text = f'name = "a"\n{lines}'
+    words, line = refusal(text).splitlines()
+    assert cause in words
+    assert line == f"  line {number}: {text.splitlines()[number - 1]}"
+
+
+def test_a_shown_line_is_short_and_escaped_and_never_that_of_a_key_file() -> None:
+    assert refusal("\x1b[2J" + "a" * 9000).endswith("line 1: \\x1b[2J" + "a" * 156 + " ...")
+    with pytest.raises(UserError, match=r"a key file, not a spec$"):
+        parse_spec("0123abcd", "run.key")
 
 
 def test_more_fragments_than_steps_are_refused() -> None:
@@ -218,7 +271,7 @@ def test_more_fragments_than_steps_are_refused() -> None:
 
 def test_every_mistake_is_listed() -> None:
     lines = refusal('name = "a"\n[sync]\nquorum = 0\n[outer]\nmomentum = 1.0').splitlines()
-    assert [line.split(": ")[1] for line in lines] == ["outer.momentum", "sync.quorum"]
+    assert [line.split(": ")[1] for line in lines[::2]] == ["outer.momentum", "sync.quorum"]
 
 
 def test_a_missing_file_says_how_to_make_one(tmp_path: Path) -> None:
@@ -363,7 +416,7 @@ def test_a_number_of_a_model_s_configuration_is_finite(number: float) -> None:
     with pytest.raises(PeerError, match=r"genesis\.config: numbers must be finite"):
         spec_from_bytes(json.dumps(values).encode())
     draft = f'name = "a"\n[model]\nconfig = {{ model_type = "llama", eps = {number} }}'
-    assert refusal(draft) == "run.toml: model.config: numbers must be finite, got NaN or infinity"
+    assert refusal(draft).startswith("run.toml: model.config: numbers must be finite, got NaN or")
 
 
 def test_genesis_must_name_every_fragment() -> None:

@@ -1,0 +1,106 @@
+"""Finds the line of a mistake in a TOML file, and the likely cause of a syntax error.
+
+Neither tomllib nor tomlkit tells where a key stands, so the lines are scanned. The result only ever
+adds to a message.
+"""
+
+import re
+import tomllib
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+
+LINE_CHARACTERS_MAX = 160
+"""Of a line that is shown, or searched for a cause."""
+
+BACKSLASHES = "in double quotes a backslash begins an escape; write paths with / in its place"
+
+_KEY = r"""[\w"'-][\w"'. \t-]*+"""
+_STATEMENT = re.compile(rf"\s*+(?:\[\[?\s*+(?P<table>{_KEY})\]\]?\s*+(?:#|$)|(?P<key>{_KEY})=)")
+_STRING_OR_COMMENT = re.compile(r""""(?:\\.|[^"\\\n])*+"|'[^'\n]*+'|#.*""")
+
+_CAUSES_IN_ERROR = {
+    "Cannot overwrite": "the key is set twice; remove one",
+    "Cannot declare": "the table is begun twice; put its keys under one heading",
+    "Unescaped|Invalid hex|Escaped character": BACKSLASHES,
+}
+_CAUSES_IN_LINE = {
+    "^\\s*```": "remove the lines with ``` around the spec",
+    "[\u2018-\u201f\xab\xbb]": 'replace the typographic quotes with straight ones (")',
+    "[\xa0\u2000-\u200b\u202f\u3000\ufeff]": "replace the no-break or invisible space",
+    r"^\s*\{": "a spec is TOML, not JSON; `p2pdiloco new` writes one",
+    r"^\s*(//|;)|\s(//|;)|;$": "a comment begins with #, and a line needs no semicolon",
+    r"\\": BACKSLASHES,
+    "[\"']": "a quote is not closed, or one inside the text needs a backslash",
+    r"^\s*[\w.§-]+\s*:": "write key = value, with = in place of the colon, and a table as [name]",
+    r"^\s*\[[^\]]*$": "the table's name lacks its ]",
+    r"^\s*\w+( +\w+)+\s*=": "write the key with _ in place of blanks",
+    r"^[^=\[\]§]*$": "write key = value, or begin a comment with #",
+    r"=\s*$": "the value is missing",
+    r"=\s*(True|False|TRUE|FALSE|yes|no)\s*$": "write true or false, in lower case",
+    r"=\s*(None|null)\s*$": "there is no empty value; remove the line",
+    r"=\s*(-?[\d.][\d,. ]*[kKMB%]?)\s*$": "write numbers such as 0.5, 1e-4 or 1_000_000",
+    r"§\s+§|^\s*§\s*$": "a comma is missing between the items of a list",
+    r"=\s*§\s*,": "put several values in [ ], and no comma after a single one",
+    r"=[\s\[§,]*+(?!true|false)([^\W\d]|[/~]|\.[./])": 'put text in quotes, as in key = "text"',
+}
+"""The first that matches counts. In the line, § stands for a string, and comments are left out."""
+
+
+def key_line(text: str, location: Sequence[str | int], about: str = "") -> str:
+    """Returns the line of a key, to follow a message, or "". For a table it is that of the first of
+    its keys that `about` names."""
+    lines, path = text.split("\n"), tuple(map(str, location))
+    numbers = dict(reversed(list(_keys(lines))))
+    named = [(*path, *name.split(".")) for name in re.findall(r"\w+(?:\.\w+)*", about)]
+    enclosing = [path[:length] for length in range(len(path), 0, -1)]
+    keys = [key for key in named if path or len(key) > 1] + enclosing + named
+    return next((_shown(lines, numbers[key]) for key in keys if key in numbers), "")
+
+
+def syntax_advice(text: str, error: str) -> str:
+    """Returns the likely cause of tomllib's error and its line, to follow a message."""
+    lines = text.rstrip().split("\n")
+    if not (place := re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", error)):
+        return ""
+    index = min(int(place[1] or len(lines)), len(lines)) - 1
+    first = _statement_start(lines, index)
+    if first < index and (not place[1] or _STATEMENT.match(lines[index])):
+        return f"; a bracket or quote that opens here is not closed{_shown(lines, first)}"
+    line = _STRING_OR_COMMENT.sub(
+        lambda found: "" if found[0][0] == "#" else "§", lines[index][:LINE_CHARACTERS_MAX]
+    )
+    causes = [cause for words, cause in _CAUSES_IN_ERROR.items() if re.match(words, error)]
+    causes += [cause for form, cause in _CAUSES_IN_LINE.items() if re.search(form, line)]
+    if line.count("[") > line.count("]") or line.count("{") > line.count("}"):
+        causes.append("a bracket is not closed")
+    return "".join(f"; {cause}" for cause in causes[:1]) + _shown(lines, index)
+
+
+def _keys(lines: Sequence[str]) -> Iterator[tuple[tuple[str, ...], int]]:
+    """Yields each table and key with the index of its line."""
+    table: tuple[str, ...] = ()
+    for index, line in enumerate(lines):
+        if found := _STATEMENT.match(line):
+            parts = tuple(p.strip(" \t\"'") for p in (found["table"] or found["key"]).split("."))
+            table = parts if found["table"] else table
+            yield parts if found["table"] else (*table, *parts), index
+
+
+def _statement_start(lines: Sequence[str], index: int) -> int:
+    """Returns the line on which the value begins that is still open at the start of this line."""
+    starts = [i for i in range(index) if _STATEMENT.match(lines[i])] + [index]
+
+    def follows_mistake(start: int) -> bool:
+        try:
+            tomllib.loads("\n".join(lines[:start]))
+        except (ValueError, RecursionError):
+            return True
+        return False
+
+    return starts[max(0, bisect_left(starts, True, key=follows_mistake) - 1)]
+
+
+def _shown(lines: Sequence[str], index: int) -> str:
+    line = lines[index].strip(" \t\r").expandtabs(1)
+    escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in line[:LINE_CHARACTERS_MAX])
+    return f"\n  line {index + 1}: {escaped}{' ...' * (len(line) > LINE_CHARACTERS_MAX)}"
