@@ -2,11 +2,11 @@
 
 import math
 from collections.abc import Iterator
-from datetime import date, time
+from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import IO, Any
 
-from p2pdiloco.data.cells import Row
+from p2pdiloco.data.cells import Row, column_name
 from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, TOO_LARGE, RowError
 from p2pdiloco.data.rows import Shapes
 from p2pdiloco.data.unpacking import UnpackedSize, damaged, seekable
@@ -17,13 +17,13 @@ BATCH_ROWS = 32
 
 
 def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize) -> Iterator[Row]:
-    """Columns that no shape looks at, such as images, are given as null."""
+    """Columns that cannot matter are given as null, and stored pictures as a note, both unread."""
     import pyarrow
 
     number = 0
     try:
         with seekable(stream) as file:
-            for names, batch in _batches(file, shapes, size):
+            for unread, batch in _batches(file, shapes, size):
                 batch.validate(full=True)
                 for row in _converted(batch):
                     number += 1
@@ -31,7 +31,7 @@ def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize
                         raise UserError(f"{place}, row {number}: {TOO_LARGE}")
                     origin = f"{place}, row {number}"
                     try:
-                        yield origin, {**dict.fromkeys(names), **plain_value(row)}
+                        yield origin, {**unread, **plain_value(row)}
                     except UnicodeDecodeError:
                         yield origin, RowError("a cell holds bytes that are not UTF-8 text")
     except (pyarrow.ArrowException, OSError, ValueError, KeyError, OverflowError) as error:
@@ -40,21 +40,18 @@ def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize
 
 def _batches(
     file: IO[bytes], shapes: Shapes, size: UnpackedSize
-) -> Iterator[tuple[list[str], Any]]:
+) -> Iterator[tuple[dict[str, str | None], Any]]:
     from pyarrow import ipc, parquet
-
-    def wanted(names: list[str]) -> list[str]:
-        return list(filter(shapes.reads, names))
 
     magic = file.read(4)
     file.seek(0)
     if magic == b"PAR1":
         table = parquet.ParquetFile(file, buffer_size=CHUNK_BYTES, pre_buffer=False)
-        names = table.schema_arrow.names
+        wanted, unread = _columns(table.schema_arrow, shapes)
         for group in range(table.num_row_groups):
             size.add(table.metadata.row_group(group).total_byte_size)
-            for batch in table.iter_batches(BATCH_ROWS, [group], wanted(names), use_threads=False):
-                yield names, batch
+            for batch in table.iter_batches(BATCH_ROWS, [group], wanted, use_threads=False):
+                yield unread, batch
         return
     options = ipc.IpcReadOptions(use_threads=False)
     if magic == b"ARRO":
@@ -62,11 +59,23 @@ def _batches(
         batches = map(reader.get_batch, range(reader.num_record_batches))
     else:
         reader = batches = ipc.open_stream(file, options=options)
-    names = reader.schema.names
+    wanted, unread = _columns(reader.schema, shapes)
     for batch in batches:
         size.add(batch.get_total_buffer_size())
         for start in range(0, len(batch), BATCH_ROWS):
-            yield names, batch.select(wanted(names)).slice(start, BATCH_ROWS)
+            yield unread, batch.select(wanted).slice(start, BATCH_ROWS)
+
+
+def _columns(schema: Any, shapes: Shapes) -> tuple[list[str], dict[str, str | None]]:
+    """Returns the columns to read, and what stands for a column that is not read."""
+    wanted: list[str] = []
+    unread: dict[str, str | None] = dict.fromkeys(schema.names)
+    for name, kind in zip(schema.names, map(str, schema.types), strict=True):
+        if "binary" in kind and column_name(name) not in shapes.columns:
+            unread[name] = "binary data" if shapes.reads(name) else None
+        elif shapes.reads(name) or kind in ("bool", "string", "large_string"):
+            wanted.append(name)
+    return wanted, unread
 
 
 def _converted(batch: Any) -> Iterator[Any]:
@@ -89,7 +98,7 @@ def plain_value(value: Any) -> Any:
             return [plain_value(item) for item in value]
         case bytes():
             return value.decode()
-        case Decimal() | date() | time():
+        case Decimal() | date() | time() | timedelta():
             return str(value)
         case float() if not math.isfinite(value):
             return None

@@ -86,3 +86,8 @@ def column_name(name: str) -> str:
 
 def is_blank(value: JsonValue) -> bool:
     return value is None or value == [] or (isinstance(value, str) and not value.strip())
+
+
+def take(fields: dict[str, JsonValue], *keys: str) -> JsonValue:
+    """Removes the first of the keys that is there, and returns its value."""
+    return next((fields.pop(key) for key in keys if key in fields), None)

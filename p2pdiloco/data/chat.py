@@ -11,17 +11,27 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 from jinja2 import TemplateError, TemplateSyntaxError
 from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.records import Conversation, DataReport, Message
+from p2pdiloco.data.context_parts import context_spans, without
+from p2pdiloco.data.reasoning import (
+    has_reasoning,
+    reasoning_key,
+    reasoning_of,
+    with_reasoning_under,
+)
+from p2pdiloco.data.records import Conversation, DataReport, Message, Span
 from p2pdiloco.errors import UserError
 
 IRREGULAR_TURNS_MAX = 1000
 """Assistant turns of one conversation that call tools or do not follow a user's message. Each
 takes a rendering of all that precedes it, so their cost is quadratic."""
+
+NO_REASONING = "the chat template leaves out the reasoning of an answer"
 
 _STEM = "7305918264"
 """Markers are digits, which neither escaping nor a change of case alters."""
@@ -37,7 +47,6 @@ RENDER_ERRORS = (
     RuntimeError,
 )
 
-Span = tuple[int, int]
 Tools = list[JsonValue] | None
 
 
@@ -98,6 +107,7 @@ class ChatTemplate:
 
     def render(self, conversation: Conversation) -> RenderedChat:
         """Raises UnusableChatError if the template refuses it or leaves a part of it out."""
+        conversation = self._with_reasoning_in_place(conversation)
         try:
             return self._locate(conversation)
         except UnusableChatError:
@@ -128,10 +138,9 @@ class ChatTemplate:
             if start is None:
                 start = _align(chat, self._prompt(chat.marked[:index], conversation.tools))
             spans = self._turn(chat, index, start, layout)
-            if _reasoning(message) not in chat.text[spans[0][0] : spans[-1][1]]:
-                what = "the chat template leaves out the reasoning of an answer"
-                self._report.warn(what, conversation.origin)
-            yield from spans
+            if chat.text.find(reasoning_of(message), spans[0][0], spans[-1][1]) < 0:
+                self._report.warn(NO_REASONING, conversation.origin)
+            yield from without(spans, _context_spans(chat, index, spans))
 
     def end_ids(self) -> list[int]:
         """Returns the tokens with which the template ends a last answer or tool call."""
@@ -145,6 +154,26 @@ class ChatTemplate:
             if endings[0]:
                 endings += filter(text.endswith, self._added_pattern.findall(text)[-1:])
         return [self._added[name] for name in dict.fromkeys(endings) if name in self._added]
+
+    @cached_property
+    def _reasoning_key(self) -> str | None:
+        def render(answer: Message) -> str:
+            question: Message = {"role": "user", "content": "?"}
+            for before in ([question], [{**question, "role": "system"}, question]):
+                with suppress(UnusableChatError):
+                    return self._render([*before, answer], None)
+            return ""
+
+        return reasoning_key(render)
+
+    def _with_reasoning_in_place(self, conversation: Conversation) -> Conversation:
+        if not any(map(has_reasoning, conversation.messages)) or not (key := self._reasoning_key):
+            return conversation
+        messages = [with_reasoning_under(key, message) for message in conversation.messages]
+        if any(m["role"] == "assistant" and "<think>" in _content(m) for m in messages):
+            what = "a think block that is unclosed, or not first in its answer, stays in the text"
+            self._report.warn(what, conversation.origin)
+        return replace(conversation, messages=messages)
 
     def _locate(self, conversation: Conversation) -> RenderedChat:
         messages, tools = conversation.messages, conversation.tools
@@ -327,11 +356,6 @@ def _calls(message: Message) -> list[JsonValue]:
     return calls if isinstance(calls, list) else [calls]
 
 
-def _reasoning(message: Message) -> str:
-    thought = _content(message).rpartition("</think>")[0].rpartition("<think>")[2]
-    return str(message.get("reasoning_content") or message.get("thinking") or thought).strip()
-
-
 def _in_openai_form(message: Message) -> Message:
     """Some templates, such as DeepSeek's, need arguments as JSON text and null for no content."""
     calls = list(map(_with_text_arguments, _calls(message)))
@@ -359,6 +383,16 @@ def _usual_start(chat: RenderedChat, index: int, layout: _Layout) -> int | None:
             start = anchor + len(kept)
             return max(start + len(layout.header), _follow(chat.text, start, layout.opening))
     return None
+
+
+def _context_spans(chat: RenderedChat, index: int, turn: list[Span]) -> list[Span]:
+    if not (pieces := chat.conversation.context_parts.get(index)):
+        return []
+    within = turn[0][0], chat.positions.get(_marker(index), turn[-1][1])
+    reasoning = reasoning_of(chat.conversation.messages[index])
+    if (spans := context_spans(chat.text, within, pieces, reasoning)) is None:
+        raise UnusableChatError("the chat template rewrites an answer that is learnt only in part")
+    return spans
 
 
 def _closed(chat: RenderedChat, end: int, layout: _Layout) -> int:

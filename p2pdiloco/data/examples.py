@@ -5,18 +5,21 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, pairwise
 from operator import itemgetter
 from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
+from tokenizers import Encoding
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import ChatTemplate, RenderedChat, UnusableChatError
+from p2pdiloco.data.chat import NO_REASONING, ChatTemplate, RenderedChat, UnusableChatError
+from p2pdiloco.data.long_chats import shortened
 from p2pdiloco.data.packing import Continued, end_of_document_id
 from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.reasoning import REASONING_KEYS, reasoning_of
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Progress, Record
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
 from p2pdiloco.errors import UserError
@@ -34,6 +37,12 @@ CHUNK_CHARACTERS = 1 << 14
 
 CONTEXT_CHARACTERS = 32
 """Text before a chunk that is tokenized with it, so that it is not taken for a beginning."""
+
+CHARACTERS_PER_TOKEN = (8, 16, 32, 64)
+"""Of a long conversation, only so much is tokenized: the first amount that fills a sequence."""
+
+SPARE_TOKENS = 64
+"""The last tokens before a cut may differ from those of the whole text, and are not used."""
 
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
 _UNKNOWN = "some text becomes the tokenizer's unknown token"
@@ -96,34 +105,41 @@ class _ChatEncoder:
         self._report = report
         self._unknown = UnknownTokens(tokenizer)
         self._stripping = {i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip}
+        self._enough = data.sequence_length + SPARE_TOKENS
+        self._cuts = [self._enough * size for size in CHARACTERS_PER_TOKEN]
 
     def examples(self, records: Iterable[Record]) -> Iterator[Example]:
         for batch in _batches(self._rendered(records), lambda chat: len(chat.text)):
-            texts = [chat.text for chat in batch]
-            encoded = self._tokenizer(texts, add_special_tokens=False, verbose=False)
-            for chat, encoding in zip(batch, encoded.encodings, strict=True):
+            for chat, encoding in zip(batch, self._encode(batch, self._cuts[0]), strict=True):
                 try:
-                    yield self._example(chat, encoding.ids, encoding.offsets)
+                    yield self._example(chat, encoding)
                 except UnusableChatError as error:
                     self._report.skip(str(error), chat.conversation.origin)
         self._unknown.require_mostly_known()
+
+    def _encode(self, chats: list[RenderedChat], cut: int) -> list[Encoding]:
+        texts = [chat.text[:cut] for chat in chats]
+        return list(self._tokenizer(texts, add_special_tokens=False, verbose=False).encodings)
 
     def _rendered(self, records: Iterable[Record]) -> Iterator[RenderedChat]:
         for record in records:
             if isinstance(record, Conversation):
                 try:
-                    yield self._template.render(record)
+                    yield self._template.render(shortened(record, self._enough, self._cuts[-1]))
                 except UnusableChatError as error:
                     self._report.skip(str(error), record.origin)
             elif record.is_first:
                 cause = 'plain text in a chat task (task = "text" learns text and conversations)'
                 self._report.skip(cause, record.origin)
 
-    def _example(
-        self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]
-    ) -> Example:
+    def _example(self, chat: RenderedChat, encoding: Encoding) -> Example:
+        for cut, longer in pairwise(self._cuts):
+            if len(chat.text) > cut and len(encoding) < self._enough:
+                [encoding] = self._encode([chat], longer)
+        ids, offsets = encoding.ids, encoding.offsets
         length, origin = self._data.sequence_length, chat.conversation.origin
-        limit, is_long = f"data.sequence_length = {length} tokens", len(ids) > length
+        limit = f"data.sequence_length = {length} tokens"
+        is_long = len(ids) > length or len(chat.text) > self._cuts[-1]
         if is_long and self._data.long_rows == "skip":
             raise UnusableChatError(f"longer than {limit}")
         example = Example(np.array(ids[:length], np.int64), self._mask(chat, ids, offsets[:length]))
@@ -269,17 +285,25 @@ def _as_documents(
         if warn:
             what = 'a conversation among plain text is learnt whole (task = "chat" learns answers)'
             report.warn(what, record.origin)
+        if record.context_turns or record.context_parts:
+            what = 'with task = "text", answers that are context or marked not to learn are learnt'
+            report.warn(what, record.origin)
         if template is None:
             yield Document(_plain_text(record), record.origin)
             continue
         try:
-            yield _ChatText(template.render(record).text, record.origin)
+            chat = template.render(record)
         except UnusableChatError as error:
             report.skip(str(error), record.origin)
+            continue
+        if not all(reasoning_of(message) in chat.text for message in chat.conversation.messages):
+            report.warn(NO_REASONING, record.origin)
+        yield _ChatText(chat.text, record.origin)
 
 
 def _plain_text(conversation: Conversation) -> str:
-    turns = (turn.get(key) for turn in conversation.messages for key in ("content", "tool_calls"))
+    keys = (*REASONING_KEYS, "content", "tool_calls")
+    turns = (turn.get(key) for turn in conversation.messages for key in keys)
     parts = filter(None, [conversation.tools, *turns])
     return "\n\n".join(
         p if isinstance(p, str) else json.dumps(p, ensure_ascii=False) for p in parts

@@ -5,6 +5,7 @@ It decodes nothing. Memory grows only with the names in the largest folder.
 
 import glob
 import os
+import re
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -36,7 +37,10 @@ _ENDINGS = frozenset(
     {".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".bmp", ".gif"}
     | {".ppm", ".pgm", ".jp2", ".heic", ".heif"}
 )
-_SPLITS = (*TRAINING_SPLITS, *HELD_OUT_SPLITS)
+_UNLABELLED = ("pred", "predict", "prediction", "predictions", "unlabeled", "unlabelled")
+_SPLITS = (*TRAINING_SPLITS, *HELD_OUT_SPLITS, *_UNLABELLED)
+_WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+_SPLIT_ENDING = re.compile("(data)?(sets?)?$|(images|imgs|dir|val)$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +58,7 @@ def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[s
     the name of a `known` class is never taken for anything else."""
     search = Search(report, "train")
     folders = _Layout(search, report, known).class_folders(paths)
+    _warn_of_doubtful_classes(folders, report, known)
     splits = {folder.split for folder in folders}
     held_out = next((name for name in HELD_OUT_SPLITS if name in splits), None)
     if not splits & {*TRAINING_SPLITS}:
@@ -149,32 +154,46 @@ class _Layout:
         return found
 
     def _in_root(self, root: Path) -> list[_ClassFolder]:
-        folders = self._subfolders(root)
-        for _ in range(WRAPPERS_MAX):
-            if len(folders) == 1 and self._holds_only_folders(folders[0]):
-                folders = self._subfolders(folders[0])
+        folders = self._unwrapped(root)
         if self._are_splits(folders):
             return self._in_splits(folders)
         return [_ClassFolder(folder, "train") for folder in folders]
 
+    def _unwrapped(self, root: Path) -> list[Path]:
+        folders = self._subfolders(root)
+        for _ in range(WRAPPERS_MAX):
+            if len(folders) == 1 and self._holds_only_folders(folders[0]):
+                folders = self._subfolders(folders[0])
+        return folders
+
     def _are_splits(self, folders: Sequence[Path]) -> bool:
-        splits = [folder for folder in folders if folder.name.lower() in _SPLITS]
-        training = [folder for folder in splits if folder.name.lower() in TRAINING_SPLITS]
-        if not training or len(splits) < 2:
+        splits = [folder for folder in folders if _split(folder.name)]
+        training = next((f for f in splits if _split(f.name) in TRAINING_SPLITS), None)
+        if training is None or len(splits) < 2:
             return False
-        if _content(training[0])[1]:
+        is_known = class_name(training.name) in self._known
+        if not (classes := _inner_names(training)):
+            if len(splits) == len(folders) and not is_known:
+                raise UserError(f"{shown(training)} has no class folders; expected {LAYOUT}")
+            return False
+        if sum(folder.name.lower() in _SPLITS for folder in splits) > 1:
             return True
-        if len(splits) == len(folders) and training[0].name not in self._known:
-            raise UserError(f"{shown(training[0])} has no class folders; expected {LAYOUT}")
-        return False
+        # Classes such as "toy train" and "test tube" have no subfolders in common.
+        are_alike = any(classes & _inner_names(f) for f in splits if f != training)
+        return not is_known and (are_alike or len(splits) == len(folders))
 
     def _in_splits(self, folders: Sequence[Path]) -> list[_ClassFolder]:
-        found = []
+        """Beside `train`, a folder such as `train_masks` is no split."""
+        found: list[_ClassFolder] = []
+        names = {folder.name.lower() for folder in folders}
         for folder in folders:
-            if (split := folder.name.lower()) in _SPLITS:
-                found += [_ClassFolder(each, split) for each in self._subfolders(folder)]
-            else:
+            split = _split(folder.name)
+            if not split or split in _UNLABELLED or split in names - {folder.name.lower()}:
                 self._report.skip("a folder beside those of the splits", shown(folder))
+                continue
+            if split in TRAINING_SPLITS and any(each.split in TRAINING_SPLITS for each in found):
+                self._report.warn("a second folder is taken for training images", shown(folder))
+            found += [_ClassFolder(each, split) for each in self._unwrapped(folder)]
         return found
 
     def _holds_only_folders(self, folder: Path) -> bool:
@@ -194,6 +213,55 @@ class _Layout:
             if not os.path.isdir(path):
                 self._report.skip("a file that is in no class folder", shown(path))
         return [path for path in paths if os.path.isdir(path)]
+
+
+def _split(name: str) -> str | None:
+    """Returns the split that a word of the name stands for, as in seg_train or "Test Images"."""
+    words = {_SPLIT_ENDING.sub("", word.lower()) or word.lower() for word in _WORD.findall(name)}
+    return next((split for split in _SPLITS if split in words), None)
+
+
+def _warn_of_doubtful_classes(
+    folders: Sequence[_ClassFolder], report: DataReport, known: Collection[str]
+) -> None:
+    """Names class folders that look like splits, or like folders of classes."""
+    inner = {f: _inner_names(f.path) for f in folders if f.split in TRAINING_SPLITS}
+    labels = {folder.label for folder in inner}
+    counts = Counter(name for names in (labels, *inner.values()) for name in names)
+    splits = set(map(_split, labels))
+    has_both = bool(splits & {*TRAINING_SPLITS} and splits & {*HELD_OUT_SPLITS})
+    for folder, names in inner.items():
+        if folder.label in known:
+            continue
+        if sum(counts[name] > 1 for name in names) > 1:
+            why = "the folders in it recur beside it"
+        elif any(_split(name) in TRAINING_SPLITS for name in names):
+            why = "it holds a folder that is named like a split"
+        elif _split(folder.label) and (names or has_both):
+            why = "it is named like a split"
+        else:
+            continue
+        report.warn(
+            f"a folder is taken for one class, although {why} (name the folders that hold the "
+            "classes in data.paths, or confirm the classes in data.classes)",
+            shown(folder.path),
+        )
+
+
+def _inner_names(folder: Path) -> set[str]:
+    """The first names of the visible folders in a folder, or in the only folder that it holds."""
+    names: list[str] = []
+    for _ in range(1 + WRAPPERS_MAX):
+        try:
+            with os.scandir(folder) as entries:
+                found = [e.name for e in entries if e.is_dir() and not exclusions.is_hidden(e.name)]
+        except OSError:
+            break  # The search reports it.
+        names = found or names
+        if len(found) != 1:
+            break
+        folder /= found[0]
+    return set(sorted(names)[:GLANCE_FILES])
 
 
 def _content(folder: Path) -> tuple[bool, bool]:

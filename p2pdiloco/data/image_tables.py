@@ -8,14 +8,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pdiloco.data.cells import column_name
 from p2pdiloco.data.hub import explained, is_selection
 from p2pdiloco.data.image_folders import HELD_OUT_SPLITS, class_name
+from p2pdiloco.data.marks import mark_meaning
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
+from p2pdiloco.data.unused import SPLIT_COLUMNS
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 _LABEL_COLUMNS = ("label", "labels", "class", "category", "target")
+_SELECTING = (*SPLIT_COLUMNS, "is_valid", "is_test")
 _HUB_FILE = re.compile(r"(zip://[^:]+::)?hf://[^:]+")
 
 
@@ -64,6 +68,11 @@ def _images_of(
             f'got "{data.split}"'
         )
     held_out = [s for s in HELD_OUT_SPLITS if s in splits and s not in training][:1]
+    for split in splits:
+        if split not in (*training, *held_out):
+            report.skip(
+                "a split that is neither trained on nor held out", shown(f"{name}, {split}")
+            )
     tables = {
         split: _Table(splits[split], shown(f"{name}, {split}"), data, report, is_local)
         for split in (*training, *held_out)
@@ -88,6 +97,13 @@ class _Table:
             self._rows = rows.select_columns([self._image, self._label])
             if isinstance(features[self._image], datasets.Image):
                 self._rows = self._rows.cast_column(self._image, datasets.Image(decode=False))
+        for other in sorted(set(features) - {self._image, self._label}):
+            if (key := column_name(other)) in _SELECTING or (
+                key not in _LABEL_COLUMNS and mark_meaning(key) is not None
+            ):
+                report.warn(
+                    f"column {shown(other)} may say what not to learn, and is ignored", place
+                )
         names = getattr(features[self._label], "names", None)
         self.names = None if names is None else [class_name(name) for name in names]
 

@@ -25,3 +25,7 @@ class NotDataError(UserError):
 
 class RowError(ValueError):
     """A row cannot be used. The message is the cause, without the place."""
+
+
+class NothingToLearnError(RowError):
+    """A row says itself that it is not to be learnt, which is no fault of its file."""

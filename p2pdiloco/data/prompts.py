@@ -7,12 +7,13 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blank
+from p2pdiloco.data.conversations import holds_messages
 from p2pdiloco.data.decoding import check_encoding, split_lines
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport, PromptRow
-from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes, holds_messages
+from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.data.turns import read_turns
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
@@ -62,7 +63,7 @@ class _PromptReader(FileReader[PromptRow]):
         num_good, num_bad, first = 0, 0, ""
         for origin, row in rows:
             try:
-                yield self._row(row)
+                yield self._row(row, origin)
                 num_good += 1
             except RowError as error:
                 self._report.skip(str(error), origin)
@@ -76,14 +77,14 @@ class _PromptReader(FileReader[PromptRow]):
             )
         self._report.note_read(how, place)
 
-    def _row(self, value: JsonValue | RowError) -> PromptRow:
+    def _row(self, value: JsonValue | RowError, origin: str) -> PromptRow:
         if isinstance(value, RowError):
             raise value
         check_value(value)
         cells = value if isinstance(value, dict) else {"prompt": value}
         row = {"prompt" if column_name(n) == "prompt" else n: cell for n, cell in cells.items()}
         if not is_blank(prompt := row.get("prompt")):
-            row["prompt"] = _prompt(prompt)
+            row["prompt"] = self._prompt(prompt, origin)
         elif self._needs_prompt:
             raise RowError("its prompt is empty" if "prompt" in row else self._shapes.mismatch(row))
         if len(json.dumps(row, ensure_ascii=False).encode()) > ROW_BYTES_MAX:
@@ -93,9 +94,10 @@ class _PromptReader(FileReader[PromptRow]):
         self._columns.update(row)
         return row
 
-
-def _prompt(value: JsonValue) -> JsonValue:
-    if not isinstance(value, list) and not holds_messages(value):
-        return as_text(value, "column prompt")
-    turns = read_turns([value] if isinstance(value, dict) else value, "prompt")
-    return [message for message, _is_learnt in turns]
+    def _prompt(self, value: JsonValue, origin: str) -> JsonValue:
+        if not isinstance(value, list) and not holds_messages(value):
+            return as_text(value, "column prompt")
+        turns = read_turns([value] if isinstance(value, dict) else value, "prompt")
+        for warning in dict.fromkeys(warning for each in turns for warning in each.warnings):
+            self._report.warn(warning, origin)
+        return [each.message for each in turns]

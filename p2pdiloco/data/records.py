@@ -11,6 +11,12 @@ from pydantic import JsonValue
 Message = dict[str, JsonValue]
 """As chat templates take it: `role`, `content` (a string), perhaps `tool_calls` and others."""
 
+Piece = tuple[str, bool]
+"""A part of an answer's text or reasoning, and whether it is learnt."""
+
+Span = tuple[int, int]
+"""Start and end in a text."""
+
 PromptRow = dict[str, JsonValue]
 """A task of an rl run: its `prompt`, and the columns that its rewards need."""
 
@@ -44,6 +50,8 @@ class Conversation:
     tools: list[JsonValue] | None = None
     context_turns: frozenset[int] = frozenset()
     """Indexes of assistant messages that are not learnt, such as those inside a prompt."""
+    context_parts: dict[int, tuple[Piece, ...]] = field(default_factory=dict)
+    """For each assistant message that is learnt only in part: all its pieces, reasoning first."""
 
 
 Record = Document | Conversation
@@ -142,4 +150,5 @@ def _add(notes: dict[str, Note], what: str, place: str) -> None:
 
 def _places(note: Note) -> str:
     more = note.count - len(note.places)
-    return "; ".join(note.places) + (f"; and {more:,} more" if more else "")
+    total = f" ({note.count:,} in all)" if note.count > 1 else ""
+    return "; ".join(note.places) + (f"; and {more:,} more" if more else "") + total

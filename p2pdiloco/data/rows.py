@@ -2,33 +2,40 @@
 
 import re
 from collections.abc import Collection, Iterable, Iterator
+from functools import lru_cache
 
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blank, structured
-from p2pdiloco.data.limits import NotDataError, RowError
+from p2pdiloco.data.conversations import (
+    CONTEXTS,
+    SYSTEMS,
+    TOOLS,
+    Cells,
+    holds_messages,
+    read_conversation,
+)
+from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.marks import VERDICTS, read_marks, truth
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import Conversation, DataReport, Document, Record
-from p2pdiloco.data.turns import Turn, is_message, read_tools, read_turns, turn
+from p2pdiloco.data.records import NOTES_MAX, Conversation, DataReport, Document, Record
+from p2pdiloco.data.unused import could_matter, is_media, unused_beside_text, unused_in_chat
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 BAD_ROWS_MAX = 1000
 """From this many bad rows on, a file is refused as soon as they outnumber the good ones."""
 
-_MESSAGES = ("messages", "conversations", "conversation")
+_MESSAGES = ("messages", "conversations", "conversation", "contents")
 _PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
 _COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
-_CONTEXTS = ("input", "context", "passage")
-_SYSTEMS = ("system", "system_prompt")
-_TOOLS = ("tools", "functions")
-_CONTENT = {*_PROMPTS, *_COMPLETIONS, *_CONTEXTS, "text", "choices", "options", "reasoning"}
-"""Columns that an answer may depend on, so that leaving one out deserves a warning."""
-
-_MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content)["']\s*:""")
-_ROLE_KEY = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human|assistant|gpt)["']""")
-
-Cells = dict[str, JsonValue]
+_CHOSEN = ("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred_output")
+_REJECTED = (
+    *(name.replace("chosen", "rejected") for name in _CHOSEN[:-1]),
+    "non_preferred_output",
+)
+_OF_A_PAIR = re.compile("chosen|rejected|preferred")
+_PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
 
 
 class Shapes:
@@ -44,18 +51,31 @@ class Shapes:
         ]
         self.named = [tuple(column_name(n) for n in names if n) for names in named if all(names)]
         self._shapes = self.named or [
-            *((name,) for name in _MESSAGES),
+            *((prompt, chosen) for prompt in (*_MESSAGES, *_PROMPTS) for chosen in _CHOSEN),
+            *((name,) for name in (*_CHOSEN, *_MESSAGES)),
             *((prompt, completion) for prompt in _PROMPTS for completion in _COMPLETIONS),
             ("text",),
         ]
-        self.columns = _CONTENT.union(*self._shapes, _SYSTEMS, _TOOLS, ["history", "label"])
-        """All columns that are looked at."""
+        usual = {*_PROMPTS, *_COMPLETIONS, *_REJECTED, *CONTEXTS, *SYSTEMS, *TOOLS}
+        self.columns = usual.union(
+            *self._shapes, ["text", "choices", "options", "history", "label"]
+        )
+        """The columns of one row, which therefore never hold a list of rows."""
+        self._matching = lru_cache(8)(self._shapes_among)
 
     def reads(self, name: str) -> bool:
-        return column_name(name) in self.columns
+        return column_name(name) in self.columns or could_matter(column_name(name))
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
-        return list(filter(set(map(column_name, names)).issuperset, self._shapes))
+        return self._matching(tuple(names))
+
+    def of_row(self, cells: Cells) -> tuple[str, ...]:
+        """Returns the first shape whose columns are filled, or else the first."""
+        if not (shapes := [s for s in self.matching(cells) if self.named or _fits(s, cells)]):
+            raise RowError(self.mismatch(cells))
+        # A gap in a conversation must not turn its row into a document.
+        filled = (s for s in shapes if s != ("text",) and not any(is_blank(cells[n]) for n in s))
+        return next(filled, shapes[0])
 
     def mismatch(self, names: Collection[str]) -> str:
         """Returns the cause for refusing a row that has these columns."""
@@ -73,6 +93,9 @@ class Shapes:
             "data.messages_column, or data.prompt_column and data.completion_column"
         )
 
+    def _shapes_among(self, names: tuple[str, ...]) -> list[tuple[str, ...]]:
+        return list(filter(set(map(column_name, names)).issuperset, self._shapes))
+
 
 class RowConverter:
     """Converts the rows of one file, reports the bad ones, and refuses the file if most are."""
@@ -80,6 +103,7 @@ class RowConverter:
     def __init__(self, shapes: Shapes, report: DataReport, place: str, how: str) -> None:
         self._shapes, self._report, self._place, self._how = shapes, report, place, how
         self._described: set[tuple[str, ...]] = set()
+        self._has_classes = False
 
     def records(self, rows: Iterable[Row]) -> Iterator[Record]:
         num_good, num_bad, first = 0, 0, ""
@@ -87,6 +111,10 @@ class RowConverter:
         for origin, row in rows:
             try:
                 record = self._record(row, origin)
+            except NothingToLearnError as error:
+                pending.append((str(error), origin))
+                num_good += 1
+                continue
             except RowError as error:
                 pending.append((str(error), origin))
                 num_bad += 1
@@ -112,23 +140,44 @@ class RowConverter:
 
     def _record(self, row: JsonValue | RowError, origin: str) -> Record:
         cells = self._cells(row)
-        if not (shapes := self._shapes.matching(cells)):
-            raise RowError(self._shapes.mismatch(cells))
-        # A gap in a conversation must not turn its row into a document.
-        filled = (s for s in shapes if s != ("text",) and not any(is_blank(cells[n]) for n in s))
-        shape = next(filled, shapes[0])
-        is_text = shape == (self._shapes.text,) and not holds_messages(cells[shape[0]])
+        shape = self._shapes.of_row(cells)
+        may_be_text = shape == (self._shapes.text,) or (shape[0] in _CHOSEN and len(shape) == 1)
+        is_text = may_be_text and not holds_messages(cells[shape[0]])
         used = shape if is_text else (*shape, *self._extras(cells, shape))
-        self._describe(cells, used)
+        others = {name: value for name, value in cells.items() if name not in used}
+        marks = self._marks(others, is_text=is_text)
+        self._describe(cells, used, marks)
+        if against := [name for name, is_learnt in marks.items() if not is_learnt]:
+            what = "its answer as undesirable" if against[0] in VERDICTS else "it not to be learnt"
+            raise NothingToLearnError(f"column {against[0]} marks {what}")
+        is_pair = _is_pair(cells, shape)
+        others = {
+            name: value
+            for name, value in others.items()
+            if name not in marks
+            and not (is_pair and name not in _CHOSEN and _OF_A_PAIR.search(name))
+        }
+        record: Record
         if is_text:
-            return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin)
-        if str(cells.get("label")).lower() == "false" and "completion" in shape:
-            raise RowError("its label marks the completion as undesirable, as in data for KTO")
-        conversation = _conversation({name: cells[name] for name in used}, shape, origin)
-        for name in sorted(_CONTENT.intersection(cells).difference(used)):
-            if not _is_redundant(cells[name], conversation):
-                self._report.warn(f"column {name} is not part of what the model sees", origin)
-        return conversation
+            record = Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin)
+            warnings = [*unused_beside_text(others, record.text, is_named=bool(self._shapes.named))]
+        else:
+            content = {name: cells[name] for name in used}
+            record, warnings = read_conversation(content, shape, origin, is_pair=is_pair)
+            warnings += _unused_columns(others, record)
+        if is_pair:
+            warnings.append(f"of preference pairs, only the answer in column {shape[-1]} is learnt")
+        for warning in dict.fromkeys(warnings):
+            self._report.warn(warning, origin)
+        return record
+
+    def _marks(self, cells: Cells, *, is_text: bool) -> dict[str, bool]:
+        """Once a file has shown a label such as 2, its 0 and 1 are classes too."""
+        label = cells.get("label")
+        self._has_classes |= str(label).isdecimal() and truth(label) is None
+        if is_text or (self._has_classes and str(label).isdecimal()):
+            cells = {name: value for name, value in cells.items() if name != "label"}
+        return read_marks(cells)
 
     def _cells(self, row: JsonValue | RowError) -> Cells:
         if isinstance(row, RowError):
@@ -145,17 +194,20 @@ class RowConverter:
         cells = {column_name(name): value for name, value in row.items()}
         if len(cells) < len(row):
             raise RowError("two columns have names that differ only in letter case or blanks")
+        if isinstance(request := cells.get("input"), dict) and "messages" in request:
+            del cells["input"]  # OpenAI's preference data
+            return {**request, **cells}
         return cells
 
     def _extras(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
-        names = [*_SYSTEMS, *_TOOLS]
+        names = [*SYSTEMS, *TOOLS]
         if len(shape) == 2:
             is_plain = not (self._shapes.named or holds_messages(cells[shape[0]]))
-            names += ["history", *(_CONTEXTS if is_plain else ())]
+            names += ["history", *(CONTEXTS if is_plain else ())]
         return [name for name in names if name in cells and name not in shape]
 
-    def _describe(self, cells: Cells, used: tuple[str, ...]) -> None:
-        if used in self._described:
+    def _describe(self, cells: Cells, used: tuple[str, ...], marks: Iterable[str]) -> None:
+        if (used := (*used, *marks)) in self._described or len(self._described) > NOTES_MAX:
             return
         self._described.add(used)
         *others, last = used
@@ -165,75 +217,30 @@ class RowConverter:
         self._report.note_read(f"{self._how}, {columns}", self._place)
 
 
-def _conversation(cells: Cells, shape: tuple[str, ...], origin: str) -> Conversation:
-    cells = {name: value for name, value in cells.items() if not is_blank(value)}
-    if missing := [name for name in shape if name not in cells]:
-        raise RowError(f"column {missing[0]} is empty")
-    extras = {name: value for name, value in cells.items() if name not in shape}
-    if len(shape) == 1:
-        turns = read_turns(cells[shape[0]], shape[0])
-    else:
-        prompt, completion = shape
-        asked = _side(cells[prompt], prompt, "user")
-        contexts = [as_text(extras[n], f"column {n}") for n in _CONTEXTS if n in extras]
-        if contexts:
-            asked = [turn("user", "\n\n".join([as_text(cells[prompt], prompt), *contexts]))]
-        turns = _history(extras.get("history")) + [(message, False) for message, _ in asked]
-        turns += _side(cells[completion], completion, "assistant")
-    turns = _with_system(turns, next((extras[n] for n in _SYSTEMS if n in extras), None))
-    answers = {i: learnt for i, (m, learnt) in enumerate(turns) if m["role"] == "assistant"}
-    if not any(answers.values()):
-        raise RowError("the conversation has no assistant message to learn")
-    return Conversation(
-        [message for message, _ in turns],
-        origin,
-        read_tools(next((extras[n] for n in _TOOLS if n in extras), None)),
-        frozenset(index for index, is_learnt in answers.items() if not is_learnt),
+def _fits(shape: tuple[str, ...], cells: Cells) -> bool:
+    """The names `contents` and `chosen` have other uses too."""
+    if "contents" in shape and not holds_messages(cells["contents"]):
+        return False
+    if shape[-1] in _CHOSEN:
+        return holds_messages(cells[shape[-1]]) or any(name in cells for name in _REJECTED)
+    return True
+
+
+def _is_pair(cells: Cells, shape: tuple[str, ...]) -> bool:
+    """A column `rejected` by itself may also say yes or no."""
+    rejected = [name for name in _REJECTED if not is_blank(cells.get(name))]
+    if shape[-1] in _CHOSEN or not rejected:
+        return shape[-1] in _CHOSEN
+    return shape[-1] not in _REJECTED and (
+        rejected != ["rejected"] or truth(cells["rejected"]) is None
     )
 
 
-def _side(value: JsonValue, column: str, role: str) -> list[Turn]:
-    if holds_messages(value):
-        return read_turns([value] if isinstance(value, dict) else value, column)
-    return [turn(role, as_text(value, f"column {column}"))]
-
-
-def _history(value: JsonValue) -> list[Turn]:
-    pairs = structured(value, "column history") or []
-    if holds_messages(pairs):
-        return read_turns(pairs, "history")
-    turns = []
-    for pair in pairs if isinstance(pairs, list) else [pairs]:
-        match pair:
-            case [str(question), str(answer)]:
-                turns += [turn("user", question), turn("assistant", answer)]
-            case _:
-                raise RowError("column history is not a list of [question, answer] pairs")
-    return turns
-
-
-def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
-    if not (system := as_text(value, "the system column")):
-        return turns
-    if not turns or turns[0][0]["role"] != "system":
-        return [turn("system", system), *turns]
-    if turns[0][0]["content"] != system:
-        raise RowError("the system column differs from the conversation's system message")
-    return turns
-
-
-def holds_messages(value: JsonValue) -> bool:
-    if isinstance(value, str):
-        return bool(_MESSAGES_AS_TEXT.match(value) and _ROLE_KEY.search(value))
-    return any(map(is_message, value if isinstance(value, list) else [value]))
-
-
-def _is_redundant(value: JsonValue, conversation: Conversation) -> bool:
-    """Tells whether a cell is empty, part of a message, or the conversation written out."""
-    if is_blank(value) or isinstance(value, list | dict):
-        return is_blank(value)
-    text = as_text(value, "a cell").strip()
-    contents = [str(message["content"]).strip() for message in conversation.messages]
-    return any(text in content for content in contents) or all(
-        content.partition("\n")[0] in text for content in contents[-2:]
-    )
+def _unused_columns(cells: Cells, conversation: Conversation) -> Iterator[str]:
+    if not cells:
+        return
+    contents = [str(message["content"]) for message in conversation.messages]
+    media = [name for name, value in cells.items() if is_media(name) and not is_blank(value)]
+    if media and any(map(_PLACEHOLDER.search, contents)):
+        raise RowError(f"its messages refer to column {shown(media[0][:40])}, which is not text")
+    yield from unused_in_chat(cells, "column {}", contents)

@@ -154,6 +154,54 @@ def test_val_is_held_out_and_a_class_that_it_lacks_gives_up_some(
     assert "a class without an image to train on: other" in written.notes
 
 
+@pytest.mark.parametrize(
+    ("training", "held_out"),
+    [
+        ("training_set", "test_set"),
+        ("seg_train/seg_train", "seg_test/seg_test"),
+        ("Train Images", "Validation Images"),
+        ("trainset", "valset"),
+        ("TrainData", "test1"),
+        ("train/train", "test/test"),
+    ],
+)
+def test_splits_are_recognized_by_a_word_of_their_name(
+    tmp_path: Path, training: str, held_out: str
+) -> None:
+    write_photos(tmp_path / "photos" / training, count=3)
+    write_photos(tmp_path / "photos" / held_out, count=2, first=10)
+    write_photos(tmp_path / "photos" / "seg_pred", ["seg_pred"], 1, first=20)
+    written = Written(tmp_path, "photos")
+    assert written.counts == dict.fromkeys(CLASSES, 3)
+    assert written.held_out_counts() == dict.fromkeys(CLASSES, 2)
+    assert "seg_pred" in written.notes and not written.report.warnings
+
+
+@pytest.mark.parametrize(
+    ("folders", "why"),
+    [
+        (["lernen/cat", "lernen/dog", "prüfen/cat", "prüfen/dog"], "recur beside it"),
+        (["cat/train", "cat/test", "dog/train", "dog/test"], "recur beside it"),
+        (["cat", "dog", "copy/cat", "copy/dog"], "recur beside it"),
+        (["all/all/train/cat", "all/all/valid/cat", "more"], "holds a folder that is named like"),
+        (["train_images", "test_images", "masks"], "it is named like a split"),
+        ([f"{s}/{c}" for s in ("train_a", "train_b") for c in "xy"], "a second folder"),
+        ([f"{s}/{c}" for s in ("train", "train_masks", "val") for c in "xy"], "beside those"),
+        (["car", "train", "bullet train"], None),
+        (["n01/images", "n02/images"], None),
+        (["latest", "constraint", "oval"], None),
+    ],
+)
+def test_classes_that_may_be_splits_are_named(
+    tmp_path: Path, folders: list[str], why: str | None
+) -> None:
+    write_photos(tmp_path / "photos", folders, 2)
+    written = Written(tmp_path, "photos")
+    assert why in written.notes if why else not written.report.warnings
+    confirmed = Written(tmp_path / "photos", ".", classes=tuple(written.counts))
+    assert "taken for one class" not in confirmed.notes
+
+
 @pytest.mark.parametrize("paths", [["photos"], ["photos/car", "photos/test", "photos/train"]])
 def test_a_class_may_be_called_train(tmp_path: Path, paths: list[str]) -> None:
     write_photos(tmp_path / "photos", ["car", "test", "train"])
@@ -168,6 +216,7 @@ def test_a_class_may_be_called_train(tmp_path: Path, paths: list[str]) -> None:
         (["cat", "dog"], 0, "photos", "no class has images"),
         (["cat", "dog"], 1, "photos", "a class needs two images"),
         (["train", "test"], 4, "photos", "train has no class folders"),
+        (["train_images", "test_images"], 4, "photos", "train_images has no class folders"),
         (["cat", "dog"], 4, "photos/cat/0.png", "is no folder"),
         (["cat", "dog"], 4, "fotos", "no such file or folder"),
     ],
@@ -264,5 +313,8 @@ def test_a_plain_parquet_file_of_bytes_and_numbers_is_read(tmp_path: Path) -> No
 def test_a_table_beside_the_images_may_name_their_classes(tmp_path: Path) -> None:
     folder = write_photos(tmp_path, ["flat"], 6) / "flat"
     rows = [{"file_name": f"{n}.png", "label": "odd" if n % 2 else "even"} for n in range(6)]
+    rows = [{**row, "split": "train"} for row in rows]
     (folder / "metadata.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    assert Written(tmp_path, "flat").counts == {"even": 2, "odd": 2}
+    written = Written(tmp_path, "flat")
+    assert written.counts == {"even": 2, "odd": 2}
+    assert "warning: column split" in written.notes

@@ -358,6 +358,11 @@ def test_the_spec_names_columns_and_left_out_content_is_reported() -> None:
     assert record.messages == CHAT and "warning: column context" in report
     assert read("data", messages_column="log")[0][0].messages == CHAT * 2
     assert read("data", text_column="context")[0] == ["C"]
+    write(lines({"conversation": "Q", "summary": "A"}))
+    assert (
+        read("data", prompt_column="conversation", completion_column="summary")[0][0].messages
+        == CHAT
+    )
 
 
 def test_tool_calls_have_one_form() -> None:

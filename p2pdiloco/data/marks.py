@@ -1,0 +1,53 @@
+"""Reads the marks with which a row, a message or a part says whether it is to be learnt."""
+
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+
+from pydantic import JsonValue
+
+VERDICTS = ("label", "kto_tag", "desirable", "is_desirable", "undesirable")
+"""The marks that judge an answer, as in data for KTO."""
+
+_LEARN = re.compile(
+    r"(loss|sample)?weight|(step)?lossmask|lossscale|(compute|calculate|has)?loss"
+    r"|(is|do|should|usefor)?(train|learn)(ing|able|on)?|label|ktotag|(is)?desirable"
+)
+_LEAVE_OUT = re.compile(
+    r"(is)?(masked|ignored?|skip|excluded?)|undesirable"
+    r"|(no|donot|dont|skip|ignore|mask|excludefrom)(loss|train|training|learn)"
+)
+_WORDS = {
+    **dict.fromkeys(("true", "yes", "good", "desirable", "chosen", "correct"), True),
+    **dict.fromkeys(("false", "no", "bad", "undesirable", "rejected", "incorrect", "wrong"), False),
+}
+_NUMBER = re.compile(r"[-+]?\d{1,20}(\.\d{0,20})?")
+
+
+def read_marks(fields: Mapping[str, JsonValue]) -> dict[str, bool]:
+    """Returns the fields that are marks, each with whether it says to learn.
+
+    One whose value is neither yes nor no, such as a weight of 0.5, is not among them.
+    """
+    return {
+        name: said == meaning
+        for name, value in fields.items()
+        if (meaning := mark_meaning(name)) is not None and (said := truth(value)) is not None
+    }
+
+
+@lru_cache(1024)
+def mark_meaning(name: str) -> bool | None:
+    """Returns the value with which a mark of this name says to learn, or None if it is no mark."""
+    letters = re.sub("[-_]", "", name)
+    return True if _LEARN.fullmatch(letters) else False if _LEAVE_OUT.fullmatch(letters) else None
+
+
+def truth(value: JsonValue) -> bool | None:
+    """Reads yes or no from a truth value, 1, 0 or less, or the text of one, as in a CSV file."""
+    if isinstance(value, str):
+        word = value[:50].strip().lower()
+        return truth(float(word)) if _NUMBER.fullmatch(word) else _WORDS.get(word)
+    if isinstance(value, int | float) and (value == 1 or value <= 0):
+        return value == 1
+    return None

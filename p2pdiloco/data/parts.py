@@ -1,0 +1,110 @@
+"""Reads the content of a message: text, or a list of parts as OpenAI, Anthropic, Gemini and
+LLaMA-Factory write them."""
+
+import json
+from dataclasses import dataclass, field
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import as_text, column_name, take
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.marks import read_marks
+from p2pdiloco.data.records import Message, Piece
+from p2pdiloco.data.unused import unused_in_chat
+
+_TEXTS = ("text", "input_text", "output_text", "refusal")
+_THOUGHTS = ("thinking", "reasoning", "reasoning_text", "summary_text", "thought")
+_CALLS = ("tool_use", "tool_call", "function_call", "functioncall")
+_RESULTS = ("tool_result", "function_response", "functionresponse")
+_PICTURES = ("image", "image_url", "input_image")
+_TEXT_KEYS = ("text", "value", "content", "thinking", "reasoning", "summary", "refusal")
+
+
+@dataclass(slots=True)
+class Content:
+    """The parts of one message, by kind."""
+
+    texts: list[Piece] = field(default_factory=list)
+    thoughts: list[Piece] = field(default_factory=list)
+    calls: list[JsonValue] = field(default_factory=list)
+    results: list[Message] = field(default_factory=list)
+    """Tools' responses, which some formats put into the user's message."""
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def text(self) -> str:
+        return "".join(text for text, _ in self.texts)
+
+
+def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
+    """What a tool returns may also be data of any form, which becomes JSON."""
+    if not isinstance(value, list | dict):
+        return Content([(as_text(value, "a message"), True)])
+    parts = value if isinstance(value, list) else [value]
+    if is_tool and not (parts and all(map(_is_part, parts))):
+        return Content([(json.dumps(value, ensure_ascii=False), True)])
+    content = Content()
+    for part in parts:
+        if isinstance(part, str):
+            content.texts.append((part, True))
+        elif isinstance(part, dict):
+            _add(content, {column_name(k): v for k, v in part.items() if v is not None})
+        else:
+            raise RowError("a message has a part that is neither text nor an object")
+    return content
+
+
+def _is_part(value: JsonValue) -> bool:
+    return isinstance(value, dict) and (
+        value.get("type") in (*_TEXTS, *_RESULTS, *_PICTURES)
+        or any(column_name(key) in _RESULTS for key in value)
+    )
+
+
+def _add(content: Content, part: Message) -> None:
+    kind = _type(part)
+    if kind in _TEXTS or kind in _THOUGHTS:
+        _add_text(content, part, is_thought=part.pop("thought", None) is True or kind in _THOUGHTS)
+    elif kind in _CALLS:
+        content.calls.append(take(part, kind, "value") or part)
+    elif kind in _RESULTS:
+        inner = part.get(kind)
+        _add_result(content, dict(inner) if isinstance(inner, dict) else part)
+    elif kind == "redacted_thinking":
+        content.warnings.append("reasoning that is redacted is not learnt")
+    else:
+        raise RowError(
+            f"a message has a part of type {json.dumps(kind[:30])}, which is not text, reasoning "
+            "or a tool's call or result"
+        )
+
+
+def _type(part: Message) -> str:
+    """Gemini's parts have no type: their key tells what they are."""
+    if "type" in part:
+        return column_name(str(part.pop("type")))
+    known = (key for key in (*_CALLS, *_RESULTS, *_TEXTS, *_THOUGHTS) if key in part)
+    return next(known, "text" if "value" in part else next(iter(part), "none"))
+
+
+def _add_text(content: Content, part: Message, *, is_thought: bool) -> None:
+    if (value := take(part, *_TEXT_KEYS)) is None:
+        raise RowError("a part of a message has no text")
+    inner, marks = read_content(value), read_marks(part)
+    if inner.calls or inner.results:
+        raise RowError("a text part holds a tool's call or result")
+    for pieces, found in (
+        (content.thoughts, inner.thoughts),
+        (content.thoughts if is_thought else content.texts, inner.texts),
+    ):
+        pieces += [(text, is_learnt and all(marks.values())) for text, is_learnt in found]
+    others = {key: item for key, item in part.items() if key not in marks}
+    content.warnings += [*inner.warnings, *unused_in_chat(others, "key {} of a part")]
+
+
+def _add_result(content: Content, part: Message) -> None:
+    inner = read_content(take(part, "content", "response", "output", "value"), is_tool=True)
+    names = {"tool_call_id": take(part, "tool_use_id", "id"), "name": part.get("name")}
+    known = {key: value for key, value in names.items() if value is not None}
+    content.results += [{"role": "tool", "content": inner.text, **known}, *inner.results]
+    content.warnings += inner.warnings

@@ -1,0 +1,53 @@
+"""Finds an answer's reasoning, and puts it where a chat template expects it."""
+
+import re
+from collections.abc import Callable
+
+from p2pdiloco.data.records import Message
+
+REASONING_KEYS = ("reasoning_content", "thinking", "reasoning", "thought")
+
+THINK_TAG = re.compile("(</?think>)")
+
+_PROBE = "4096817235"
+
+
+def reasoning_of(message: Message) -> str:
+    """Returns it from a key of its own, or else from a think block in the content."""
+    keyed = (message.get(key) for key in (*REASONING_KEYS, "tool_plan"))
+    block = str(message.get("content") or "").rpartition("</think>")[0].rpartition("<think>")[2]
+    return next((text for text in keyed if text and isinstance(text, str)), block).strip()
+
+
+def has_reasoning(message: Message) -> bool:
+    return message["role"] == "assistant" and (
+        any(key in message for key in REASONING_KEYS) or "think>" in str(message.get("content"))
+    )
+
+
+def reasoning_key(render: Callable[[Message], str]) -> str | None:
+    """Returns the key under which a template takes reasoning, or None if it has no place for it but
+    the content. `render` gives a chat that ends with this answer, or "" if it is refused."""
+    answer: Message = {"role": "assistant", "content": "A"}
+    for key in REASONING_KEYS:
+        if _PROBE in render({**answer, key: _PROBE}):
+            return key
+    # A template that closes an empty block by itself would write two.
+    around = render({**answer, "content": _PROBE}).partition(_PROBE)[0]
+    return REASONING_KEYS[0] if around.rstrip().endswith("</think>") else None
+
+
+def with_reasoning_under(key: str, message: Message) -> Message:
+    """Moves the reasoning to `key`, from the other keys and from the beginning of the content."""
+    if not has_reasoning(message):
+        return message
+    moved = {name: value for name, value in message.items() if name not in REASONING_KEYS}
+    thoughts = [text for name in REASONING_KEYS if isinstance(text := message.get(name), str)]
+    before, closing, answer = str(message.get("content") or "").partition("</think>")
+    block = before.lstrip().removeprefix("<think>")
+    if closing and "<think>" not in block:
+        thoughts.append(block.strip())
+        moved["content"] = answer.lstrip("\n")
+    if thoughts := [text for text in dict.fromkeys(thoughts) if text.strip()]:
+        moved[key] = "\n\n".join(thoughts)
+    return moved

@@ -1,0 +1,184 @@
+"""The rule for columns and keys that are not used: those that could change what is learnt are
+named in a warning. Name and value decide; ids, sources, dates and the like pass in silence."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import islice
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import as_text, is_blank
+from p2pdiloco.data.marks import mark_meaning, truth
+from p2pdiloco.data.paths import shown
+
+PROSE_CHARACTERS_MIN = 200
+"""A text of this length is content under any name. Titles and categories are shorter."""
+
+COMPARED_VALUES_MAX = 200
+"""Of a list or object, which is searched for in the messages value by value."""
+
+SPLIT_COLUMNS = ("split", "set", "subset", "partition")
+
+_MEDIA = re.compile(r"(image|img|picture|photo|video|audio|attachment)s?|(inline|file)data")
+_CONTENT = re.compile(
+    r"(instruction|prompt|question|query|problem|input|context|passage|document|article|table"
+    r"|schema|evidence|hint|choice|option|output|completion|response|solution|answer|text|content"
+    r"|message|conversation|tool|rationale|explanation|thought|refusal)s?"
+    r"|user|assistant|system|history|reasoning|thinking|cot|chosen|rejected|kwargs|[a-e]"
+)
+_TRAINING = re.compile(r"train(ing|able)?|learn|loss|mask(s|ed)?|weights?|ignore|exclude")
+_JUDGING = re.compile(
+    r"(label|score|rating|reward|vote|preference)s?|quality|correct(ness)?|helpfulness|feedback"
+    r"|verdict|rank|thumbs|good|valid|verified|approved|accepted|keep"
+)
+_NEGATIVE = re.compile(
+    r"not|masked|ignored?|skip(ped)?|excluded?|drop(ped)?|discard(ed)?|deleted|removed|rejected"
+    r"|bad|wrong|incorrect|invalid|negative|toxic|unsafe|harmful|flagged|spam|duplicate|test"
+)
+_PROVENANCE = re.compile(r"original_.*|(.*_)?(ids?|uuid|hash|source|title|license|signature)")
+_HARMLESS = {"eot", "ipython", "is_error", "redacted", "parallel_tool_calls", "tool_plan"}
+_HARMLESS |= {"custom_instruction", "skip_prompt_formatting"}  # as in OpenHermes
+_HELD_OUT = ("test", "testing", "val", "valid", "validation", "dev", "eval")
+
+
+@dataclass(frozen=True, slots=True)
+class _Name:
+    """What a name suggests about its values."""
+
+    is_media: bool = False
+    is_content: bool = False
+    is_about_training: bool = False
+    is_judging: bool = False
+    is_negative: bool = False
+    """Its `true` speaks against the row."""
+    is_harmless: bool = False
+
+
+def unused_in_chat(
+    fields: Mapping[str, JsonValue], what: str, contents: Sequence[str] = ()
+) -> Iterator[str]:
+    """Yields the warnings. `what` is a form such as "column {}", and `contents` are the texts that
+    the model does see."""
+    for name, value in fields.items():
+        kind = _kind(name)
+        if kind.is_harmless or is_blank(value) or value == {}:
+            continue
+        if _is_content(kind, value):
+            if kind.is_media or not _is_redundant(value, contents):
+                yield _unseen(what, name)
+        elif (_may_be_mark(name, value) or _holds_mark(value)) and value not in contents[-1:]:
+            yield _ignored(what, name)
+
+
+def unused_beside_text(
+    cells: Mapping[str, JsonValue], text: str, *, is_named: bool
+) -> Iterator[str]:
+    """A document stands by itself, so that its scores, classes and descriptions do not matter. Nor
+    does other content, if the spec names the column."""
+    for name, value in cells.items():
+        if is_blank(value):
+            continue
+        if _MEDIA.fullmatch(name) or _CONTENT.fullmatch(name):
+            if not (is_named or _is_redundant(value, [text])):
+                yield _unseen("column {}", name)
+        elif name == "label":
+            if isinstance(value, bool) and _may_be_mark(name, value):
+                yield _ignored("column {}", name)
+        elif (_kind(name).is_about_training or name in SPLIT_COLUMNS) and _may_be_mark(name, value):
+            yield _ignored("column {}", name)
+
+
+def is_media(name: str) -> bool:
+    return _kind(name).is_media
+
+
+def could_matter(name: str) -> bool:
+    """Whether the name alone is a reason to look at a column's values."""
+    kind = _kind(name)
+    return kind != _Name() and not kind.is_harmless
+
+
+@lru_cache(1024)
+def _kind(name: str) -> _Name:
+    if name in _HARMLESS or _PROVENANCE.fullmatch(name):
+        return _Name(is_harmless=True)
+    words = re.findall("[a-z]+", name)
+    # The last word says what a column holds: sql_context is a context, and context_length is not.
+    last = next((word for word in reversed(words) if len(word) > 1), name)
+    return _Name(
+        is_media=any(map(_MEDIA.fullmatch, words)),
+        is_content=bool(_CONTENT.fullmatch(last)),
+        is_about_training=mark_meaning(name) is not None or any(map(_TRAINING.fullmatch, words)),
+        is_judging=any(map(_JUDGING.fullmatch, words)),
+        is_negative=any(map(_NEGATIVE.fullmatch, words)),
+    )
+
+
+def _is_content(kind: _Name, value: JsonValue) -> bool:
+    if kind.is_media:
+        return not isinstance(value, int | float)
+    if kind.is_content:
+        return not _is_flag(value)
+    return isinstance(value, str) and len(value) >= PROSE_CHARACTERS_MIN and " " in value
+
+
+def _may_be_mark(name: str, value: JsonValue) -> bool:
+    kind, said = _kind(name), truth(value)
+    if name in SPLIT_COLUMNS:
+        return str(value).lower() in _HELD_OUT
+    if kind.is_negative and said is not None:
+        return said
+    if name == "mask":  # Some trainers learn what has a mask of 1, and others what has not.
+        return True
+    if _is_flag(value):
+        return not said
+    is_verdict = isinstance(value, str) and said is False and value.isalpha() and len(value) > 2
+    return is_verdict or kind.is_judging or (kind.is_about_training and not said)
+
+
+def _holds_mark(value: JsonValue) -> bool:
+    """Looks into an object such as `metadata`."""
+    return isinstance(value, dict) and any(
+        mark_meaning(key.lower()) is not None and truth(item) == (not mark_meaning(key.lower()))
+        for key, item in value.items()
+    )
+
+
+def _is_flag(value: JsonValue) -> bool:
+    return isinstance(value, bool) or (
+        isinstance(value, str) and value.lower() in ("true", "false")
+    )
+
+
+def _is_redundant(value: JsonValue, contents: Sequence[str]) -> bool:
+    """Tells whether a value is part of the messages, or the conversation written out."""
+    texts = list(islice(_texts(value), COMPARED_VALUES_MAX + 1))
+    if len(texts) > COMPARED_VALUES_MAX:
+        return False
+    if all(any(text in content for content in contents) for text in texts):
+        return True
+    firsts = [content.strip().partition("\n")[0] for content in contents[-2:]]
+    return isinstance(value, str) and len(firsts) == 2 and all(line in value for line in firsts)
+
+
+def _texts(value: JsonValue) -> Iterator[str]:
+    if isinstance(value, dict):
+        value = [item for key, item in value.items() if key not in ("role", "from", "type")]
+    if isinstance(value, list):
+        for item in value:
+            yield from _texts(item)
+    else:
+        yield as_text(value, "a cell").strip()
+
+
+def _unseen(what: str, name: str) -> str:
+    return f"{what.format(shown(name[:40]))} is not part of what the model sees"
+
+
+def _ignored(what: str, name: str) -> str:
+    return (
+        f"{what.format(shown(name[:40]))} may say what not to learn, and is ignored "
+        "(only a mark such as weight = 0 leaves something out)"
+    )
