@@ -59,7 +59,7 @@ def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
 
         async def scenario() -> dict[str, Any]:
             nodes.start(*members)
-            facts = await _until_the_end(nodes, names[0], job.tokens / TOKENS_S)
+            facts = await until_the_end(nodes, names[0], job.tokens / TOKENS_S)
             install(trainers[0], [each.copy() for each in nodes.anchors(names[0])])
             return facts
 
@@ -83,7 +83,7 @@ def _spec(cell: Cell, seed: int, settings: Mapping[str, Any]) -> RunSpec:
     return with_defaults(RunSpec(**tree))
 
 
-async def _until_the_end(nodes: VirtualSwarm, name: str, allowed_s: float) -> dict[str, Any]:
+async def until_the_end(nodes: VirtualSwarm, name: str, allowed_s: float) -> dict[str, Any]:
     """The time runs from the start until the member holds its final model."""
     now, heads, changed_at, plan = asyncio.get_running_loop().time, None, 0.0, None
     while name not in nodes.shells or not nodes.shells[name].finished.is_set():

@@ -18,7 +18,14 @@ from p2pdiloco.run_files import HELD_OUT_SHARD, RunFiles, training_shards
 from p2pdiloco.spec import RunSpec
 
 
-def sft_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, fit: Fit) -> SFTTrainer:
+def sft_trainer(
+    spec: RunSpec,
+    first: Path,
+    node_key: str,
+    steps: int,
+    fit: Fit,
+    schedule: str = "constant_with_warmup",
+) -> SFTTrainer:
     """It gets the batches that this node would; `first` is the first peer's directory."""
     assert spec.adapter
     files, inner = RunFiles.in_directory(first), spec.inner
@@ -31,7 +38,7 @@ def sft_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, fit: Fit)
         gradient_accumulation_steps=inner.batch_size // fit.micro_batch_size,
         gradient_checkpointing=fit.gradient_checkpointing,
         learning_rate=inner.learning_rate,
-        lr_scheduler_type="constant_with_warmup",
+        lr_scheduler_type=schedule,
         warmup_steps=inner.warmup_steps,
         adam_beta1=inner.betas[0],
         adam_beta2=inner.betas[1],
