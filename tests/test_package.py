@@ -48,7 +48,9 @@ def test_the_wheel_has_the_command_and_the_licence(wheel: dict[str, bytes]) -> N
 
 
 def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes]) -> None:
-    texts = (text.decode() for name, text in wheel.items() if name.endswith(".py"))
+    """The modules of `export --gguf` are imported only once its extra is known to be there."""
+    names = (name for name in wheel if name.endswith(".py") and "/export/gguf_" not in name)
+    texts = (wheel[name].decode() for name in names)
     imported = {first or second for text in texts for first, second in IMPORT.findall(text)}
     foreign = imported - sys.stdlib_module_names - {Path(package).name for package in PACKAGES}
     declared = {canonicalize_name(Requirement(line).name) for line in PROJECT["dependencies"]}

@@ -221,7 +221,8 @@ async def _restore(context: NodeContext, signed: SignedSpec, storage: NodeStorag
     context.board.sentence = "Reading what is on disk."
     now = asyncio.get_running_loop().time()
     orders = context.orders if signed.spec.takes_orders else None
-    restore = partial(restore_node, name=context.control.kept.record.name)
+    name, wants_credit = context.control.kept.record.name, context.options.wants_credit
+    restore = partial(restore_node, name=name, wants_credit=wants_credit)
     return await storage.disk.run(
         restore, storage, signed, context.identity, context.node_dir, now, orders
     )

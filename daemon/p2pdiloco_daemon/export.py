@@ -2,7 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -10,13 +11,20 @@ from safetensors import SafetensorError
 
 from p2pdiloco.averaging import Average, Position
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError
+from p2pdiloco.export.card import Outcome, write_card
+from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
+from p2pdiloco.install_hints import install_command
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.module_file import read_layout
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.protocol.lineage import Record, unpack_record
 from p2pdiloco.run_files import RunFiles, listed, sha256_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.export_facts import credited_members, held_out_words
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
+from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory
@@ -35,6 +43,9 @@ class Exported:
     """Whether only a member's script can build the model."""
     averages: tuple[Average, ...] = ()
     """Of each fragment, if the node's average of recent models was written."""
+    tokens: int | None = None
+    """Merged into every fragment; None in gossip, whose states have no records."""
+    warnings: tuple[str, ...] = ()
 
 
 def export_checkpoint(
@@ -45,26 +56,43 @@ def export_checkpoint(
     adapter_only: bool = False,
     best: bool = False,
     newest: bool = False,
+    gguf: str | None = None,
 ) -> Exported:
     """Writes the model of a node or first peer to `directory`: its average of recent models if it
     keeps one, or else the `newest` anchors; or the first peer's `best`. The node may be running.
+    With `gguf`, a type such as "f16", it writes that file and a Modelfile in place of a checkpoint.
 
     UserError if the node has nothing yet, or `directory` exists and is not empty.
     """
     require_free_directory(directory)
     spec, files = _spec_in(node_directory), RunFiles.in_directory(node_directory)
-    if adapter_only and spec.adapter is None:
+    if adapter_only and spec.adapter is None and not spec.model.module:
         raise UserError("this run trains the whole model and has no adapter; leave out --adapter")
+    if gguf:
+        _require_convertible(spec)
     _require_model_files(spec, files)
     fragments = fragments_of(spec)
     if best:
         scored, anchors = read_best(node_directory, [fragment.size for fragment in fragments])
-        exported = Exported(scored.versions, scored)
+        exported = Exported(scored.versions, scored, tokens=scored.tokens)
     else:
         exported, anchors = current_model(spec, node_directory, newest=newest)
+    task = open_task(spec, files)
     with _atomic_directory(directory) as folder:
-        open_task(spec, files).export(anchors, folder, precision, adapter_only=adapter_only)
-    return exported
+        if gguf:
+            warnings = _export_gguf(task, anchors, folder, gguf)
+        else:
+            warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
+        book = read_members(node_directory)
+        outcome = Outcome(
+            num_merges=sum(exported.versions),
+            tokens=book.tokens_merged if book and exported.tokens is None else exported.tokens,
+            held_out=held_out_words(task, anchors, precision, exported.scored),
+            members=credited_members(node_directory),
+        )
+        base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
+        write_card(folder, spec, Origin(spec, files), outcome, base)
+    return replace(exported, warnings=tuple(warnings or ()))
 
 
 def current_model(
@@ -74,6 +102,7 @@ def current_model(
     `newest` anchors, as in a directory without an average."""
     fragments = fragments_of(spec)
     replica, versions, averaged, has_average = replica_of(spec, fragments), [], [], False
+    tokens = []
     with Store(node_directory, len(fragments), read_only=True) as store:
         files = AverageFiles(node_directory, store.scratch)
         for fragment in fragments:
@@ -83,9 +112,11 @@ def current_model(
             position = Position(state.version, state.digest, _linked(records) if before else ())
             has_average |= before is not None
             versions.append(state.version)
+            tokens.append(unpack_record(records[-1]).tokens_total if records else 0)
             averaged.append(with_newest(before, position, state.anchor, store.scratch))
     averages = tuple(each.average for each in averaged) if has_average else ()
-    exported = Exported(tuple(versions), None, bool(spec.model.module), averages)
+    merged = None if spec.sync.gossips else min(tokens)
+    exported = Exported(tuple(versions), None, bool(spec.model.module), averages, merged)
     return exported, [each.values for each in averaged]
 
 
@@ -104,6 +135,32 @@ def _spec_in(directory: Path) -> RunSpec:
     if signed is None:
         raise UserError(f"{directory} has not received its run yet; let it join first")
     return signed.spec
+
+
+def _require_convertible(spec: RunSpec) -> None:
+    """Refuses what can be known before the model is loaded."""
+    if spec.data_format == "images":
+        raise UserError("--gguf is for language models, and this run's classifies images")
+    if find_spec("gguf") is None:
+        raise UserError(f"--gguf needs the extra `gguf`: {install_command('gguf>=0.19')}")
+    from p2pdiloco.export.gguf_file import require_architecture
+
+    if config := spec.architecture.config:
+        text = config.get("text_config")
+        require_architecture(str((text if isinstance(text, dict) else config).get("model_type")))
+
+
+def _export_gguf(task: Task, anchors: Sequence[Vector], folder: Path, kind: str) -> list[str]:
+    from p2pdiloco.export.gguf_file import write_gguf
+
+    with TemporaryDirectory(dir=folder.parent) as scratch:
+        source = Path(scratch)
+        task.export(anchors, source)
+        warnings = write_gguf(source, folder, task.spec.name, kind)
+        for path in source.iterdir():
+            if path.is_file() and matches(path.name, LICENCE_FILES):
+                path.rename(folder / path.name)
+    return warnings
 
 
 def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
@@ -128,7 +185,7 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
             unfinished = Path(scratch) / "model"  # unlike `scratch`, it has the usual permissions
             unfinished.mkdir()
             yield unfinished
-            for weights in unfinished.glob("*.safetensors"):  # written for their owner alone
+            for weights in unfinished.rglob("*.safetensors"):  # written for their owner alone
                 with suppress(PermissionError):  # FAT and exFAT have no modes
                     weights.chmod(unfinished.stat().st_mode & 0o666)
             if parent == directory:

@@ -45,6 +45,8 @@ class NodeOptions:
     """The digest of the run's code, or its beginning, to which the person agrees."""
     stays: bool = False
     """Whether to go on serving once the run is finished."""
+    wants_credit: bool = False
+    """Whether the person agrees to be named in the model card."""
     say: Callable[[str], None] = lambda _lines: None
     """Shows lines to the person."""
 

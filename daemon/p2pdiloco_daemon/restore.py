@@ -55,6 +55,7 @@ def restore_node(
     orders: OrderLog | None = None,
     is_observer: bool = False,
     name: str | None = None,
+    wants_credit: bool = False,
 ) -> Node:
     """Builds the core from what is on disk. This blocks. `name` is from `checked_name`."""
     spec, signer = signed.spec, _Signer(identity)
@@ -93,6 +94,7 @@ def restore_node(
         keep_in_flight=float(spec.sync.keep_in_flight) if overlaps else 0.0,
         follows_progress=spec.sync.adaptive,
         is_observer=is_observer,
+        wants_credit=wants_credit,
         is_robust=spec.security.robust,
         step_tokens_max=step_tokens_max(spec),
         deck=deck_of(spec, identity.peer_id),

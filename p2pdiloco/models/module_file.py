@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.fragment_tensors import whole
+from p2pdiloco.models.module_origin import ModuleAdapter, adapter_of, source_of
 from p2pdiloco.models.module_state import ModuleState, Role, unwrapped
 
 LAYOUT_FILE = "module.json"
@@ -43,6 +44,9 @@ class ModuleLayout(BaseModel, frozen=True):
     """The other names of tied tensors."""
     config: str | None = None
     """The config.json of a transformers model."""
+    source: str | None = None
+    """The folder or hub name that such a model was loaded from."""
+    adapter: ModuleAdapter | None = None
 
     def names(self, *roles: Role) -> list[str]:
         return [name for name, tensor in self.tensors.items() if tensor.role in roles]
@@ -70,7 +74,12 @@ def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:
         )
     name = type(module).__name__.removeprefix("FSDP")
     layout = ModuleLayout(
-        class_name=name, tensors=tensors, aliases=state.aliases, config=_config_of(module)
+        class_name=name,
+        tensors=tensors,
+        aliases=state.aliases,
+        config=_config_of(module),
+        source=source_of(module),
+        adapter=adapter_of(module, state),
     )
     return layout, values
 

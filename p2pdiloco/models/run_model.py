@@ -45,18 +45,9 @@ class RunModel:
         self.model.name_or_path = self.model.config.name_or_path = base
         self.adapter.save_pretrained(folder, save_embedding_layers=False)
 
-    def save_merged(self, folder: Path, precision: Precision, end_tokens: Sequence[int]) -> None:
-        """Writes a plain checkpoint, which stops at `end_tokens` too."""
-        model = self.model if self.adapter is None else self.adapter.merge_and_unload()
-        settings = model.generation_config
-        own = settings.eos_token_id
-        known = [own] if isinstance(own, int) else own or []
-        if added := sorted(set(end_tokens) - set(known)):
-            settings.eos_token_id = [*known, *added]
-        # Many checkpoints have settings that transformers loads but refuses to save.
-        model.generation_config = GenerationConfig()
-        (model.bfloat16() if precision == "bf16" else model).save_pretrained(folder)
-        settings.to_json_file(folder / _GENERATION)
+    def merged(self) -> PreTrainedModel:
+        """The plain model, with the adapter added to its weights."""
+        return self.model if self.adapter is None else self.adapter.merge_and_unload()
 
 
 def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:

@@ -122,6 +122,7 @@ class Heartbeats:
             sightings=state.membership.sightings(state.now, state.rng),
             attempts=tuple(state.attempt(r) for r in state.registers),
             asks_for_time=tuple(r.index for r in state.registers if r.asks_for_time),
+            wants_credit=state.config.wants_credit,
             is_observer=state.config.is_observer,
             orders=(len(log.orders), log.checksum) if log and log.orders else None,
             suspicions=state.evidence.suspicions,

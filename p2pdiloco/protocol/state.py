@@ -96,6 +96,7 @@ class NodeConfig:
     """Whether batch, rates and outer step follow the plan and the number of members."""
     pretrains: bool = False
     """Whether the run trains a new language model. Its rates alone were tuned on long runs."""
+    wants_credit: bool = False
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
 

@@ -129,6 +129,8 @@ class Heartbeat:
     kind: Literal["heartbeat"] = "heartbeat"
     is_observer: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender follows the merges without ever training, as the first peer does."""
+    wants_credit: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender agrees that a model card lists its name."""
     orders: Annotated[tuple[Count, Count] | None, OMITTED_IF_EMPTY] = None
     """The length and checksum of the sender's log of orders."""
     suspicions: Annotated[

@@ -4,7 +4,6 @@ The learner process, `check` and `export` know tasks by this interface alone.
 """
 
 import math
-import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,7 +13,10 @@ from pathlib import Path
 from torch import Tensor
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.export import settings
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.weights import write_beside_adapter, write_model
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.probes import probe_logits
@@ -22,9 +24,6 @@ from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
-
-SENTENCEPIECE_FILE = "tokenizer.model"
-"""transformers does not save it again, but llama.cpp's converter needs it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,17 +85,22 @@ class Task(ABC):
         precision: Precision = "float32",
         *,
         adapter_only: bool = False,
-    ) -> None:
-        """Writes the model with these fragments and its tokenizer in Hugging Face format."""
-        built = rebuild_model(self.spec, self.files, "bf16" if adapter_only else precision)
-        set_weights(built.model, self.spec, anchors)
+    ) -> list[str]:
+        """Writes the run's checkpoint with these fragments as its weights. Returns warnings."""
+        spec, origin = self.spec, Origin(self.spec, self.files)
+        built = rebuild_model(spec, self.files, "bf16" if adapter_only else precision)
+        set_weights(built.model, spec, anchors)
         if adapter_only:
-            built.save_adapter(folder, base=str(self.spec.model.checkpoint))
+            built.save_adapter(folder, base=str(spec.model.checkpoint))
+            write_beside_adapter(origin, folder)
         else:
-            built.save_merged(folder, precision, self.end_tokens())
-        if self.spec.model.checkpoint is None or self.spec.data.tokenizer == "bytes":
-            # Only a pretrained model has seen positions beyond the run's sequence length.
-            self.tokenizer.model_max_length = self.spec.data.sequence_length
-        save_tokenizer(self.tokenizer, folder)
-        if (pieces := self.files.tokenizer / SENTENCEPIECE_FILE).exists():
-            shutil.copyfile(pieces, folder / SENTENCEPIECE_FILE)
+            write_model(built.merged(), origin, folder, precision)
+        settings.add_end_tokens(folder, built.model.generation_config, self.end_tokens())
+        if not settings.has_tokenizer(folder):
+            if spec.model.checkpoint is None or spec.data.tokenizer == "bytes":
+                # Only a pretrained model has seen positions beyond the run's sequence length.
+                self.tokenizer.model_max_length = spec.data.sequence_length
+            settings.write_tokenizer(self.tokenizer, self.files.tokenizer, folder)
+        elif spec.data.chat_template:
+            settings.replace_template(folder, self.tokenizer.chat_template)
+        return []

@@ -5,9 +5,12 @@ from pathlib import Path
 from typing import NoReturn
 
 import torch
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.attached import write_adapter, write_module
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.weights import dtype_of
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import FIXED_FILE, read_layout
 from p2pdiloco.optim.fragments import fragments_of
@@ -15,7 +18,6 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.run_files import listed
 from p2pdiloco.tasks.base import Task
 
-WEIGHTS_FILE = "model.safetensors"
 NEEDS_A_SCRIPT = (
     "its members bring the model in a training script; call p2pdiloco.attach(model, optimizer, "
     "invite=...) in that script, which you get from the run's owner"
@@ -38,18 +40,15 @@ class ScriptTask(Task):
         precision: Precision = "float32",
         *,
         adapter_only: bool = False,
-    ) -> None:
-        """Writes a state dict. It lacks the large fixed tensors, which the run does not carry."""
-        layout, dtype = read_layout(self.files.model), _DTYPES[precision]
+    ) -> list[str]:
+        """Writes a state dict, or the adapter of a model of peft."""
+        layout, dtype = read_layout(self.files.model), dtype_of(precision)
         has_fixed = listed(self.spec, f"model/{FIXED_FILE}")
         state = load_file(self.files.model / FIXED_FILE) if has_fixed else {}
         for fragment, anchor in zip(fragments_of(self.spec), anchors, strict=True):
             for slot in fragment.slots:
                 state[slot.name] = torch.tensor(anchor[slot.span]).view(slot.shape).to(dtype)
-        state |= {name: state[to].clone() for name, to in layout.aliases.items() if to in state}
-        save_file(state, folder / WEIGHTS_FILE, {"format": "pt"})
-        if layout.config and state.keys() >= layout.tensors.keys():
-            (folder / "config.json").write_text(layout.config, encoding="utf-8")
-
-
-_DTYPES = {"float32": torch.float32, "bf16": torch.bfloat16}
+        origin = Origin(self.spec, self.files)
+        if adapter_only:
+            return write_adapter(layout, state, origin, folder)
+        return write_module(layout, state, origin, folder, precision)

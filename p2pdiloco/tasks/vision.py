@@ -12,6 +12,9 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.image_shards import ImageShard, ImageStream
 from p2pdiloco.data.records import ImageExample
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.settings import editing, set_classes
+from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model
 from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, loss_and_accuracy
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.image_processing import ImageProcessing
@@ -88,15 +91,19 @@ class VisionTask(Task):
         precision: Precision = "float32",
         *,
         adapter_only: bool = False,
-    ) -> None:
+    ) -> list[str]:
         """Writes the model with these fragments, its classes and its image processor."""
+        origin = Origin(self.spec, self.files)
         built = rebuild_classifier(self.spec, self.files, "bf16" if adapter_only else precision)
         set_weights(built.model, self.spec, anchors)
         if adapter_only:
             built.save_adapter(folder, base=str(self.spec.model.checkpoint))
-            built.model.config.dtype = "float32"
-            built.model.config.save_pretrained(folder)  # the base's has other classes
+            origin.write_files(folder, but=(INDEX_FILE,))  # the base's config has other classes
         else:
-            model = built.adapter.merge_and_unload() if built.adapter else built.model
-            (model.bfloat16() if precision == "bf16" else model).save_pretrained(folder)
-        self.processing.save(folder)
+            write_model(built.merged(), origin, folder, precision)
+        with editing(folder / "config.json") as config:
+            set_classes(config, built.model)
+            set_dtype(config, dtype_of("float32" if adapter_only else precision))
+        if not (folder / "preprocessor_config.json").exists():
+            self.processing.save(folder)
+        return []

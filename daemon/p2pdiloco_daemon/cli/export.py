@@ -29,8 +29,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "export",
         help="write the run's model as a Hugging Face checkpoint",
         description="Writes the merged model that a node or first peer holds to DIR: "
-        "weights (safetensors), config and tokenizer, as AutoModelForCausalLM.from_pretrained(DIR) "
-        "loads them, or for an image classifier its image processor, as `pipeline` does. The node "
+        "the checkpoint that the run began with, with new weights and a model card. The node "
         "may be running. Of a run without an end, whose learning rate does not decay, it writes "
         "the average of recent merged models.",
     )
@@ -54,7 +53,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         action="store_true",
         help="write the model with the lowest held-out loss, which the first peer keeps",
     )
-    parser.add_argument(
+    form = parser.add_mutually_exclusive_group()
+    form.add_argument(
+        "--gguf",
+        nargs="?",
+        const="f16",
+        choices=("f16", "q8_0"),
+        help="write one GGUF file for llama.cpp, and a Modelfile for Ollama (default type: f16)",
+    )
+    form.add_argument(
         "--adapter",
         action="store_true",
         help="write the LoRA adapter alone, for peft (default: merged into the base)",
@@ -65,6 +72,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         default="float32",
         help="of a whole model; bf16 takes half the room and rounds (default: %(default)s)",
     )
+    parser.add_argument(
+        "--push",
+        metavar="REPO",
+        help="also upload the export to this repository on the Hugging Face hub, such as "
+        "ada/my-model; a new one is private",
+    )
     parser.set_defaults(run=run)
 
 
@@ -74,6 +87,12 @@ def run(arguments: argparse.Namespace) -> int:
         raise UserError(f"there is no node in {node}; name its directory with --from")
     require_free_directory(arguments.directory)
     _require_model(node, arguments.best)
+    if arguments.gguf and arguments.dtype != "float32":
+        raise UserError("--gguf names the type of its own file; leave out --dtype")
+    if arguments.push is not None:
+        from p2pdiloco_daemon.push import require_account
+
+        require_account(arguments.push)
     # imported late: torch takes seconds, and a wrong argument should be told at once
     from p2pdiloco_daemon.export import export_checkpoint
 
@@ -85,6 +104,7 @@ def run(arguments: argparse.Namespace) -> int:
         adapter_only=arguments.adapter,
         best=arguments.best,
         newest=arguments.newest,
+        gguf=arguments.gguf,
     )
     num_merges = sum(exported.versions)
     merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
@@ -100,14 +120,38 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         _tell_how_recent(node)
         print(_which_model(exported.averages))
-    if exported.is_state_dict:
-        weights = str(arguments.directory / "model.safetensors")
-        print(f"load it: model.load_state_dict(safetensors.torch.load_file({weights!r}))")
-    elif classifies_images(arguments.directory):
-        _tell_how_to_classify(arguments.directory, arguments.adapter)
-    else:
-        print(f"try it: p2pdiloco sample {shlex.quote(str(arguments.directory))}")
+    for warning in exported.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    _tell_how_to_use(arguments, exported.is_state_dict)
+    if arguments.push is not None:
+        _push(arguments.directory, arguments.push, num_merges)
     return 0
+
+
+def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:
+    directory: Path = arguments.directory
+    if arguments.gguf:
+        weights, modelfile = next(directory.glob("*.gguf")), directory / "Modelfile"
+        print(f"try it: {shlex.join(['llama-cli', '-m', str(weights)])}")
+        print(f"or: {shlex.join(['ollama', 'create', weights.stem, '-f', str(modelfile)])}")
+    elif is_state_dict and arguments.adapter:
+        print(f"load it: peft.PeftModel.from_pretrained(base_model, {str(directory)!r})")
+    elif is_state_dict:
+        path = str(directory / "model.safetensors")
+        print(f"load it: model.load_state_dict(safetensors.torch.load_file({path!r}))")
+    elif classifies_images(directory):
+        _tell_how_to_classify(directory, arguments.adapter)
+    else:
+        print(f"try it: p2pdiloco sample {shlex.quote(str(directory))}")
+
+
+def _push(directory: Path, repository: str, num_merges: int) -> None:
+    from p2pdiloco_daemon.push import push
+
+    retry = shlex.join(["hf", "upload", "--private", repository, str(directory), "."])
+    print(f"uploading to {repository}", flush=True)
+    address = push(directory, repository, f"Export of p2pdiloco after {num_merges} merges", retry)
+    print(f"uploaded: {address}; a new repository is private until you change its settings")
 
 
 def _which_model(averages: Sequence[Average]) -> str:

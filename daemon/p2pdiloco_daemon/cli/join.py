@@ -92,6 +92,11 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
         "takes it back (default: the end of its id)",
     )
     group.add_argument(
+        "--credit",
+        action="store_true",
+        help="agree that the card of the exported model lists that name; it may be published",
+    )
+    group.add_argument(
         "--via",
         action="append",
         default=[],

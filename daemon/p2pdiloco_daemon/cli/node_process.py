@@ -190,6 +190,7 @@ def _options(arguments: argparse.Namespace, forkserver: Forkserver | None) -> No
         allowed_code=arguments.allow_code,
         pacing_target_s=arguments.pacing_target,
         stays=arguments.stay,
+        wants_credit=arguments.credit,
         say=partial(print, flush=True),
     )
 

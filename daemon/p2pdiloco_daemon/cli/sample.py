@@ -53,6 +53,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     if arguments.image or classifies_images(arguments.directory):
         return _classify(arguments)
+    if any(arguments.directory.glob("*.gguf")) and not any(arguments.directory.glob("*.json")):
+        raise UserError(
+            f"{arguments.directory} has a GGUF file, which llama.cpp and Ollama run; for `sample`, "
+            "export without --gguf"
+        )
     quiet_libraries()
     from p2pdiloco_daemon.sampling import Sampler  # imported late: torch takes seconds
 
@@ -71,9 +76,12 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def classifies_images(directory: Path) -> bool:
-    """Whether the export has an image processor and no tokenizer."""
-    has_tokenizer = (directory / "tokenizer_config.json").exists()
-    return (directory / "preprocessor_config.json").exists() and not has_tokenizer
+    """Whether the export has an image processor, and a classifier's config or no tokenizer."""
+    if not (directory / "preprocessor_config.json").exists():
+        return False
+    config = directory / "config.json"
+    is_classifier = config.is_file() and b"ForImageClassification" in config.read_bytes()
+    return is_classifier or not (directory / "tokenizer_config.json").exists()
 
 
 def _classify(arguments: argparse.Namespace) -> int:

@@ -59,6 +59,7 @@ class MemberBook:
         for member in state.membership.members.values():
             if beat := member.heartbeat:
                 self.update(member.peer, name=member.name, num_orders=(beat.orders or (0, 0))[0])
+                self.update(member.peer, wants_credit=beat.wants_credit)
             if member.peer in self.entries and member.last_news > float("-inf"):
                 self.update(member.peer, last_seen=started + member.last_news)
         for peer in map(PeerId, {*self.entries, *tokens, *refusals}):

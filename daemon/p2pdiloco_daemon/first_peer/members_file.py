@@ -19,6 +19,8 @@ class MemberEntry(BaseModel, frozen=True):
     peer: str
     name: str = ""
     """What the node calls itself."""
+    wants_credit: bool = False
+    """Whether its last heartbeat agreed that a model card lists that name."""
     invite: str | None = None
     """The public key of its invite, if it has shown its certificate to the first peer."""
     invite_name: str = ""

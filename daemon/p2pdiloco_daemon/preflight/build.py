@@ -14,6 +14,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.settings import SENTENCEPIECE_FILE
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import (
@@ -25,7 +26,6 @@ from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.registry import TASKS, TaskName
 from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.run_files import RunFiles
-from p2pdiloco.tasks.base import SENTENCEPIECE_FILE
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.own_task import write_task
 from p2pdiloco_daemon.preflight.report import DataFacts
@@ -78,7 +78,7 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
-    manifest = finish_files(inputs, files, task, footprint, is_kept)
+    manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     if draft.rl:
         end_tokens = end_tokens_of(inputs.tokenizer, model.generation_config)
         manifest = manifest.model_copy(update={"end_tokens": end_tokens})

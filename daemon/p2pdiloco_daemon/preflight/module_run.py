@@ -101,6 +101,10 @@ def _write_files(layout: ModuleLayout, values: dict[str, Tensor], files: RunFile
         except (OSError, SafetensorError) as error:
             raise UserError(f"{files.model} cannot be written: {one_line(error)}") from error
     with disk_access(files.model):
+        if layout.source:  # imported late: transformers takes seconds
+            from p2pdiloco.export.attached import keep_module_origin
+
+            keep_module_origin(layout, files)
         carried = [describe_file(path, files) for path in sorted(files.model.iterdir())]
     versions = {name: version(name) for name in ("p2pdiloco", "torch")}
     return Manifest(task="script", files=tuple(carried), footprint=None, versions=versions)

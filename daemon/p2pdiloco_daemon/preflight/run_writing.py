@@ -4,13 +4,17 @@ import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 
 import torch
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.paths import find_files
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
@@ -64,10 +68,17 @@ def write_states(
 
 
 def finish_files(
-    inputs: Inputs, files: RunFiles, task: TaskName, footprint: Footprint, is_kept: bool
+    inputs: Inputs,
+    files: RunFiles,
+    model: PreTrainedModel,
+    task: TaskName,
+    footprint: Footprint,
+    is_kept: bool,
 ) -> Manifest:
-    """Adds the base of an adapter to the files, and lists them all."""
+    """Adds what the run keeps of its checkpoint to the files, and lists them all."""
     draft = inputs.draft
+    if checkpoint := inputs.model.checkpoint:
+        _write_origin(inputs, checkpoint, files, model)
     hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
     return Manifest(
         task=task,
@@ -89,6 +100,25 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
 def _built_in_epoch_tokens(draft: RunSpec) -> int:
     length = draft.data.sequence_length
     return length * TextStream(open_text(draft.data), length, draft.seed, "").windows_per_epoch
+
+
+def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:
+    """An adapter's base has all tensors. Data that lies in the checkpoint's folder is not sent."""
+    draft = inputs.draft
+
+    @cache
+    def data_files() -> set[Path]:
+        found = find_files(draft.data.paths, inputs.base, DataReport(), draft.data.split)
+        return {path.resolve() for path in found}
+
+    keep_origin(
+        checkpoint,
+        files,
+        None if draft.adapter else model,
+        inputs.warnings.append,
+        with_tokenizer=draft.data_format == "images" or inputs.tokenizer.name_or_path == checkpoint,
+        is_private=lambda path: path.resolve() in data_files(),
+    )
 
 
 def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | None:

@@ -41,7 +41,7 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     vision.save_untrained_classifier(model, draft, files)
     processing.save(files.model)
     footprint = probes.measure_image_footprint(model, processing.size)
-    manifest = finish_files(inputs, files, draft.task_name, footprint, is_kept)
+    manifest = finish_files(inputs, files, model, draft.task_name, footprint, is_kept)
     data = _data_facts(inputs, written)
     images = ImageFacts(
         classes=written.counts,

@@ -1,0 +1,70 @@
+"""Uploads an export to the Hugging Face hub. All calls block."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from huggingface_hub import HfApi, get_token
+from huggingface_hub.errors import HfHubHTTPError, HFValidationError, HTTPError
+from huggingface_hub.utils import validate_repo_id  # type: ignore[attr-defined]
+
+from p2pdiloco.errors import UserError, one_line
+
+_LOG_IN = "run `hf auth login` with a token that may write, or set HF_TOKEN"
+_ADVICE = {
+    401: _LOG_IN,
+    403: "the token must be one that may write, the account must be allowed to write there, and "
+    "its storage must not be full",
+    404: "check the name, and that the token may see that repository",
+    413: "a file is larger than the hub takes; --dtype bf16 and --gguf q8_0 make smaller ones",
+    429: "too many requests were made; wait some minutes",
+}
+_SUPERSEDED = ("model*.safetensors", "model.safetensors.index.json", "config.json")
+_SUPERSEDED += ("adapter_config.json", "adapter_model.safetensors")
+"""Of an earlier export in the repository. Readers would take them for a part of the new one."""
+
+
+def require_account(repository: str) -> None:
+    """Raises what can be known before the export is made."""
+    try:
+        validate_repo_id(repository)
+    except HFValidationError as error:
+        raise UserError(f"--push takes NAME or OWNER/NAME: {one_line(error)}") from error
+    if get_token() is None:
+        raise UserError(f"--push needs an account on the hub; {_LOG_IN}")
+    with _refusals("nothing was exported"):
+        HfApi().whoami()
+
+
+def push(folder: Path, repository: str, message: str, retry: str) -> str:
+    """A repository that does not exist is made, as a private one. Returns its address."""
+    has_weights = any(folder.glob("*.safetensors"))
+    with _refusals(f"the export is whole, and `{retry}` sends it again"):
+        api = HfApi()
+        made = api.create_repo(repository, private=True, exist_ok=True)
+        api.upload_folder(
+            repo_id=made.repo_id,
+            folder_path=folder,
+            commit_message=message,
+            delete_patterns=list(_SUPERSEDED) if has_weights else None,
+        )
+    return str(made)
+
+
+@contextmanager
+def _refusals(aftermath: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, HTTPError, ValueError, RuntimeError) as error:
+        raise UserError(f"{_cause(error)}; {aftermath}") from error
+
+
+def _cause(error: BaseException) -> str:
+    """The client wraps the errors of uploads, and of a card that the hub finds invalid."""
+    answer = error if isinstance(error, HfHubHTTPError) else error.__cause__
+    if not isinstance(answer, HfHubHTTPError):
+        return f"the hub was not reached ({one_line(error)}); check the connection"
+    status = answer.response.status_code
+    said = " ".join((answer.server_message or str(error)).split())[:300]
+    advice = "try again later" if status >= 500 else _ADVICE.get(status, "correct that")
+    return f"the hub answers {status} ({said}); {advice}"

@@ -1,0 +1,217 @@
+"""Exports a model that the members' scripts build (docs/attach.md).
+
+`model.safetensors` is the script's state dict. A model of transformers gets the files of its
+checkpoint beside it, and one of peft its adapter.
+"""
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from safetensors.torch import save_file
+from torch import Tensor
+from transformers import AutoConfig, PretrainedConfig, PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.export.origin import Origin, keep_origin, stored_tensors
+from p2pdiloco.export.settings import add_older_keys, editing, has_tokenizer
+from p2pdiloco.export.weights import (
+    INDEX_FILE,
+    WEIGHTS_FILE,
+    dtype_of,
+    set_dtype,
+    write_beside_adapter,
+    write_model,
+)
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE, checkpoint_folder, loading
+from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.module_file import ModuleLayout, digest_of
+from p2pdiloco.run_files import RunFiles
+
+CHECKPOINT_FOLDER = "checkpoint"
+"""Has the model in its checkpoint's form, where that is not the form of its state dict."""
+
+_OF_TRAINING = ("use_cache", "dtype", "architectures", "transformers_version", "_name_or_path")
+
+
+def keep_module_origin(layout: ModuleLayout, files: RunFiles) -> None:
+    """The owner has not named the folder to us, so only a checkpoint's usual files are sent."""
+    if layout.source is None:
+        return
+    with suppress(UserError):  # the name may be a mere label; an export says what it lacks
+        model = _skeleton(layout) if _is_its_checkpoint(layout) else None
+        keep_origin(layout.source, files, model, lambda _: None, is_private=lambda _: True)
+
+
+def write_adapter(
+    layout: ModuleLayout, state: Mapping[str, Tensor], origin: Origin, folder: Path
+) -> list[str]:
+    """Writes what peft loads. Returns warnings."""
+    if (adapter := layout.adapter) is None:
+        raise UserError(
+            "the run has no adapter that peft could load: the owner's script attached no PeftModel "
+            "with one adapter, or did so before 0.3.0; leave out --adapter to get the state dict"
+        )
+    if lacking := [own for own in adapter.names.values() if own not in state]:
+        raise UserError(f"the run does not carry the adapter's frozen {lacking[0]}")
+    tensors = {name: state[own].clone() for name, own in adapter.names.items()}
+    save_file(tensors, folder / "adapter_model.safetensors", {"format": "pt"})
+    write_beside_adapter(origin, folder)
+    (folder / "adapter_config.json").write_text(adapter.config, encoding="utf-8")
+    held = set(adapter.names.values())
+    if outside := [name for name in layout.names("trained") if name not in held]:
+        return [
+            (
+                f"the run also trained {len(outside)} tensors outside the adapter, such as "
+                f"{outside[0]}; only model.safetensors of a plain export has them"
+            )
+        ]
+    return []
+
+
+def write_module(
+    layout: ModuleLayout,
+    state: dict[str, Tensor],
+    origin: Origin,
+    folder: Path,
+    precision: Precision,
+) -> list[str]:
+    """`state` is all that the run carries. Returns warnings."""
+    if layout.config:
+        state = state | _frozen_from_source(layout, state)
+    aliases = {name: state[to].clone() for name, to in layout.aliases.items() if to in state}
+    save_file(state | aliases, folder / WEIGHTS_FILE, {"format": "pt"})
+    if layout.adapter:
+        return write_adapter(layout, state, origin, folder)
+    if lacking := layout.tensors.keys() - state.keys():
+        origin.write_files(folder, but=("config.json", INDEX_FILE))
+        where = f", and {layout.source} is not on this machine as it was" if layout.source else ""
+        return [
+            (
+                f"the run does not carry {len(lacking)} frozen tensors, such as {min(lacking)}"
+                f"{where}; load the export into your script's model with strict=False"
+            )
+        ]
+    if layout.config is None:
+        return []
+    origin.write_files(folder, but=(INDEX_FILE,))
+    warnings = _write_config(layout, folder, precision)
+    if origin.tensors.keys() - state.keys() - aliases.keys():
+        warnings.append(_write_as_checkpoint(layout, state | aliases, origin, folder, precision))
+    return warnings
+
+
+def _write_config(layout: ModuleLayout, folder: Path, precision: Precision) -> list[str]:
+    """The checkpoint's config with what the script has changed in it, or else the script's."""
+    assert layout.config
+    now, path = _config_of(layout), folder / "config.json"
+    with editing(path) as table:
+        is_same = now is not None and table.get("model_type") == now.model_type
+        changes = _changes(folder, now) if is_same else {}
+        if not is_same:
+            table.clear()
+        table |= changes if is_same else json.loads(layout.config)
+        if now is not None:
+            if not is_same or "rope_parameters" in changes:
+                add_older_keys(table, now)
+            table["architectures"] = [layout.class_name]
+            set_dtype(table, dtype_of(precision))
+    if "vocab_size" in changes and has_tokenizer(folder):
+        return ["the script has resized the vocabulary; save its tokenizer over the export's"]
+    return []
+
+
+def _changes(folder: Path, now: PretrainedConfig) -> dict[str, Any]:
+    with loading(str(folder)):
+        original = AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    before, after = (json.loads(each.to_json_string(use_diff=False)) for each in (original, now))
+    return {
+        k: v
+        for k, v in after.items()
+        if _settled(before.get(k)) != _settled(v) and k not in _OF_TRAINING
+    }
+
+
+def _settled(value: object) -> object:
+    """Without what loading and training set in the config of a part."""
+    if not isinstance(value, dict):
+        return value
+    return {key: _settled(each) for key, each in value.items() if key not in _OF_TRAINING}
+
+
+def _write_as_checkpoint(
+    layout: ModuleLayout,
+    state: dict[str, Tensor],
+    origin: Origin,
+    folder: Path,
+    precision: Precision,
+) -> str:
+    model, inner = _skeleton(layout), folder / CHECKPOINT_FOLDER
+    model.load_state_dict(state, assign=True)
+    model.tie_weights()
+    inner.mkdir()
+    write_model(model, origin, inner, precision)
+    with editing(inner / "config.json") as table:
+        is_same = table.get("model_type") == model.config.model_type
+    if is_same:
+        _write_config(layout, inner, precision)
+    return (
+        "the checkpoint has other tensors or names than the script's model; its subfolder "
+        f"{CHECKPOINT_FOLDER} has the export in that form, for programs other than the script"
+    )
+
+
+def _frozen_from_source(layout: ModuleLayout, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The large frozen tensors, if this machine has the checkpoint; their digests decide."""
+    wanted = {name: each.digest for name, each in layout.tensors.items() if name not in state}
+    if not (wanted and layout.source and (kind := _class_of(layout))):
+        return {}
+    try:
+        with loading(layout.source):
+            found = kind.from_pretrained(
+                checkpoint_folder(layout.source),
+                config=_config_of(layout),
+                use_safetensors=True,
+                ignore_mismatched_sizes=True,
+                **BUILT_IN_CODE,
+            ).state_dict()
+    except UserError:
+        return {}
+    return {n: found[n].clone() for n in wanted if n in found and digest_of(found[n]) == wanted[n]}
+
+
+def _is_its_checkpoint(layout: ModuleLayout) -> bool:
+    """Whether the script has the checkpoint's model or its text part, and not a new head on it."""
+    assert layout.source
+    if (config := _config_of(layout)) is None:
+        return False
+    folder = checkpoint_folder(layout.source)
+    try:
+        stored_tensors(folder)
+    except OSError:  # only the config was loaded, or the weights are pickled
+        return False
+    table = json.loads((folder / "config.json").read_bytes())
+    is_part = table.get("model_type") != config.model_type
+    return is_part or layout.class_name in (table.get("architectures") or ())
+
+
+def _class_of(layout: ModuleLayout) -> Any:
+    """None unless it is one of transformers' own models."""
+    kind = getattr(transformers, layout.class_name, None)
+    return kind if isinstance(kind, type) and issubclass(kind, PreTrainedModel) else None
+
+
+def _config_of(layout: ModuleLayout) -> Any:
+    if not (layout.config and (kind := _class_of(layout))):
+        return None
+    table = PretrainedConfig._decode_special_floats(json.loads(layout.config))
+    return kind.config_class.from_dict(table)
+
+
+def _skeleton(layout: ModuleLayout) -> PreTrainedModel:
+    with torch.device("meta"):
+        return _class_of(layout)(_config_of(layout))

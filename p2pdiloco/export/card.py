@@ -1,0 +1,127 @@
+"""The model card of an export: its README.md, with the metadata that the hub reads.
+
+It may be published, so it has no paths, ids or addresses, and only names that members offered.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path, PurePath
+from typing import Any
+
+from huggingface_hub import ModelCard, ModelCardData
+from yaml import YAMLError
+
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.spec import RunSpec
+
+CARD_FILE = "README.md"
+BASE_CARD_FILE = "BASE_README.md"
+"""The card that the checkpoint came with."""
+
+_LIBRARIES = {"*.gguf": "gguf", "adapter_config.json": "peft", "config.json": "transformers"}
+_INHERITED = ("license", "license_name", "license_link", "language")
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What the exporting peer knows of the training."""
+
+    num_merges: int
+    tokens: int | None
+    held_out: str
+    """The loss in words, or why there is none."""
+    members: tuple[str, ...] | None
+    """Those who asked to be named; only the first peer knows them."""
+
+
+def write_card(
+    folder: Path, spec: RunSpec, origin: Origin, outcome: Outcome, base: str | None
+) -> None:
+    """`base` is the checkpoint as the owner named it."""
+    base_card = origin.text_of(CARD_FILE) or ""
+    inherited = _metadata_of(base_card) if base_card.lstrip().startswith("---") else {}
+    if base_card:
+        (folder / BASE_CARD_FILE).write_text(base_card, encoding="utf-8", newline="")
+    metadata = {key: inherited[key] for key in _INHERITED if key in inherited}
+    library = next((_LIBRARIES[n] for n in _LIBRARIES if any(folder.glob(n))), "pytorch")
+    if origin.repository:
+        relation = "adapter" if library == "peft" else "finetune"
+        metadata |= {"base_model": origin.repository, "base_model_relation": relation}
+    if spec.task_name != "script":
+        is_vision = spec.data_format == "images"
+        metadata["pipeline_tag"] = "image-classification" if is_vision else "text-generation"
+    head = ModelCardData(library_name=library, tags=["p2pdiloco"], **metadata).to_yaml()
+    facts = _facts(spec, origin.repository or (base and PurePath(base).name), outcome)
+    parts = [
+        f"---\n{head}\n---",
+        f"# {spec.name}",
+        f"Trained with p2pdiloco, and exported by its version {version('p2pdiloco')}.",
+        "\n".join(f"- **{name}:** {value}" for name, value in facts),
+        f"## Settings\n\n```toml\n{chr(10).join(_settings(spec))}\n```",
+        f"## Members\n\n{_members(outcome.members)}",
+    ]
+    (folder / CARD_FILE).write_text("\n\n".join(parts) + "\n", encoding="utf-8")
+
+
+def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[str, str]]:
+    new = "the owner's script" if spec.model.module else "none, trained from random weights"
+    yield "Base", f"{_code(base)}, whose licence applies" if base else new
+    yield "Task", spec.task_name
+    yield "Data", _data(spec)
+    count = "not counted by this peer" if outcome.tokens is None else f"{outcome.tokens:,}"
+    unit = "Images" if spec.data_format == "images" else "Tokens"
+    yield unit, f"{count}, in {outcome.num_merges:,} merges"
+    yield "Held-out loss", outcome.held_out
+
+
+def _data(spec: RunSpec) -> str:
+    data = spec.data
+    if spec.rl:
+        return "the model's own rollouts"
+    if data.source == "own":
+        return "each member's own, which stayed on their machines"
+    if data.dataset:
+        name = PurePath(data.dataset).name if data.dataset[0] in "./~" else data.dataset
+        return ", ".join(_code(part) for part in (name, data.dataset_config, data.split) if part)
+    names = [_code(PurePath(path).name or "a folder") for path in data.paths]
+    return ", ".join(names) or "the King James Bible"
+
+
+def _settings(spec: RunSpec) -> Iterator[str]:
+    """Those of the spec; an amendment or autoscaling may have changed the rates since."""
+    shown = {"outer": ("learning_rate", "momentum"), "sync": ("strategy", "inner_steps", "wire")}
+    if not spec.model.module:
+        rate = ("muon_learning_rate",) if spec.inner.optimizer == "muon" else ()
+        inner = ("optimizer", *rate, "learning_rate", "schedule", "batch_size", "autoscale")
+        shown = {"inner": inner, **shown}
+        if spec.data_format != "images":
+            shown = {"data": ("sequence_length",), **shown}
+    if spec.adapter:
+        shown = {"adapter": ("kind", "rank", "alpha", "dropout", "targets"), **shown}
+    for section, keys in shown.items():
+        for key in keys:
+            value = getattr(getattr(spec, section), key)
+            if value != ():
+                yield f"{section}.{key} = {json.dumps(value)}"
+
+
+def _members(names: tuple[str, ...] | None) -> str:
+    if names is None:
+        return "Only an export of the run's first peer names members."
+    if not names:
+        return "No member asked to be named."
+    return "These members asked to be named:\n\n" + "\n".join(f"- {_code(n)}" for n in names)
+
+
+def _code(text: str) -> str:
+    return "`" + re.sub(r"[`\s]+", " ", text) + "`"
+
+
+def _metadata_of(card: str) -> dict[str, Any]:
+    try:
+        return dict(ModelCard(card, ignore_metadata_errors=True).data.to_dict())
+    except (YAMLError, ValueError, TypeError):
+        return {}  # it is kept beside ours all the same

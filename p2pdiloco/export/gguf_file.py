@@ -1,0 +1,219 @@
+"""Turns an exported language model into one GGUF file, for llama.cpp and Ollama.
+
+The package `gguf` has the format, the names of the tensors and the quantizer. What is ours is the
+list of architectures, each compared with llama.cpp by `benchmarks.finetuning.gguf_families`.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import gguf
+import torch
+from gguf import GGMLQuantizationType, GGUFWriter
+from torch import Tensor
+from transformers import PretrainedConfig, PreTrainedModel
+from transformers.pytorch_utils import Conv1D
+
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.export.gguf_vocabulary import add_vocabulary
+from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, write_modelfile
+from p2pdiloco.export.settings import has_tokenizer
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_checkpoint, loading
+
+ARCHITECTURES = {
+    "llama": gguf.MODEL_ARCH.LLAMA,
+    "mistral": gguf.MODEL_ARCH.LLAMA,
+    "qwen2": gguf.MODEL_ARCH.QWEN2,
+    "qwen3": gguf.MODEL_ARCH.QWEN3,
+    "qwen3_moe": gguf.MODEL_ARCH.QWEN3MOE,
+    "gemma3_text": gguf.MODEL_ARCH.GEMMA3,
+    "gpt2": gguf.MODEL_ARCH.GPT2,
+}
+
+_TYPES = {
+    "f16": (GGMLQuantizationType.F16, gguf.LlamaFileType.MOSTLY_F16),
+    "q8_0": (GGMLQuantizationType.Q8_0, gguf.LlamaFileType.MOSTLY_Q8_0),
+}
+_KEPT_IN_FLOAT32 = ("ffn_gate_inp.weight", "position_embd.weight")
+_CONFIGS = ("config.json", "adapter_config.json")
+_ADVICE = "export without --gguf, and give that folder to llama.cpp's convert_hf_to_gguf.py"
+
+
+def require_architecture(model_type: str) -> None:
+    """`model_type` is that of the text model."""
+    if model_type not in ARCHITECTURES:
+        raise UserError(
+            f"--gguf writes the architectures {', '.join(ARCHITECTURES)}, and this model is "
+            f"{model_type}; {_ADVICE}"
+        )
+
+
+def write_gguf(source: Path, folder: Path, name: str, kind: str) -> list[str]:
+    """Writes `name`-`kind`.gguf and a Modelfile, from the export in `source`. Returns warnings."""
+    model, tokenizer = _load(source), load_tokenizer(str(source))
+    config, path = model.config.get_text_config(), folder / f"{name}-{kind}.gguf"
+    require_architecture(config.model_type)
+    writer = GGUFWriter(path, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
+    writer.add_name(name)
+    writer.add_file_type(_TYPES[kind][1])
+    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
+    ends = end_tokens_of(tokenizer, model.generation_config)
+    try:
+        _add_sizes(writer, config)
+        add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer))
+        for tensor_name, tensor in _tensors(model):
+            _add_tensor(writer, tensor_name, tensor, _TYPES[kind][0])
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        writer.write_tensors_to_file()
+    except UserError as error:
+        raise UserError(f"this model cannot be written as GGUF: {error}; {_ADVICE}") from error
+    finally:
+        writer.close()
+    warnings = write_modelfile(path, tokenizer, model.generation_config)
+    if config is not model.config:
+        warnings.append(
+            "the GGUF file has the text model alone, without towers for images or sound"
+        )
+    return warnings
+
+
+def _load(source: Path) -> PreTrainedModel:
+    if not (has_tokenizer(source) and any((source / name).exists() for name in _CONFIGS)):
+        raise UserError(
+            "--gguf needs a language model with its config and tokenizer, which this run does not "
+            f"have whole; {_ADVICE} once it has them"
+        )
+    if not (source / "adapter_config.json").exists():
+        return load_checkpoint(str(source))
+    from peft import AutoPeftModelForCausalLM  # takes a second that other exports need not wait
+
+    with loading(str(source)):
+        return AutoPeftModelForCausalLM.from_pretrained(
+            source, dtype=torch.float32, use_safetensors=True, **BUILT_IN_CODE
+        ).merge_and_unload()
+
+
+def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
+    length, kind = config.max_position_embeddings, config.model_type
+    writer.add_block_count(config.num_hidden_layers)
+    writer.add_embedding_length(config.hidden_size)
+    writer.add_head_count(config.num_attention_heads)
+    writer.add_vocab_size(config.vocab_size)
+    if kind == "gpt2":
+        _require(config, activation_function="gelu_new", scale_attn_by_inverse_layer_idx=False)
+        _require(config, scale_attn_weights=True)
+        writer.add_context_length(length)
+        writer.add_feed_forward_length(config.n_inner or 4 * config.hidden_size)
+        writer.add_layer_norm_eps(config.layer_norm_epsilon)
+        return
+    writer.add_feed_forward_length(config.intermediate_size)
+    writer.add_head_count_kv(config.num_key_value_heads)
+    writer.add_key_length(_head_size(config))
+    writer.add_value_length(_head_size(config))
+    writer.add_rope_dimension_count(_head_size(config))
+    writer.add_layer_norm_rms_eps(config.rms_norm_eps)
+    _add_rope(writer, config)
+    if kind == "gemma3_text":
+        _add_gemma(writer, config)
+    else:
+        _require(config, hidden_act="silu")
+        # llama.cpp has no sliding window in these, so it is right only as far as the window goes
+        length = min(length, getattr(config, "sliding_window", None) or length)
+    writer.add_context_length(length)
+    if kind == "qwen3_moe":
+        _require(config, norm_topk_prob=True, decoder_sparse_step=1, mlp_only_layers=[])
+        writer.add_expert_count(config.num_experts)
+        writer.add_expert_used_count(config.num_experts_per_tok)
+        writer.add_expert_feed_forward_length(config.moe_intermediate_size)
+
+
+def _add_rope(writer: GGUFWriter, config: PretrainedConfig) -> None:
+    rope = config.rope_parameters.get("full_attention", config.rope_parameters)
+    kind = rope["rope_type"]
+    writer.add_rope_freq_base(rope["rope_theta"])
+    plain = {"rope_type", "type", "rope_theta", "factor", "original_max_position_embeddings"}
+    if kind in ("linear", "yarn") and rope.keys() <= plain:
+        writer.add_rope_scaling_type(gguf.RopeScalingType(kind))
+        writer.add_rope_scaling_factor(rope["factor"])
+        if kind == "yarn":
+            writer.add_rope_scaling_orig_ctx_len(rope["original_max_position_embeddings"])
+    elif kind != "default" and (kind, config.model_type) != ("llama3", "llama"):
+        raise UserError(f"--gguf does not know its RoPE scaling, {rope}")
+
+
+def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
+    """llama.cpp has the pattern of layers and the scale of attention built in."""
+    num_layers, local = config.num_hidden_layers, config.rope_parameters["sliding_attention"]
+    layers = ["sliding_attention" if (n + 1) % 6 else "full_attention" for n in range(num_layers)]
+    of_27b = config.hidden_size // config.num_attention_heads
+    scalar = of_27b if num_layers == 62 else config.head_dim
+    _require(config, layer_types=layers, query_pre_attn_scalar=scalar)
+    _require(config, hidden_activation="gelu_pytorch_tanh", attention_bias=False)
+    writer.add_sliding_window(config.sliding_window)
+    writer.add_rope_freq_base_swa(local["rope_theta"])
+    if config.final_logit_softcapping:
+        writer.add_final_logit_softcapping(config.final_logit_softcapping)
+
+
+def _require(config: PretrainedConfig, **expected: object) -> None:
+    for key, value in expected.items():
+        if (found := getattr(config, key)) != value:
+            raise UserError(f"its {key} is {found!r:.80}, and llama.cpp assumes {value!r:.80}")
+
+
+def _head_size(config: PretrainedConfig) -> int:
+    return int(getattr(config, "head_dim", 0) or config.hidden_size // config.num_attention_heads)
+
+
+def _tensors(model: PreTrainedModel) -> Iterator[tuple[str, Tensor]]:
+    """By their names in the file."""
+    config, decoder = model.config.get_text_config(), model.get_decoder()
+    names = gguf.get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
+    if config.model_type == "gpt2":
+        decoder, prefix = model.transformer, "transformer."
+    else:
+        prefix = "model."
+    for own, parameter in decoder.named_parameters():
+        module = decoder.get_submodule(own.rpartition(".")[0])
+        for name, tensor in _converted(prefix + own, parameter.detach(), module, config):
+            if (found := names.get_name(name, try_suffixes=(".weight", ".bias"))) is None:
+                raise UserError(f"llama.cpp has no place for its tensor {own}")
+            yield found, tensor
+    head = model.get_output_embeddings().weight
+    if head is not model.get_input_embeddings().weight:
+        yield "output.weight", head.detach()
+    if getattr(config, "rope_parameters", {}).get("rope_type") == "llama3":
+        steps = torch.arange(0, _head_size(config), 2) / _head_size(config)
+        unscaled = config.rope_parameters["rope_theta"] ** -steps
+        yield "rope_freqs.weight", unscaled / decoder.rotary_emb.inv_freq
+
+
+def _converted(
+    name: str, tensor: Tensor, module: torch.nn.Module, config: PretrainedConfig
+) -> Iterator[tuple[str, Tensor]]:
+    kind = ARCHITECTURES[config.model_type]
+    if name.endswith("experts.gate_up_proj"):
+        for half, values in zip(("gate", "up"), tensor.chunk(2, dim=1), strict=True):
+            yield name.replace("gate_up_proj", f"{half}_proj.weight"), values
+    elif name.endswith("experts.down_proj"):
+        yield f"{name}.weight", tensor
+    elif kind == gguf.MODEL_ARCH.LLAMA and (".q_proj." in name or ".k_proj." in name):
+        # llama.cpp rotates neighbours in a head, where transformers rotates its two halves
+        halves = tensor.unflatten(0, (-1, 2, _head_size(config) // 2))
+        yield name, halves.transpose(1, 2).flatten(0, 2)
+    elif kind == gguf.MODEL_ARCH.GEMMA3 and name.endswith("norm.weight"):
+        yield name, tensor + 1
+    else:
+        yield name, tensor.T if isinstance(module, Conv1D) and tensor.ndim == 2 else tensor
+
+
+def _add_tensor(writer: GGUFWriter, name: str, tensor: Tensor, kind: GGMLQuantizationType) -> None:
+    if tensor.ndim == 1 or name.endswith(_KEPT_IN_FLOAT32):
+        kind = GGMLQuantizationType.F32
+    elif tensor.shape[-1] % gguf.GGML_QUANT_SIZES[kind][0]:  # its rows are not whole blocks
+        kind = GGMLQuantizationType.F16
+    if kind == GGMLQuantizationType.F16 and not tensor.half().isfinite().all():
+        kind = GGMLQuantizationType.F32
+    writer.add_tensor(name, gguf.quantize(tensor.contiguous().numpy(), kind), raw_dtype=kind)

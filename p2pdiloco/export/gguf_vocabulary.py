@@ -1,0 +1,117 @@
+"""A tokenizer in the terms of GGUF. One that llama.cpp would apply differently is refused."""
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from gguf import GGUFWriter, TokenType
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.errors import UserError
+
+_CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|"
+_REST = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+_SPLITS = {
+    ("words",): "gpt-2",
+    ("digits", "words"): "smollm",
+    (_CONTRACTIONS + r"\p{N}" + _REST,): "qwen2",
+    (_CONTRACTIONS + r"\p{N}{1,3}" + _REST,): "llama-bpe",
+}
+"""llama.cpp has its ways of splitting text built in, and a file names one."""
+
+_IDLE_MERGE = "<none> <none>"
+"""llama.cpp needs at least one. This one never applies, since its halves are no tokens."""
+
+
+def add_vocabulary(
+    writer: GGUFWriter,
+    tokenizer: PreTrainedTokenizerBase,
+    size: int,
+    end_tokens: Sequence[int],
+    adds_bos: bool,
+) -> None:
+    """`size` is the number of embeddings. Raises UserError."""
+    backend = getattr(tokenizer, "backend_tokenizer", None)
+    parts = json.loads(backend.to_str()) if backend else {"model": {"type": "not a fast one"}}
+    if (model := parts["model"])["type"] != "BPE":
+        raise UserError(f"its tokenizer is {model['type']}, and --gguf writes only BPE")
+    known = {index: token for token, index in tokenizer.get_vocab().items()}
+    tokens = [known.get(index, f"[PAD{index}]") for index in range(size)]
+    merges = [pair.split(" ") if isinstance(pair, str) else pair for pair in model["merges"]]
+    kinds = [TokenType.NORMAL if index in known else TokenType.UNUSED for index in range(size)]
+    for added in (each for each in parts["added_tokens"] if each["id"] < size):
+        is_control = added["special"] or added["id"] in end_tokens
+        kinds[added["id"]] = TokenType.CONTROL if is_control else TokenType.USER_DEFINED
+    if model.get("byte_fallback"):
+        _add_sentencepiece(writer, tokenizer, tokens, kinds, merges)
+    else:
+        writer.add_tokenizer_model("gpt2")
+        writer.add_tokenizer_pre(_name_of_split(parts["pre_tokenizer"], bool(merges)))
+        writer.add_token_merges([" ".join(pair) for pair in merges] or [_IDLE_MERGE])
+    writer.add_token_list(tokens)
+    writer.add_token_types(kinds)
+    _add_special_tokens(writer, tokenizer, end_tokens, size)
+    writer.add_add_bos_token(adds_bos)
+    writer.add_add_eos_token(False)
+    if isinstance(template := tokenizer.chat_template, dict):
+        writer.add_chat_template([{"name": n, "template": text} for n, text in template.items()])
+    elif template:
+        writer.add_chat_template(template)
+
+
+def _add_sentencepiece(
+    writer: GGUFWriter,
+    tokenizer: PreTrainedTokenizerBase,
+    tokens: list[str],
+    kinds: list[TokenType],
+    merges: Sequence[Sequence[str]],
+) -> None:
+    """llama.cpp first joins the pair whose result has the best score: its merge's rank, negated."""
+    ranks = {"".join(pair): rank for rank, pair in reversed(list(enumerate(merges)))}
+    writer.add_tokenizer_model("llama")
+    writer.add_tokenizer_pre("default")
+    writer.add_token_scores([-float(ranks.get(token, len(merges))) for token in tokens])
+    writer.add_add_space_prefix(tokenizer.tokenize("a")[0].startswith("▁"))
+    for index, token in enumerate(tokens):
+        if re.fullmatch("<0x[0-9A-F]{2}>", token):
+            kinds[index] = TokenType.BYTE
+        elif index == tokenizer.unk_token_id:
+            kinds[index] = TokenType.UNKNOWN
+        elif kinds[index] == TokenType.USER_DEFINED:  # these are looked for in the raw text
+            tokens[index] = token.replace("▁", " ")
+
+
+def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
+    steps = (splitter.get("pretokenizers") or [splitter]) if splitter else []
+    found, is_byte_level = [], False
+    for step in steps:
+        if step["type"] == "ByteLevel" and not step["add_prefix_space"]:
+            is_byte_level = True
+            found += ["words"] if step.get("use_regex", True) else []
+        elif step["type"] == "Digits" and step["individual_digits"]:
+            found.append("digits")
+        else:
+            found.append(step.get("pattern", {}).get("Regex", step["type"]))
+    name = _SPLITS.get(tuple(found)) if has_merges else "gpt-2"
+    if name is None or not is_byte_level:
+        raise UserError("its tokenizer splits text in a way that --gguf does not know")
+    return name
+
+
+def _add_special_tokens(
+    writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, end_tokens: Sequence[int], size: int
+) -> None:
+    """A file has three keys for end tokens. Ollama also reads a list of them."""
+    ends = [*end_tokens, None, None, None]
+    for add, token in (
+        (writer.add_bos_token_id, tokenizer.bos_token_id),
+        (writer.add_unk_token_id, tokenizer.unk_token_id),
+        (writer.add_pad_token_id, tokenizer.pad_token_id),
+        (writer.add_eos_token_id, ends[0]),
+        (writer.add_eot_token_id, ends[1]),
+        (writer.add_eom_token_id, ends[2]),
+    ):
+        if token is not None and token < size:
+            add(token)
+    writer.add_array("tokenizer.ggml.eos_token_ids", list(end_tokens))

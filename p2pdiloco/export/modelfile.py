@@ -1,0 +1,150 @@
+"""The Modelfile with which Ollama serves a GGUF file: chat template, stop tokens and sampling.
+
+Ollama's templates are in Go's language, not Jinja. Ours is made of the text that the Jinja template
+puts around the turns of a short conversation, and is checked on a longer one.
+"""
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from jinja2 import TemplateError
+from transformers import GenerationConfig, PreTrainedTokenizerBase
+
+_SYSTEM, _USER, _ANSWER = "Sxq0", "Uxq{}", "Axq{}"
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    """The text around the contents of a conversation."""
+
+    start: str
+    """Before the first question, if there is no system message."""
+    before_system: str
+    after_system: str
+    before_answer: str
+    after_answer: str
+    """Up to the next question."""
+    end: str
+    """After the last question."""
+
+    def render(self, system: str | None, turns: Sequence[str]) -> str:
+        text = self.before_system + system + self.after_system if system else self.start
+        for question, answer in zip(turns[:-1:2], turns[1::2], strict=True):
+            text += question + self.before_answer + answer + self.after_answer
+        return text + turns[-1] + self.end
+
+    def in_go(self) -> str:
+        return "\n".join(
+            (
+                "{{- if .System }}" + _literal(self.before_system) + "{{ .System }}",
+                _literal(self.after_system) + "{{ else }}" + _literal(self.start) + "{{ end }}",
+                "{{- range $i, $_ := .Messages }}",
+                "{{- $last := eq (len (slice $.Messages $i)) 1 }}",
+                '{{- if eq .Role "user" }}{{ .Content }}',
+                "{{- if $last }}" + _literal(self.end),
+                "{{- else }}" + _literal(self.before_answer) + "{{ end }}",
+                '{{- else if eq .Role "assistant" }}{{ .Content }}',
+                "{{- if not $last }}" + _literal(self.after_answer) + "{{ end }}",
+                "{{- end }}{{ end }}",
+            )
+        )
+
+
+def write_modelfile(
+    weights: Path, tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig
+) -> list[str]:
+    """Writes it beside the GGUF file. Returns warnings."""
+    template, warnings = _template(tokenizer) if tokenizer.chat_template else ("{{ .Prompt }}", [])
+    lines = [f"FROM ./{weights.name}"]
+    lines += [f'TEMPLATE """{template}"""'] if template else []
+    stops = tokenizer.batch_decode([[token] for token in end_tokens_of(tokenizer, settings)])
+    lines += [f'PARAMETER stop "{stop}"' for stop in stops if stop.strip() and '"' not in stop]
+    for key in ("temperature", "top_k", "top_p", "min_p"):
+        if (value := getattr(settings, key)) is not None:
+            lines.append(f"PARAMETER {key} {value}")
+    lines.append(f"PARAMETER repeat_penalty {settings.repetition_penalty or 1.0}")  # Ollama: 1.1
+    weights.with_name("Modelfile").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    return warnings
+
+
+def end_tokens_of(tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig) -> list[int]:
+    own = settings.eos_token_id
+    ends = [tokenizer.eos_token_id, *([own] if isinstance(own, int) else own or [])]
+    return [token for token in dict.fromkeys(ends) if token is not None and token < len(tokenizer)]
+
+
+def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Whether the program is to begin each prompt with that token. A chat has it only if its
+    template does."""
+    if tokenizer.bos_token_id is None or tokenizer.encode("a")[0] != tokenizer.bos_token_id:
+        return False
+    chat = _rendered(tokenizer, None, 1) if tokenizer.chat_template else None
+    return chat is None or chat.startswith(tokenizer.bos_token)
+
+
+def frame_of(tokenizer: PreTrainedTokenizerBase) -> Frame | None:
+    """None if the template does not show each turn once. If it takes no system message, that is put
+    before the first question."""
+    plain, with_system = _prompt(tokenizer, None, 2), _prompt(tokenizer, _SYSTEM, 1)
+    found = re.fullmatch("(.*)".join(["", *_turns(2), ""]), plain or "", re.DOTALL)
+    if found is None:
+        return None
+    start, before_answer, after_answer, end = found.groups()
+    around = re.match(f"(.*){_SYSTEM}(.*){_turns(1)[0]}", with_system or "", re.DOTALL)
+    before_system, after_system = around.groups() if around else (start, "\n\n")
+    return Frame(start, before_system, after_system, before_answer, after_answer, end)
+
+
+def _template(tokenizer: PreTrainedTokenizerBase) -> tuple[str | None, list[str]]:
+    if (frame := frame_of(tokenizer)) is None:
+        return None, [
+            (
+                "the chat template cannot be put into a Modelfile, so Ollama would guess one; add "
+                "a TEMPLATE to it. llama.cpp uses the template itself"
+            )
+        ]
+    differs = any(
+        _prompt(tokenizer, system, count) not in (None, frame.render(system, _turns(count)))
+        for system in (None, _SYSTEM)
+        for count in (1, 3)
+    )
+    lacks = ["how it arranges longer chats or a system message"] if differs else []
+    lacks += ["tool calls"] if "tool" in str(tokenizer.chat_template) else []
+    if not lacks:
+        return frame.in_go(), []
+    return frame.in_go(), [
+        (
+            f"the Modelfile has the chat template without {' and '.join(lacks)}; llama.cpp uses "
+            "the template itself"
+        )
+    ]
+
+
+def _turns(num_questions: int) -> list[str]:
+    pairs = ((_USER.format(index), _ANSWER.format(index)) for index in range(num_questions))
+    return [turn for pair in pairs for turn in pair][:-1]
+
+
+def _prompt(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
+    """Without the first token, if Ollama adds that."""
+    text = _rendered(tokenizer, system, count)
+    return text.removeprefix(tokenizer.bos_token) if text and adds_bos(tokenizer) else text
+
+
+def _rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
+    messages = [{"role": "system", "content": system}] if system else []
+    for index, turn in enumerate(_turns(count)):
+        messages.append({"role": "assistant" if index % 2 else "user", "content": turn})
+    try:
+        text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+    except (TemplateError, ValueError):
+        return None
+    return str(text)
+
+
+def _literal(text: str) -> str:
+    """Go reads JSON's strings. The dash drops the line break before it."""
+    return "{{- " + json.dumps(text, ensure_ascii=False) + " }}"

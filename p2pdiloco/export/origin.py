@@ -1,0 +1,223 @@
+"""What a run keeps of the checkpoint that it began with, so that any member can export it whole.
+
+`model/origin.zip` holds the checkpoint's small files byte for byte, and a list of its tensors.
+`model/unused.safetensors` holds the tensors that the model does not load, unless the run carries
+the whole checkpoint as the base of an adapter.
+"""
+
+import shutil
+from collections.abc import Callable, Collection, Iterable, Mapping
+from fnmatch import fnmatchcase
+from pathlib import Path
+from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile, ZipInfo
+
+from huggingface_hub import HfApi, hf_hub_download
+from huggingface_hub.errors import HTTPError
+from pydantic import BaseModel, Field, ValidationError
+from safetensors import safe_open
+from safetensors.torch import save_file
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.export.tensor_names import TensorNames
+from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
+from p2pdiloco.run_files import RunFiles, listed
+from p2pdiloco.spec import RunSpec
+
+ARCHIVE_FILE = "origin.zip"
+UNUSED_FILE = "unused.safetensors"
+TEMPLATES_FOLDER = "additional_chat_templates"
+
+FILES_BYTES_MAX = 128 << 20
+"""Of the small files together. The largest tokenizers take 40 MB."""
+
+TOKENIZER_FILES = (
+    *("tokenizer*", "vocab*", "merges.txt", "*.model", "*.tiktoken", "tekken.json"),
+    *("special_tokens_map.json", "added_tokens.json", "chat_template*", f"{TEMPLATES_FOLDER}/*"),
+)
+LICENCE_FILES = ("licen[cs]e*", "notice*", "copying*", "*policy*")
+_USUAL = (
+    *TOKENIZER_FILES,
+    *LICENCE_FILES,
+    *("*config.json", "params.json", "*.index.json", "*readme.md"),
+    *("configuration_*.py", "modeling_*.py", "tokenization_*.py", "*processing_*.py"),
+)
+_STALE = (
+    *("*.safetensors", "*.bin", "*.pt", "*.pth", "*.ckpt", "*.gguf", "*.onnx*", "*.h5", "*.ot"),
+    *("*.msgpack", "*.tflite", "*.bin.index.json", "*.h5.index.json", "*.msgpack.index.json"),
+    *("trainer_state.json", "*_results.json", "events.out.*"),
+)
+"""The old weights in any format, and what a trainer has recorded about them."""
+_PRIVATE = (".*", "*.key", "*.pem", "*.toml", "*.log")
+_CONTENTS = ".origin.json"
+
+
+class StoredTensor(BaseModel, frozen=True):
+    file: str = Field(pattern=r"^[^/\\]+\.safetensors$")
+    dtype: str
+    """As safetensors spells it."""
+
+
+class _Contents(BaseModel, frozen=True):
+    repository: str | None = None
+    tensors: dict[str, StoredTensor] = {}
+
+
+class Origin:
+    """The checkpoint as a peer knows it. Of a new model that is nothing, and in a run from before
+    0.3.0 only an adapter's base."""
+
+    def __init__(self, spec: RunSpec, files: RunFiles) -> None:
+        self._files = files
+        self._archive = files.model / ARCHIVE_FILE
+        self._has_archive = bool(listed(spec, f"model/{ARCHIVE_FILE}"))
+        self._has_base = bool(listed(spec, "base/"))
+        has_unused = listed(spec, f"model/{UNUSED_FILE}")
+        self._unused = _tensors_in(files.model, [UNUSED_FILE] if has_unused else [])
+        contents = self._contents()
+        hub = spec.manifest and spec.manifest.hub
+        self.repository = hub.repository if hub else contents.repository
+        """Its name on the hub, if it came from there."""
+        self.tensors = stored_tensors(files.base) if self._has_base else contents.tensors
+
+    def write_files(self, folder: Path, but: Collection[str] = ()) -> None:
+        """Writes the files beside the weights as they came, `but` those with these patterns."""
+        if self._has_archive:
+            with ZipFile(self._archive) as archive:
+                names = [name for name in archive.namelist() if not matches(name, (".*", *but))]
+                archive.extractall(folder, names)
+        elif self._has_base and not matches("config.json", but):
+            shutil.copyfile(self._files.base / "config.json", folder / "config.json")
+
+    def text_of(self, name: str) -> str | None:
+        """One of those files."""
+        if not self._has_archive:
+            return None
+        with ZipFile(self._archive) as archive:
+            is_there = name in archive.namelist()
+            return archive.read(name).decode(errors="replace") if is_there else None
+
+    def tensor(self, name: str) -> Tensor | None:
+        """The value that it came with, if this peer has that."""
+        if self._has_base and name in self.tensors:
+            return _read(self._files.base / self.tensors[name].file, name)
+        return _read(self._files.model / UNUSED_FILE, name) if name in self._unused else None
+
+    def _contents(self) -> _Contents:
+        if not self._has_archive:
+            return _Contents()
+        try:
+            with ZipFile(self._archive) as archive:
+                if sum(entry.file_size for entry in archive.infolist()) > 2 * FILES_BYTES_MAX:
+                    raise BadZipFile("it unpacks to more than a run may carry")
+                return _Contents.model_validate_json(archive.read(_CONTENTS))
+        except (BadZipFile, KeyError, ValidationError) as error:
+            raise UserError(
+                f"{self._archive} cannot be read: {one_line(error)}; tell the run's owner"
+            ) from error
+
+
+def keep_origin(
+    source: str,
+    files: RunFiles,
+    model: PreTrainedModel | None,
+    warn: Callable[[str], None],
+    *,
+    with_tokenizer: bool = True,
+    is_private: Callable[[Path], bool] = lambda _: False,
+) -> None:
+    """At the owner's: writes what `Origin` reads, from a checkpoint that has been loaded.
+
+    Without `model` the run keeps nothing of the weights. `is_private` is asked about each file in a
+    folder that checkpoints do not usually have.
+    """
+    folder, is_on_hub = checkpoint_folder(source), not Path(source).expanduser().is_dir()
+    if is_on_hub:
+        _download_small_files(source, folder.name, warn)
+    paths = _small_files(folder)
+    if not with_tokenizer:
+        paths = {name: paths[name] for name in paths if not matches(name, TOKENIZER_FILES)}
+    if not is_on_hub:
+        paths = _without_private(paths, is_private, warn)
+    tensors = stored_tensors(folder) if model is not None else {}
+    contents = _Contents(repository=source if is_on_hub else None, tensors=tensors)
+    files.model.mkdir(parents=True, exist_ok=True)
+    with ZipFile(files.model / ARCHIVE_FILE, "w") as archive:
+        archive.writestr(ZipInfo(_CONTENTS), contents.model_dump_json(), ZIP_DEFLATED)
+        for name, path in _within_limit(paths, warn).items():
+            archive.writestr(ZipInfo(name), path.read_bytes(), ZIP_DEFLATED)
+    if model is not None and (unused := TensorNames(model, tensors).unused):
+        values = {name: _read(folder / tensors[name].file, name) for name in unused}
+        save_file(values, files.model / UNUSED_FILE)
+
+
+def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
+    """Where and how a checkpoint stores each tensor."""
+    return _tensors_in(folder, (n for n in weight_files(folder) if n.endswith(".safetensors")))
+
+
+def matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(name.lower(), pattern) for pattern in patterns)
+
+
+def _tensors_in(folder: Path, names: Iterable[str]) -> dict[str, StoredTensor]:
+    tensors = {}
+    for name in names:
+        with safe_open(folder / name, "pt") as file:
+            for key in file.offset_keys():
+                dtype = file.get_slice(key).get_dtype()
+                tensors[key] = StoredTensor(file=Path(name).name, dtype=dtype)
+    return tensors
+
+
+def _read(path: Path, name: str) -> Tensor:
+    with safe_open(path, "pt") as file:
+        tensor: Tensor = file.get_tensor(name)
+        return tensor
+
+
+def _is_kept(name: str) -> bool:
+    is_in_reach = name.rpartition("/")[0] in ("", TEMPLATES_FOLDER)
+    return is_in_reach and not matches(name, (*_STALE, *_PRIVATE))
+
+
+def _small_files(folder: Path) -> dict[str, Path]:
+    paths = sorted([*folder.iterdir(), *folder.glob(f"{TEMPLATES_FOLDER}/*")])
+    named = {path.relative_to(folder).as_posix(): path for path in paths if path.is_file()}
+    return {name: path for name, path in named.items() if _is_kept(name)}
+
+
+def _download_small_files(repository: str, revision: str, warn: Callable[[str], None]) -> None:
+    """transformers fetches only what it reads: not the licence, nor a processor's settings."""
+    try:
+        for entry in HfApi().model_info(repository, revision=revision).siblings or ():
+            if _is_kept(entry.rfilename):
+                hf_hub_download(repository, entry.rfilename, revision=revision)
+    except (OSError, HTTPError) as error:
+        warn(
+            f"the hub did not give all files of {repository} ({one_line(error)}); exports will "
+            "have those that this machine has, perhaps without the licence"
+        )
+
+
+def _without_private(
+    paths: Mapping[str, Path], is_private: Callable[[Path], bool], warn: Callable[[str], None]
+) -> dict[str, Path]:
+    kept = {n: path for n, path in paths.items() if matches(n, _USUAL) or not is_private(path)}
+    if unusual := [name for name in kept if not matches(name, _USUAL)]:
+        warn(
+            f"the checkpoint's folder also has {', '.join(unusual)}; its files go to every member "
+            "and into every export, so move away what is private"
+        )
+    return kept
+
+
+def _within_limit(paths: Mapping[str, Path], warn: Callable[[str], None]) -> dict[str, Path]:
+    kept, total = {}, 0
+    for name in sorted(paths, key=lambda n: (not matches(n, _USUAL), paths[n].stat().st_size, n)):
+        if (total := total + paths[name].stat().st_size) <= FILES_BYTES_MAX:
+            kept[name] = paths[name]
+        else:
+            warn(f"{name} of the checkpoint is too large to carry; copy it into exports yourself")
+    return kept

@@ -1,0 +1,117 @@
+"""The JSON files of an export. A checkpoint's own are rewritten only where a value has changed.
+
+What transformers 5 writes for a new model also gets the keys that its version 4, Ollama and
+llama.cpp's converter read, since they fall back to defaults without a word.
+"""
+
+import copy
+import json
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from transformers import (
+    GenerationConfig,
+    PretrainedConfig,
+    PreTrainedModel,
+    PreTrainedTokenizerBase,
+)
+
+from p2pdiloco.data.tokenizer import save_tokenizer
+from p2pdiloco.export.origin import TEMPLATES_FOLDER
+
+SENTENCEPIECE_FILE = "tokenizer.model"
+"""transformers does not save it again, but llama.cpp's converter needs it."""
+
+_VOCABULARIES = ("tokenizer.json", "vocab*", "*.model", "*.tiktoken", "tekken.json")
+
+Table = dict[str, Any]
+
+
+@contextmanager
+def editing(path: Path) -> Iterator[Table]:
+    """The object in a JSON file, which is empty if there is no such file."""
+    before = json.loads(path.read_bytes()) if path.exists() else {}
+    yield (table := copy.deepcopy(before))
+    if table != before:
+        path.write_text(json.dumps(table, indent=2) + "\n", encoding="utf-8")
+
+
+def add_older_keys(table: Table, config: PretrainedConfig) -> None:
+    """`table` is the content of the config's file."""
+    for name in config.sub_configs:
+        if isinstance(table.get(name), dict):
+            add_older_keys(table[name], getattr(config, name))
+    if table.get("dtype"):
+        table["torch_dtype"] = table["dtype"]
+    for alias, name in config.attribute_map.items():
+        if name in table and "expert" in alias:
+            table.setdefault(alias, table[name])
+    rope = dict(table.get("rope_parameters") or {})
+    if local := rope.get("sliding_attention"):
+        table["rope_local_base_freq"] = local["rope_theta"]
+    rope = dict(rope.get("full_attention") or rope)
+    if "rope_theta" in rope:
+        table |= {k: rope.pop(k) for k in ("rope_theta", "partial_rotary_factor") if k in rope}
+        if config.model_type == "gpt_neox":
+            table["rotary_emb_base"] = table["rope_theta"]
+            table["rotary_pct"] = table.get("partial_rotary_factor", 1.0)
+        is_scaled = rope.get("rope_type", "default") != "default" or "mrope_section" in rope
+        if is_scaled:
+            table["rope_scaling"] = rope
+
+
+def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[int]) -> None:
+    """Makes the model stop at `tokens` too. `settings` are those that it generates with."""
+    own, path = settings.eos_token_id, folder / "generation_config.json"
+    known = [own] if isinstance(own, int) else own or []
+    added = sorted(set(tokens) - set(known))
+    if not path.exists():
+        settings.to_json_file(path)
+    if added:
+        with editing(path) as table:
+            table["eos_token_id"] = [*known, *added]
+            table.pop("_from_model_config", None)  # transformers 4 may prefer config.json then
+
+
+def set_classes(table: Table, model: PreTrainedModel) -> None:
+    """`table` is the config of a checkpoint, which may have had other classes or no head."""
+    names = {str(index): name for index, name in model.config.id2label.items()}
+    table["architectures"] = [type(model).__name__]
+    if table.get("id2label") != names:
+        table |= {"id2label": names, "label2id": model.config.label2id}
+    if "num_labels" in table:
+        table["num_labels"] = len(names)
+    if table.get("problem_type"):
+        table["problem_type"] = model.config.problem_type
+
+
+def has_tokenizer(folder: Path) -> bool:
+    return any(any(folder.glob(pattern)) for pattern in _VOCABULARIES)
+
+
+def write_tokenizer(tokenizer: PreTrainedTokenizerBase, carried: Path, folder: Path) -> None:
+    """For a tokenizer that did not come with a checkpoint. `carried` is the run's copy."""
+    save_tokenizer(tokenizer, folder)
+    if (carried / SENTENCEPIECE_FILE).exists():
+        shutil.copyfile(carried / SENTENCEPIECE_FILE, folder / SENTENCEPIECE_FILE)
+    with editing(folder / "tokenizer_config.json") as table:
+        if table.get("tokenizer_class") == "TokenizersBackend":
+            table["tokenizer_class"] = "PreTrainedTokenizerFast"
+        if isinstance(table.get("extra_special_tokens"), list):
+            table["additional_special_tokens"] = table.pop("extra_special_tokens")
+        table.setdefault("model_input_names", list(tokenizer.model_input_names))
+        if isinstance(tokenizer.chat_template, str):
+            table["chat_template"] = tokenizer.chat_template
+
+
+def replace_template(folder: Path, template: str) -> None:
+    """In every place where some program looks for it."""
+    shutil.rmtree(folder / TEMPLATES_FOLDER, ignore_errors=True)
+    (folder / "chat_template.jinja").write_text(template, encoding="utf-8")
+    for name in ("tokenizer_config.json", "chat_template.json", "processor_config.json"):
+        with editing(folder / name) as table:
+            if "chat_template" in table or name == "tokenizer_config.json":
+                table["chat_template"] = template

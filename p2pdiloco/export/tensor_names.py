@@ -1,0 +1,65 @@
+"""Which tensor of a checkpoint is which of the model, by the rules that transformers loads with.
+
+transformers renames tensors, adds or strips a prefix, and fuses experts. `save_pretrained` undoes
+only a part of that, and less for a model that was built from its config, as a member's is.
+"""
+
+import copy
+from collections.abc import Collection
+
+from torch import Tensor
+from transformers import PreTrainedModel
+from transformers.conversion_mapping import get_model_conversion_mapping
+from transformers.core_model_loading import (
+    WeightConverter,
+    WeightRenaming,
+    rename_source_key,
+    revert_weight_conversion,
+)
+
+
+class TensorNames:
+    """`stored` are the names in the checkpoint. The model has no adapter."""
+
+    def __init__(self, model: PreTrainedModel, stored: Collection[str]) -> None:
+        self._model, self._stored = model, stored
+        self._state: dict[str, Tensor] = model.state_dict(keep_vars=True)
+        self._rules = get_model_conversion_mapping(model)
+        self._renamed: dict[str, str] = {}
+        """The model's name for each tensor that it loads as it is."""
+        loaded = {name for name in stored if self._follow(name)}
+        self.unused = [name for name in stored if not _is_part_of(name, loaded)]
+        """What the model does not load."""
+
+    def values(self) -> dict[str, Tensor]:
+        """The model's tensors in the checkpoint's form. Those that it lacks are added."""
+        values = {name: self._state[own] for name, own in self._renamed.items()}
+        seen, rest = {id(tensor) for tensor in values.values()}, {}
+        for name, tensor in self._state.items():
+            if id(tensor) not in seen:
+                seen.add(id(tensor))
+                rest[name] = tensor.detach()
+        as_loaded = copy.copy(self._model)
+        as_loaded._weight_conversions = [rule for rule in self._rules if rule.was_used()]
+        for name, tensor in revert_weight_conversion(as_loaded, rest).items():
+            bare = name.removeprefix(f"{self._model.base_model_prefix}.")
+            values[bare if bare in self._stored else name] = tensor
+        return {name: tensor.detach() for name, tensor in values.items()}
+
+    def _follow(self, name: str) -> bool:
+        """Returns whether the model loads this tensor."""
+        renamings = [rule for rule in self._rules if isinstance(rule, WeightRenaming)]
+        converters = [rule for rule in self._rules if isinstance(rule, WeightConverter)]
+        prefix = self._model.base_model_prefix
+        own, converter = rename_source_key(name, renamings, converters, prefix, self._state)
+        if own not in self._state and name in self._state:
+            own, converter = name, None
+        if own in self._state and converter is None:
+            self._renamed[name] = own
+        return own in self._state
+
+
+def _is_part_of(name: str, tensors: Collection[str]) -> bool:
+    """A quantized weight has its scales under names that go on from its own."""
+    parts = name.split(".")
+    return any(".".join(parts[: end + 1]) in tensors for end in range(len(parts)))

@@ -1,0 +1,127 @@
+"""Writes a model as the checkpoint that it came from: the same names, shards and settings."""
+
+from collections import Counter
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor
+from transformers import GenerationConfig, PreTrainedModel
+
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.settings import add_older_keys, editing
+from p2pdiloco.export.tensor_names import TensorNames
+from p2pdiloco.models.fit import Precision
+
+WEIGHTS_FILE = "model.safetensors"
+INDEX_FILE = "model.safetensors.index.json"
+
+_FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+
+
+def dtype_of(precision: Precision) -> torch.dtype:
+    return torch.bfloat16 if precision == "bf16" else torch.float32
+
+
+def write_model(model: PreTrainedModel, origin: Origin, folder: Path, precision: Precision) -> None:
+    """Writes weights, config and the checkpoint's other files. The model has no adapter."""
+    dtype = dtype_of(precision)
+    origin.write_files(folder)
+    if not origin.tensors:
+        _write_new(model.to(dtype), folder)
+        return
+    _write_shards(model, origin, folder, dtype)
+    with editing(folder / "config.json") as config:
+        config.pop("quantization_config", None)
+        set_dtype(config, dtype)
+        if _has_own_head(model) and _says_tied(config, model):
+            for table in (config, config.get("text_config", {})):
+                table["tie_word_embeddings"] = False
+
+
+def write_beside_adapter(origin: Origin, folder: Path) -> None:
+    """The checkpoint's files, but for those that would make the folder look like a whole model."""
+    origin.write_files(folder, but=("config.json", INDEX_FILE))
+
+
+def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
+    """Wherever the config names one, since transformers 5 loads the weights in it."""
+    name = str(dtype).removeprefix("torch.")
+    for table in (config, *(each for each in config.values() if isinstance(each, dict))):
+        table.update({key: name for key in ("dtype", "torch_dtype") if table.get(key)})
+    if not (config.get("dtype") or config.get("torch_dtype")):
+        config["torch_dtype"] = name
+
+
+def _write_new(model: PreTrainedModel, folder: Path) -> None:
+    settings = getattr(model, "generation_config", None)
+    if settings is not None:  # many checkpoints have some that transformers refuses to save
+        model.generation_config = GenerationConfig()
+    model.save_pretrained(folder)
+    if settings is not None:
+        model.generation_config = settings
+        settings.to_json_file(folder / "generation_config.json")
+    with editing(folder / "config.json") as config:
+        add_older_keys(config, model.config)
+
+
+def _write_shards(model: PreTrainedModel, origin: Origin, folder: Path, dtype: torch.dtype) -> None:
+    names, stored = TensorNames(model, origin.tensors), origin.tensors
+    values, last_file = names.values(), max(each.file for each in stored.values())
+    places = {n: stored[n].file if n in stored else last_file for n in [*values, *names.unused]}
+    floats = Counter(_FLOATS[each.dtype] for each in stored.values() if each.dtype in _FLOATS)
+    usual, num_bytes = max(floats, key=floats.__getitem__, default=dtype), 0
+    for file in sorted(set(places.values())):
+        shard = {}
+        for name in (name for name in places if places[name] == file):
+            came_as = _FLOATS.get(stored[name].dtype) if name in stored else None
+            if came_as is usual and usual.itemsize > dtype.itemsize:
+                came_as = None  # the export is meant to be smaller
+            value = _newest(values.get(name), origin.tensor(name))
+            shard[name] = _as_stored(value, came_as, dtype)
+        save_file(_unshared(shard), folder / file, {"format": "pt"})
+        num_bytes += sum(tensor.nbytes for tensor in shard.values())
+    if set(places.values()) == {WEIGHTS_FILE}:
+        (folder / INDEX_FILE).unlink(missing_ok=True)
+        return
+    with editing(folder / INDEX_FILE) as index:
+        index["metadata"] = index.get("metadata", {}) | {"total_size": num_bytes}
+        index["weight_map"] = places
+
+
+def _newest(value: Tensor | None, original: Tensor | None) -> Tensor:
+    """The original if nothing but loading has changed it."""
+    if value is None or (original is not None and torch.equal(original.to(value.dtype), value)):
+        assert original is not None, "a run carries what its model does not load"
+        return original
+    return value
+
+
+def _as_stored(value: Tensor, came_as: torch.dtype | None, dtype: torch.dtype) -> Tensor:
+    """In the checkpoint's type if that loses nothing, so that an unchanged tensor has its bytes."""
+    if value.dtype not in _FLOATS.values():
+        return value
+    if came_as and torch.equal((same := value.to(came_as)).to(value.dtype), value):
+        return same
+    return value.to(dtype)
+
+
+def _unshared(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """safetensors refuses views of one storage, such as tied tensors and the experts of a layer."""
+    users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors.values())
+    return {
+        name: (each.clone() if users[each.untyped_storage().data_ptr()] > 1 else each).contiguous()
+        for name, each in tensors.items()
+    }
+
+
+def _has_own_head(model: PreTrainedModel) -> bool:
+    head = model.get_output_embeddings()
+    return head is not None and head.weight is not model.get_input_embeddings().weight
+
+
+def _says_tied(config: dict[str, object], model: PreTrainedModel) -> bool:
+    text = config.get("text_config")
+    tables = (config, text if isinstance(text, dict) else {})
+    said = [table["tie_word_embeddings"] for table in tables if "tie_word_embeddings" in table]
+    return any(said or [getattr(type(model.config), "tie_word_embeddings", False)])

@@ -1,0 +1,113 @@
+"""`export --gguf`. That llama.cpp and Ollama compute the same is for the benchmarks to show."""
+
+from pathlib import Path
+
+import gguf
+import numpy as np
+import pytest
+from exporting import Member, as_of_transformers_4
+from tiny_checkpoint import TEMPLATE, tiny_model, write_chats, write_checkpoint
+from tokenizers import pre_tokenizers
+from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.export.gguf_file import write_gguf
+from p2pdiloco.export.modelfile import Frame, frame_of, write_modelfile
+from p2pdiloco.recipes import fine_tuning
+from p2pdiloco.spec import AdapterSpec, DataSpec
+from p2pdiloco_daemon.cli.main import main
+
+
+def member_of(root: Path) -> Member:
+    data = DataSpec(source="files", paths=(str(write_chats(root / "chats.jsonl")),))
+    return Member(fine_tuning("tuned", "base", data, AdapterSpec(), 128), root)
+
+
+@pytest.mark.parametrize(("flags", "kind"), [((), "F16"), (("q8_0",), "Q8_0")])
+def test_the_file_has_the_model_its_settings_and_its_template(
+    tmp_path: Path, flags: tuple[str, ...], kind: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    base = as_of_transformers_4(write_checkpoint(tmp_path / "base"))
+    node, out = member_of(tmp_path).directory, tmp_path / "out"
+    assert main(["export", str(out), "--from", str(node), "--gguf", *flags]) == 0
+    name = f"tuned-{kind.lower()}.gguf"
+    assert {path.name for path in out.iterdir()} == {
+        *(name, "Modelfile", "README.md", "BASE_README.md", "LICENSE")
+    }
+    file = gguf.GGUFReader(out / name)
+    expected = {
+        "llama.rope.freq_base": 5e5,
+        "llama.rope.scaling.factor": 2.0,
+        "tokenizer.chat_template": TEMPLATE,
+        "tokenizer.ggml.pre": "gpt-2",
+        "tokenizer.ggml.eos_token_ids": [0, 2],
+    }
+    assert {key: file.fields[key].contents() for key in expected} == expected
+    stored = next(tensor for tensor in file.tensors if tensor.name == "blk.1.attn_k.weight")
+    keys = AutoModelForCausalLM.from_pretrained(base).model.layers[1].self_attn.k_proj.weight
+    values = gguf.dequantize(stored.data, stored.tensor_type)
+    assert stored.tensor_type.name == kind
+    np.testing.assert_allclose(values[:4], keys[[0, 16, 1, 17]].detach(), atol=1e-3)
+    modelfile = (out / "Modelfile").read_text()
+    assert modelfile.startswith(f"FROM ./{name}\nTEMPLATE ")
+    assert 'stop "<eos>"\nPARAMETER stop "<end>"\nPARAMETER top_k 7\n' in modelfile
+    assert main(["sample", str(out)]) == 2 and "has a GGUF file" in capsys.readouterr().err
+
+
+def test_another_architecture_is_refused_with_the_way_out(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_checkpoint(tmp_path / "base", tiny_model("bloom"))
+    node = member_of(tmp_path).directory
+    assert main(["export", str(tmp_path / "out"), "--from", str(node), "--gguf"]) == 2
+    assert "this model is bloom; export without --gguf" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ({"hidden_act": "gelu"}, "its hidden_act is 'gelu'"),
+        ({"rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}, "its RoPE scaling"),
+    ],
+)
+def test_what_llama_cpp_would_compute_differently_is_refused(
+    tmp_path: Path, options: dict[str, object], cause: str
+) -> None:
+    base = write_checkpoint(tmp_path / "base", tiny_model(**options))
+    with pytest.raises(UserError, match=cause):
+        write_gguf(base, tmp_path, "a", "f16")
+
+
+def test_a_tokenizer_that_llama_cpp_would_apply_differently_is_refused(tmp_path: Path) -> None:
+    tokenizer = AutoTokenizer.from_pretrained(base := write_checkpoint(tmp_path / "base"))
+    steps = [pre_tokenizers.Punctuation(), pre_tokenizers.ByteLevel(add_prefix_space=False)]
+    tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.Sequence(steps)
+    tokenizer.save_pretrained(base)
+    with pytest.raises(UserError, match="splits text in a way"):
+        write_gguf(base, tmp_path, "a", "f16")
+
+
+def test_the_frame_of_a_template_has_its_default_system_message(tmp_path: Path) -> None:
+    tokenizer = AutoTokenizer.from_pretrained(write_checkpoint(tmp_path))
+    default = "{% if messages[0].role != 'system' %}<turn>system\nBe kind.<end>\n{% endif %}"
+    tokenizer.chat_template = default + TEMPLATE
+    user, assistant = "<end>\n<turn>user\n", "<end>\n<turn>assistant\n"
+    start = f"<turn>system\nBe kind.{user}"
+    assert frame_of(tokenizer) == Frame(start, "<turn>system\n", user, assistant, user, assistant)
+
+
+@pytest.mark.parametrize(
+    ("template", "words"),
+    [
+        ("{% for m in messages %}{{ loop.index }} {{ m.content }}{% endfor %}", "longer chats"),
+        ("{{ messages[-1].content }}", "cannot be put into a Modelfile"),
+        ("{{ tools or '' }}" + TEMPLATE, "without tool calls"),
+    ],
+)
+def test_what_a_modelfile_lacks_of_a_template_is_told(
+    tmp_path: Path, template: str, words: str
+) -> None:
+    tokenizer = AutoTokenizer.from_pretrained(write_checkpoint(tmp_path))
+    tokenizer.chat_template = template
+    assert words in write_modelfile(tmp_path / "a.gguf", tokenizer, GenerationConfig())[0]

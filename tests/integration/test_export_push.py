@@ -1,0 +1,118 @@
+"""`export --push` with the real client, against a stand-in for the hub."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from exporting import Member
+from huggingface_hub import constants
+from local_hub import TOKEN, Answer, LocalHub, local_hub
+from tiny_checkpoint import write_chats, write_checkpoint
+
+from p2pdiloco.recipes import fine_tuning
+from p2pdiloco.spec import AdapterSpec, DataSpec
+from p2pdiloco_daemon.cli.main import main
+
+pytestmark = pytest.mark.loopback
+
+Push = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    write_checkpoint((root := tmp_path_factory.mktemp("run")) / "base")
+    data = DataSpec(source="files", paths=(str(write_chats(root / "chats.jsonl")),))
+    return Member(fine_tuning("a", "base", data, AdapterSpec(), 128), root).directory
+
+
+@pytest.fixture
+def hub(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[LocalHub]:
+    with local_hub() as running:
+        monkeypatch.setattr(constants, "ENDPOINT", running.url)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", True)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_TOKEN_PATH", str(tmp_path / "token"))
+        monkeypatch.setenv("HF_TOKEN", TOKEN)
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        yield running
+
+
+@pytest.fixture
+def push(node: Path, hub: LocalHub, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Push:
+    def run(repository: str, *flags: str, to: str = "out") -> tuple[int, str]:
+        words = ["export", str(tmp_path / to), "--from", str(node), "--push", repository, *flags]
+        return main(words), "".join(capsys.readouterr())
+
+    return run
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def test_a_new_repository_is_private_and_has_the_export(
+    push: Push, hub: LocalHub, tmp_path: Path
+) -> None:
+    status, said = push("tuned")
+    assert status == 0 and f"uploaded: {hub.url}/ada/tuned" in said and TOKEN not in said, said
+    assert hub.repositories == {"ada/tuned": files_in(tmp_path / "out")}
+    assert hub.visibility == {"ada/tuned": "private"}
+
+
+def test_a_model_replaces_an_adapter_and_a_gguf_file_replaces_nothing(
+    push: Push, hub: LocalHub, tmp_path: Path
+) -> None:
+    hub.repositories["ada/tuned"] = {"notes.txt": b"mine"}
+    for flags, to in ((("--adapter",), "adapter"), ((), "out"), (("--gguf",), "gguf")):
+        assert push("ada/tuned", *flags, to=to)[0] == 0
+    expected = {"notes.txt": b"mine"} | files_in(tmp_path / "out") | files_in(tmp_path / "gguf")
+    assert hub.repositories["ada/tuned"] == expected
+
+
+@pytest.mark.parametrize(
+    ("repository", "token", "words"),
+    [
+        ("a/b/c", TOKEN, "--push takes NAME or OWNER/NAME"),
+        ("tuned", "", "needs an account on the hub; run `hf auth login`"),
+        ("tuned", "hf_revoked", "answers 401 (Invalid user token"),
+    ],
+)
+def test_name_and_token_are_checked_before_the_export(
+    push: Push,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    repository: str,
+    token: str,
+    words: str,
+) -> None:
+    monkeypatch.setenv("HF_TOKEN", token)
+    status, said = push(repository)
+    assert status == 2 and words in said and not (tmp_path / "out").exists()
+
+
+REFUSALS: list[tuple[str, Answer, str]] = [
+    ("/repos/create", (403, {"error": "read token"}), "403 (read token); the token must"),
+    ("/repos/create", (429, {"error": "rate limit"}), "wait some minutes"),
+    ("/validate-yaml", (400, {"errors": [{"message": "bad license"}]}), "bad license"),
+    ("/preupload/", (404, {"error": "not found"}), "check the name"),
+    ("/objects/batch", (403, {"error": "storage limit reached"}), "storage limit reached"),
+    ("/commit/", (413, {"error": "too large"}), "larger than the hub takes"),
+    ("/repos/create", (503, {"error": "maintenance"}), "try again later"),
+]
+
+
+@pytest.mark.parametrize(("path", "answer", "words"), REFUSALS)
+def test_a_refusal_is_told_and_the_export_is_kept(
+    push: Push, hub: LocalHub, tmp_path: Path, path: str, answer: Answer, words: str
+) -> None:
+    hub.refusals[path] = answer
+    status, said = push("tuned")
+    assert status == 2 and words in said and "`hf upload --private tuned " in said
+    assert (tmp_path / "out" / "model.safetensors").exists() and not any(hub.repositories.values())
+
+
+def test_a_hub_that_is_not_there_is_told(push: Push, hub: LocalHub) -> None:
+    hub.shutdown()
+    hub.server_close()
+    status, said = push("tuned")
+    assert status == 2 and "the hub was not reached" in said
