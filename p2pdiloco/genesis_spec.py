@@ -53,6 +53,8 @@ class Footprint(Section):
     checkpointed_bytes_per_token: int = Field(ge=1)
     """The same with gradient checkpointing."""
     example_tokens_max: int = Field(ge=1)
+    base_is_4bit: bool = added(False)
+    """The frozen base comes in 4 bits, so a node loses nothing by holding it that way."""
 
 
 class Manifest(Section):
@@ -83,6 +85,10 @@ class GenesisSpec(Section):
     """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
     epoch_tokens: int | None = added(None, ge=1)
     """The tokens that learners count in one pass over the training data, where that is known."""
+
+    @property
+    def tensor_names(self) -> list[str]:
+        return [tensor.name for tensor in self.tensors]
 
     @property
     def has_buffers(self) -> bool:

@@ -3,9 +3,11 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.install_hints import install_command
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.forkserver import Forkserver
@@ -74,6 +76,17 @@ class NodeOptions:
                 f"{flag} is for the frozen base under an adapter, but the run {spec.name} trains "
                 f"all weights; leave out {flag}"
             )
+        if spec.footprint and spec.footprint.base_is_4bit and not self.attaches:
+            self._require_4bit_base(spec)
+
+    def _require_4bit_base(self, spec: RunSpec) -> None:
+        problem = f"the base of the run {spec.name} is in 4 bits"
+        if find_spec("bitsandbytes") is None:
+            raise UserError(
+                f"{problem}, which needs bitsandbytes: {install_command('bitsandbytes')}"
+            )
+        if self.is_sharded and self.preferences.precision is None:
+            raise UserError(f"{problem}, which --shard cannot split; add --precision bf16")
 
     def _require_pacing_target(self, target_s: float, spec: RunSpec) -> None:
         if not 0 < target_s < math.inf:

@@ -1,17 +1,18 @@
 """Text from an exported checkpoint: a continuation, or the answer in a chat."""
 
+import json
 from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 from jinja2 import TemplateError
 from safetensors import SafetensorError
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoConfig, AutoTokenizer
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE, auto_class
 from p2pdiloco.models.probes import probe_logits
 
 
@@ -26,7 +27,8 @@ class Sampler:
                 f"{directory} is no exported model: it has no config.json; export it first"
             )
         try:
-            self._model = AutoModelForCausalLM.from_pretrained(
+            config = AutoConfig.from_pretrained(_base_of(directory), trust_remote_code=False)
+            self._model = auto_class(config).from_pretrained(
                 directory, use_safetensors=True, **BUILT_IN_CODE
             )
             self._tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
@@ -39,7 +41,7 @@ class Sampler:
         self._model.eval()
         self._directory = directory
         self._num_tokens, self._seed, self._temperature = num_tokens, seed % 2**64, temperature
-        positions = getattr(self._model.config, "max_position_embeddings", None)
+        positions = getattr(config.get_text_config(), "max_position_embeddings", None)
         self._length: int = min(self._tokenizer.model_max_length, positions or 1 << 20)
 
     @property
@@ -92,3 +94,10 @@ class Sampler:
 
     def _decode(self, ids: list[int]) -> str:
         return str(self._tokenizer.decode(ids, skip_special_tokens=True))
+
+
+def _base_of(directory: Path) -> str:
+    """The checkpoint that an adapter names; a whole model is its own."""
+    if (adapter := directory / "adapter_config.json").exists():
+        return str(json.loads(adapter.read_bytes())["base_model_name_or_path"])
+    return str(directory)

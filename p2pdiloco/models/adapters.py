@@ -4,7 +4,9 @@ A and B are averaged apart. From one shared start the error of that is the covar
 members' changes, which is of second order at a short H; with A frozen there is none.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import torch
@@ -12,27 +14,56 @@ from transformers import PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models.checkpoint import untie
+from p2pdiloco.models.experts import stack_names
+from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.spec import AdapterSpec
 
 if TYPE_CHECKING:
     from peft import PeftModel
 
+_RANDOM_HALVES = (".lora_A.", ".lora_embedding_B.")
+"""On an embedding, peft starts A at zero and draws B."""
+
+_READ_BY_MAMBA = ("out_proj", "dt_proj")
+"""Mamba's code takes the weights of these layers without calling them, and so skips an adapter."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Targets:
+    """In peft's terms: the modules to adapt, those to leave out of them, and stacks of experts."""
+
+    modules: list[str] | str
+    excluded: Sequence[str] = ()
+    stacks: Collection[str] = ()
+
 
 def add_adapter(
-    model: PreTrainedModel, spec: AdapterSpec, seed: int, head: Sequence[str] = ()
+    model: PreTrainedModel,
+    spec: AdapterSpec,
+    seed: int,
+    head: Sequence[str] = (),
+    trained: Collection[str] = (),
 ) -> "PeftModel":
     """Adapts `model` in place, with float32 matrices. The result saves or merges the adapter.
-    `head` names the top-level modules of a classifier, which are trained whole."""
+    `head` names the top-level modules of a classifier, which are trained whole. `trained` names the
+    tensors of a signed run, which keeps the default targets of the release that made it."""
     from peft import LoraConfig, get_peft_model  # takes a second that other runs need not wait
 
-    _require_targets(model, spec.targets, head)
-    targets = list(spec.targets) or (_layers_below(model, head) if head else "all-linear")
+    if spec.targets:
+        targets = _named_targets(model, spec, head)
+    else:
+        targets = _Targets(_layers_below(model, head)) if head else _defaults(model, spec, trained)
+    if not head and adapts_an_end(model, spec):
+        untie(model)  # merging an adapter into one of two tied tensors would change both
     config = LoraConfig(
         task_type=None if head else "CAUSAL_LM",
         r=spec.rank,
         lora_alpha=int(spec.alpha) if spec.alpha.is_integer() else spec.alpha,
         lora_dropout=spec.dropout,
-        target_modules=targets,
+        target_modules=targets.modules,
+        exclude_modules=_pattern(targets.excluded),
+        target_parameters=sorted(targets.stacks) or None,
         modules_to_save=list(head) or None,
         fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),
     )
@@ -45,6 +76,12 @@ def add_adapter(
                 f"the adapter does not fit the model: {one_line(error)}; name the layers in "
                 "adapter.targets"
             ) from error
+    # What is saved must find the same layers in the whole checkpoint. peft shortens the names, and
+    # on loading would take a short one for a layer of a tower, or for experts.
+    saved = adapted.active_peft_config
+    saved.exclude_modules = _pattern([*targets.excluded, *dropped_towers(model)])
+    if not (head or spec.targets or isinstance(targets.modules, str)):
+        saved.target_modules = set(targets.modules)
     for matrix in a_matrices(model).values():
         matrix.requires_grad_(not spec.freeze_a)
     return adapted
@@ -52,34 +89,94 @@ def add_adapter(
 
 def a_matrices(model: PreTrainedModel) -> dict[str, torch.Tensor]:
     """The adapter's random halves, by name."""
-    return {name: value for name, value in model.named_parameters() if ".lora_A." in name}
+    parameters = model.named_parameters()
+    return {name: value for name, value in parameters if any(h in name for h in _RANDOM_HALVES)}
+
+
+def adapts_an_end(model: PreTrainedModel, spec: AdapterSpec) -> bool:
+    """Whether the targets name the embedding or the head of a language model."""
+    return any(_is_named(name, target) for name in _ends(model) for target in spec.targets)
 
 
 def linear_layers(model: PreTrainedModel) -> dict[str, torch.nn.Module]:
     """The linear layers of the model without its head, by name."""
+    head = model.get_output_embeddings()
+    in_head = set(head.modules()) if head is not None else set()
     return {
         name: module
         for name, module in model.named_modules()
-        if isinstance(module, torch.nn.Linear | Conv1D)
-        and module is not model.get_output_embeddings()
+        if isinstance(module, torch.nn.Linear | Conv1D) and module not in in_head
     }
+
+
+def _defaults(model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str]) -> _Targets:
+    """All linear layers that can take an adapter, and the experts, unless there is dropout."""
+    layers, stacks = list(linear_layers(model)), stack_names(model)
+    if trained:
+        adapted = {name.partition(".lora_")[0] for name in trained}
+        chosen = [name for name in layers if name in adapted]
+        has_experts = any(_holder(name) in adapted for name in stacks)
+    else:
+        chosen = [name for name in layers if _takes_adapter(model, name)]
+        has_experts = not spec.dropout
+    if stacks and not has_experts:
+        return _Targets(chosen)  # for some architectures, "all-linear" includes the experts
+    return _Targets("all-linear", sorted(set(layers) - set(chosen)), stacks)
+
+
+def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str]) -> _Targets:
+    """peft ignores a misspelt target as long as another one matches."""
+    stacks = stack_names(model)
+    layers = _layers_below(model, head) + ([] if head else _ends(model))
+    names = layers + [_holder(name) for name in stacks]
+    for target in spec.targets:
+        if not any(_is_named(name, target) for name in names):
+            fit = (n for n in names if n not in layers or _takes_adapter(model, n))
+            raise UserError(
+                f"adapter.targets: {target!r} cannot be adapted in this model; choose from "
+                f"{', '.join(sorted({name.rpartition('.')[2] for name in fit}))}"
+            )
+    chosen = [name for name in stacks if any(_is_named(_holder(name), t) for t in spec.targets)]
+    if chosen and spec.dropout:
+        raise UserError("an adapter on experts cannot have dropout; remove adapter.dropout")
+    modules = [t for t in spec.targets if any(_is_named(name, t) for name in layers)]
+    return _Targets(modules, stacks=chosen)
+
+
+@torch.no_grad()
+def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
+    """Some subclasses of Linear compute more than a product, such as routers."""
+    parent, _, leaf = name.rpartition(".")
+    is_in_mamba = all(hasattr(model.get_submodule(parent), each) for each in ("A_log", "D"))
+    if is_in_mamba and leaf in _READ_BY_MAMBA:
+        return False
+    layer = model.get_submodule(name)
+    if not (isinstance(layer, torch.nn.Linear) and "transformers" in type(layer).__module__):
+        return True
+    try:
+        output = layer(layer.weight.new_zeros(1, layer.in_features))
+    except (RuntimeError, TypeError, ValueError):
+        return False
+    return isinstance(output, torch.Tensor) and output.shape == (1, layer.out_features)
 
 
 def _layers_below(model: PreTrainedModel, head: Sequence[str]) -> list[str]:
     return [name for name in linear_layers(model) if name.partition(".")[0] not in head]
 
 
-def _require_targets(model: PreTrainedModel, targets: tuple[str, ...], head: Sequence[str]) -> None:
-    """peft ignores a misspelt target as long as another one matches, and merging an adapter into
-    one of two tied tensors changes both."""
-    names = _layers_below(model, head)
-    if not (head or getattr(model.config, "tie_word_embeddings", False)):
-        ends = (model.get_input_embeddings(), model.get_output_embeddings())
-        names += [name for name, module in model.named_modules() if module in ends]
-    for target in targets:
-        if not any(f".{name}".endswith(f".{target}") for name in names):
-            known = sorted({name.rpartition(".")[2] for name in names})
-            raise UserError(
-                f"adapter.targets: {target!r} cannot be adapted in this model; choose from "
-                f"{', '.join(known)}"
-            )
+def _ends(model: PreTrainedModel) -> list[str]:
+    ends = (model.get_input_embeddings(), model.get_output_embeddings())
+    return [name for name, module in model.named_modules() if module in ends]
+
+
+def _holder(tensor: str) -> str:
+    return tensor.rpartition(".")[0]
+
+
+def _is_named(name: str, target: str) -> bool:
+    return f".{name}".endswith(f".{target}")
+
+
+def _pattern(modules: Sequence[str]) -> str | None:
+    """Matches these modules and all within them."""
+    return rf"({'|'.join(map(re.escape, modules))})(\..*)?" if modules else None

@@ -6,25 +6,29 @@ Only safetensors weights are read, and no code from a checkpoint is run.
 
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
+from huggingface_hub import list_repo_files
 from huggingface_hub.errors import StrictDataclassError
 from safetensors import SafetensorError
 from transformers import (
     AutoConfig,
     AutoModelForCausalLM,
     AutoModelForImageClassification,
-    BitsAndBytesConfig,
+    AutoModelForMultimodalLM,
     PretrainedConfig,
     PreTrainedModel,
 )
 from transformers.utils import cached_file
 
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.genesis_spec import GenesisSpec
+from p2pdiloco.models import four_bit, refusals
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.towers import drop_towers, is_multimodal
 
 BUILT_IN_CODE = {
     "trust_remote_code": False,
@@ -34,6 +38,9 @@ BUILT_IN_CODE = {
 """transformers chooses among its own kernels. A config may name others, which a member lacks or
 which would be downloaded."""
 
+_WHOLE_NEEDS_IMAGES = ("llama4",)
+"""In transformers 5.24 the whole model fails on text, and it has no balancing loss."""
+
 _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
 
@@ -41,12 +48,23 @@ _INDEX = "model.safetensors.index.json"
 def load_config(source: str) -> PretrainedConfig:
     """A language model's configuration, without its weights. UserError if it cannot be trained."""
     config = read_config(source)
-    if type(config) not in AutoModelForCausalLM._model_mapping or config.is_encoder_decoder:
+    if type(config) not in auto_class(config)._model_mapping or config.is_encoder_decoder:
         raise UserError(
             f"model.checkpoint {source!r} is a {config.model_type} model, which is no causal "
             f"language model; {advice_for(config, 'choose a decoder such as Llama, Qwen or GPT-2')}"
         )
     return config
+
+
+def auto_class(config: PretrainedConfig) -> Any:
+    """The class of transformers that builds the whole model. For some multimodal ones,
+    AutoModelForCausalLM builds the text model alone, whose tensors have other names."""
+    is_saved_as_text = any(name.endswith("ForCausalLM") for name in config.architectures or ())
+    prefers_text = is_saved_as_text or config.model_type in _WHOLE_NEEDS_IMAGES
+    if prefers_text and type(config) in AutoModelForCausalLM._model_mapping:
+        return AutoModelForCausalLM
+    is_whole = is_multimodal(config) and type(config) in AutoModelForMultimodalLM._model_mapping
+    return AutoModelForMultimodalLM if is_whole else AutoModelForCausalLM
 
 
 def advice_for(config: PretrainedConfig, otherwise: str) -> str:
@@ -57,14 +75,11 @@ def advice_for(config: PretrainedConfig, otherwise: str) -> str:
 
 
 def read_config(source: str) -> PretrainedConfig:
-    """The configuration of a checkpoint of any kind that is not quantized."""
+    """The configuration of a checkpoint of any kind; UserError for a quantization that is not the
+    4 bits of bitsandbytes."""
     with loading(source):
         config = AutoConfig.from_pretrained(located(source), trust_remote_code=False)
-    if getattr(config, "quantization_config", None):
-        raise UserError(
-            f"model.checkpoint {source!r} is quantized; name the original checkpoint. With an "
-            "adapter, each member can hold it in 4 bits by `join --precision 4bit`"
-        )
+    _refuse(source, refusals.objection_to_quantization(config))
     return config
 
 
@@ -73,11 +88,29 @@ def load_checkpoint(
     precision: Precision = "float32",
     device: str = "cpu",
     warn: Callable[[str], None] = lambda _: None,
+    genesis: GenesisSpec | None = None,
 ) -> PreTrainedModel:
-    """The language model in training mode. `warn` hears of tensors that it does not use."""
-    model = load_weights(AutoModelForCausalLM, source, load_config(source), precision, device, warn)
-    _untie_if_different(model)
+    """The language model without its towers, in training mode. `warn` hears of tensors that it does
+    not use. Given the `genesis` of a signed run, it is the model that the owner had."""
+    config = load_config(source)
+    is_text_model = genesis and genesis.config and genesis.config["model_type"] != config.model_type
+    kind = AutoModelForCausalLM if is_text_model else auto_class(config)
+    trained = genesis.tensor_names if genesis else ()
+    model = load_weights(
+        kind, source, config, precision, device, warn, trim=lambda m: drop_towers(m, trained)
+    )
+    head = model.get_output_embeddings()
+    if head is not None and head.weight is not model.get_input_embeddings().weight:
+        untie(model)  # transformers keeps a head that differs, whatever the config says
     return model
+
+
+def untie(model: PreTrainedModel) -> None:
+    """Gives the head weights of its own, also in a model that is rebuilt from the config."""
+    head = model.get_output_embeddings()
+    if head.weight is model.get_input_embeddings().weight:
+        head.weight = torch.nn.Parameter(head.weight.detach().clone())
+    model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
 
 
 def load_weights(
@@ -88,24 +121,33 @@ def load_weights(
     device: str,
     warn: Callable[[str], None],
     new_modules: Collection[str] = (),
+    trim: Callable[[PreTrainedModel], None] = lambda _: None,
 ) -> PreTrainedModel:
     """Loads a model of `kind`, an auto class of transformers. Only the top-level modules named in
-    `new_modules` may be missing from the checkpoint or have another shape there."""
+    `new_modules`, and what `trim` takes out, may be missing from the checkpoint or have another
+    shape there."""
+    dtype = torch.bfloat16 if precision == "bf16" else torch.float32
+    is_packed, packs = four_bit.is_4bit(config), precision == "4bit"
     with loading(source):
         model, found = kind.from_pretrained(
             located(source),
-            dtype=torch.bfloat16 if precision == "bf16" else torch.float32,
+            dtype=dtype,
             config=config,
             device_map=device,
-            quantization_config=_nf4(device, new_modules) if precision == "4bit" else None,
+            quantization_config=four_bit.nf4(new_modules) if packs and not is_packed else None,
             use_safetensors=True,
             **BUILT_IN_CODE,
             ignore_mismatched_sizes=True,  # they are named below
             output_loading_info=True,
         )
+    four_bit.prepare_for_training(model, device)
+    if is_packed and not packs:
+        four_bit.unpack(model, dtype)
+    trim(model)
+    held = model.state_dict().keys()
 
     def needed(names: Iterable[str]) -> list[str]:
-        return [name for name in names if name.partition(".")[0] not in new_modules]
+        return [n for n in names if n in held and n.partition(".")[0] not in new_modules]
 
     unused = found["unexpected_keys"]
     if missing := needed(found["missing_keys"]):
@@ -121,10 +163,6 @@ def load_weights(
         )
     if unused:
         warn(f"the model does not use {_some(unused)} of the checkpoint")
-    for module in model.modules():
-        # In an evaluation, bitsandbytes would repack the layer for a kernel without gradients.
-        if hasattr(module, "support_avx512bf16_for_cpu"):
-            module.support_avx512bf16_for_cpu = False
     return model.train()
 
 
@@ -145,16 +183,7 @@ def weight_files(folder: Path) -> list[str]:
 def located(source: str) -> str:
     """The name under which transformers finds a checkpoint; UserError if it must not be loaded."""
     folder = Path(source).expanduser()
-    if (folder / "adapter_config.json").exists():
-        raise UserError(
-            f"model.checkpoint {source!r} is an adapter; merge it into its base first, as "
-            "`p2pdiloco export` does without --adapter"
-        )
-    if any(folder.glob("pytorch_model*.bin")) and not any(folder.glob("*.safetensors")):
-        raise UserError(
-            f"model.checkpoint {source!r} cannot be loaded: its weights are pickled, which can run "
-            "code; if you trust it, load it with transformers and save_pretrained it as safetensors"
-        )
+    _refuse(source, refusals.objection_to_path(folder))
     if folder.is_dir():
         return str(folder)
     if source.startswith((".", "/", "~")):
@@ -170,28 +199,29 @@ def loading(source: str) -> Iterator[None]:
     """Turns the errors of reading a checkpoint into UserErrors."""
     try:
         yield
-    except (OSError, ValueError, KeyError, SafetensorError, StrictDataclassError) as error:
+    except SafetensorError as error:
+        raise UserError(
+            f"model.checkpoint {source!r} cannot be loaded: its weights are damaged or incomplete "
+            f"({one_line(error)}); download or copy them again"
+        ) from error
+    except (OSError, ValueError, KeyError, ImportError, StrictDataclassError) as error:
+        _refuse(source, refusals.objection_to_files(_files_on_hub(source)))
         raise UserError(
             f"model.checkpoint {source!r} cannot be loaded: {one_line(error)}"
         ) from error
 
 
-def _nf4(device: str, exempt: Collection[str]) -> BitsAndBytesConfig:
-    dtype = torch.bfloat16 if device.startswith("cuda") else torch.float32
-    return BitsAndBytesConfig(
-        load_in_4bit=True,
-        bnb_4bit_quant_type="nf4",
-        bnb_4bit_compute_dtype=dtype,
-        llm_int8_skip_modules=list(exempt) or None,
-    )
+def _refuse(source: str, objection: str | None) -> None:
+    if objection:
+        raise UserError(f"model.checkpoint {source!r} {objection}")
 
 
-def _untie_if_different(model: PreTrainedModel) -> None:
-    """transformers keeps a head that differs from the embeddings, whatever the config says. A model
-    that is rebuilt from the config must have that head too."""
-    head = model.get_output_embeddings()
-    if head is not None and head.weight is not model.get_input_embeddings().weight:
-        model.config.tie_word_embeddings = False
+def _files_on_hub(source: str) -> list[str]:
+    """Empty for a folder, and if the hub does not answer."""
+    if not Path(source).expanduser().exists():
+        with suppress(Exception):  # whichever HTTP library the hub client uses
+            return list_repo_files(source)
+    return []
 
 
 def _some(names: Collection[str]) -> str:

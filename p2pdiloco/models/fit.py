@@ -76,7 +76,7 @@ class Device:
 
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
     """The fastest way that fits, else the smallest; one size smaller for each time that memory has
-    run out nevertheless. Only the machine's owner chooses 4 bits."""
+    run out nevertheless. Only the machine's owner chooses 4 bits, unless the base comes so."""
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
     for _ in range(num_failures):
@@ -101,7 +101,8 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
 def smallest_fit(spec: RunSpec, wanted: Preferences) -> Fit:
     """The way that takes least memory among those that the owner allows."""
     wanted = _for_rl(spec, wanted)
-    precision = wanted.precision or ("bf16" if spec.adapter else "float32")
+    least: Precision = "4bit" if spec.footprint and spec.footprint.base_is_4bit else "bf16"
+    precision = wanted.precision or (least if spec.adapter else "float32")
     return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
 
 

@@ -4,7 +4,8 @@ What is trained is float32: all weights, or those of an adapter (`adapters.py`).
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from typing import Any
 
 import torch
 from huggingface_hub.errors import StrictDataclassError
@@ -12,7 +13,8 @@ from pydantic import JsonValue
 from transformers import AutoConfig, AutoModelForCausalLM, PretrainedConfig
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_checkpoint, load_config
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE, auto_class, load_checkpoint, load_config
+from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.spec import ModelSpec
 
 BYTE_VOCABULARY = 256
@@ -65,10 +67,17 @@ def build_model(spec: ModelSpec, seed: int, sequence_length: int) -> torch.nn.Mo
     if spec.checkpoint is not None:
         model = load_checkpoint(spec.checkpoint)
         return model
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
-        model = AutoModelForCausalLM.from_config(config, dtype=torch.float32, **BUILT_IN_CODE)
-    return model.train()
+    return _new_model(AutoModelForCausalLM, config, seed)
+
+
+def build_as_checkpoint(
+    table: Mapping[str, JsonValue], seed: int, trained: Collection[str]
+) -> torch.nn.Module:
+    """What `load_checkpoint` gave the owner, from its `config_table`, with random weights."""
+    config = _any_config(table)
+    model = _new_model(auto_class(config), config, seed)
+    drop_towers(model, trained)
+    return model
 
 
 def build_config(spec: ModelSpec, sequence_length: int) -> PretrainedConfig:
@@ -136,7 +145,24 @@ def _head_weights(model: torch.nn.Module) -> list[torch.nn.Parameter]:
     return [] if head is None else [head.weight]
 
 
+def _new_model(kind: Any, config: PretrainedConfig, seed: int) -> torch.nn.Module:
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        model: torch.nn.Module = kind.from_config(config, dtype=torch.float32, **BUILT_IN_CODE)
+    return model.train()
+
+
 def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
+    config = _any_config(table)
+    if type(config) not in AutoModelForCausalLM._model_mapping:
+        raise UserError(
+            f"model.config.model_type {table['model_type']!r} is no causal language model;"
+            ' choose an architecture such as "llama"'
+        )
+    return config
+
+
+def _any_config(table: Mapping[str, object]) -> PretrainedConfig:
     options = PretrainedConfig._decode_special_floats(dict(table))
     model_type = options.pop("model_type", None)
     if not isinstance(model_type, str):
@@ -145,18 +171,12 @@ def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
             f' "llama" or "qwen3_moe"; got {model_type!r}'
         )
     try:
-        config = AutoConfig.for_model(model_type, **options)
+        return AutoConfig.for_model(model_type, **options)
     except (KeyError, ValueError, TypeError, StrictDataclassError) as error:
         raise UserError(
             f"model.config does not describe a {model_type!r} model of transformers:"
             f" {one_line(error)}"
         ) from error
-    if type(config) not in AutoModelForCausalLM._model_mapping:
-        raise UserError(
-            f"model.config.model_type {model_type!r} is no causal language model;"
-            ' choose an architecture such as "llama"'
-        )
-    return config
 
 
 def _check_positions(config: PretrainedConfig, sequence_length: int) -> None:

@@ -2,6 +2,7 @@
 
 import difflib
 import inspect
+import math
 import re
 import sys
 from collections.abc import Collection, Iterator
@@ -91,6 +92,11 @@ def is_untrained_token(model: PreTrainedModel, token: int) -> bool:
     return int((distances <= 0.01 * distances.median()).sum()) > 1
 
 
+def num_embeddings(model: PreTrainedModel) -> int:
+    """The tokens that the model has a row for, also where an adapter wraps the embedding."""
+    return len(model.get_input_embeddings().weight)
+
+
 def measure_footprint(
     model: PreTrainedModel, example_tokens_max: int, *, keeps_logits: bool = True
 ) -> Footprint:
@@ -103,7 +109,7 @@ def measure_footprint(
     depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
     checkpointed = layers
     if model.supports_gradient_checkpointing:
-        width = model.get_input_embeddings().embedding_dim
+        width = model.get_input_embeddings().weight.shape[1]
         checkpointed = min(layers, depth * width + 2 * layers // depth)
     return _footprint(model, layers + head, checkpointed + head, example_tokens_max)
 
@@ -139,11 +145,16 @@ def _footprint(
     linear = (layer.get_parameter("weight") for layer in linear_layers(model).values())
     return Footprint(
         num_frozen_parameters=model.num_parameters() - num_parameters(model),
-        num_quantizable_parameters=sum(w.numel() for w in linear if not w.requires_grad),
+        num_quantizable_parameters=sum(_num_values(w) for w in linear if not w.requires_grad),
         activation_bytes_per_token=4 * num_values,
         checkpointed_bytes_per_token=4 * num_checkpointed,
         example_tokens_max=example_tokens_max,
     )
+
+
+def _num_values(weight: Tensor) -> int:
+    """A weight in 4 bits has the shape of its bytes."""
+    return math.prod((getattr(weight, "quant_state", None) or weight).shape)
 
 
 def _require_finite(logits: Tensor) -> None:
@@ -157,7 +168,7 @@ def _probe_images(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
 
 
 def _probe(model: PreTrainedModel) -> Tensor:
-    size = model.get_input_embeddings().num_embeddings
+    size = num_embeddings(model)
     return torch.linspace(size // 8, size // 2, PROBE_TOKENS).long()[None]
 
 

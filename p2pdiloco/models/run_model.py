@@ -18,7 +18,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import a_matrices, add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.presets import build_model, parameter_shapes
+from p2pdiloco.models.presets import build_as_checkpoint, build_model, parameter_shapes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.run_files import RunFiles, listed
@@ -70,12 +70,15 @@ def rebuild_model(
     spec: RunSpec, files: RunFiles, precision: Precision = "float32", device: str = "cpu"
 ) -> RunModel:
     """Everything but the values of the trained tensors. `precision` is that of the frozen base."""
+    assert spec.genesis
+    genesis, adapter = spec.genesis, None
     if spec.adapter:
-        model = load_checkpoint(str(files.base), precision, device)
-        adapter = add_adapter(model, spec.adapter, spec.seed)
+        model = load_checkpoint(str(files.base), precision, device, genesis=genesis)
+        adapter = add_adapter(model, spec.adapter, spec.seed, trained=genesis.tensor_names)
+    elif genesis.config:
+        model = build_as_checkpoint(genesis.config, spec.seed, genesis.tensor_names).to(device)
     else:
-        model = build_model(spec.architecture, spec.seed, spec.data.sequence_length).to(device)
-        adapter = None
+        model = build_model(spec.model, spec.seed, spec.data.sequence_length).to(device)
     require_layout(parameter_shapes(model), spec)
     if listed(spec, f"model/{_GENERATION}"):
         model.generation_config = load_generation_config(files)

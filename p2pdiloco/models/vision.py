@@ -21,6 +21,7 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.adapters import a_matrices, add_adapter
 from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_weights, read_config
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.presets import has_adapter, parameter_shapes
 from p2pdiloco.models.run_model import RunModel, load_fixed, require_layout, save_fixed
 from p2pdiloco.run_files import RunFiles
@@ -100,7 +101,9 @@ def new_config(spec: ModelSpec, side: int) -> PretrainedConfig:
 
 def checkpoint_config(source: str) -> PretrainedConfig:
     """The configuration of a pretrained classifier or backbone."""
-    return _usable(read_config(source), f"model.checkpoint {source!r}")
+    if is_4bit(config := read_config(source)):
+        raise UserError(f"model.checkpoint {source!r} is quantized; name the original classifier")
+    return _usable(config, f"model.checkpoint {source!r}")
 
 
 def classes_of(config: PretrainedConfig) -> list[str]:

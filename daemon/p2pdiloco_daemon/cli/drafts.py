@@ -49,6 +49,10 @@ def checkpoint_of(model: str, base: Path | None) -> str:
     folder = os.path.expanduser(model)
     if os.path.isdir(folder):
         return _seen_from(base, model)
+    if model.endswith(".gguf"):
+        raise UserError(
+            f"--model {model}: GGUF cannot be trained; name the checkpoint that it was made from"
+        )
     if os.path.exists(folder) or (hub_name := _hub_name(model)) is None:
         raise UserError(
             f"--model {model}: expected a folder with config.json, or a name on the hub"

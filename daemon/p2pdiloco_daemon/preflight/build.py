@@ -1,11 +1,13 @@
 """Writes a run's genesis states and the files of its manifest to the first peer's directory."""
 
 import shutil
+from collections.abc import Iterator
+from contextlib import nullcontext
 from itertools import chain
 from pathlib import Path
 
 import torch
-from transformers import AutoModelForCausalLM, PreTrainedModel
+from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import cached_file
 
 from p2pdiloco.data.chat import end_of_turn_ids
@@ -15,16 +17,17 @@ from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.models import presets, probes
-from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.checkpoint import (
-    BUILT_IN_CODE,
-    load_checkpoint,
-)
+from p2pdiloco.models.adapters import adapts_an_end, add_adapter
+from p2pdiloco.models.checkpoint import BUILT_IN_CODE, auto_class, load_checkpoint, loading
+from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.run_model import save_untrained
+from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.registry import TASKS, TaskName
 from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import AdapterSpec
 from p2pdiloco.tasks.base import SENTENCEPIECE_FILE
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.own_task import write_task
@@ -62,10 +65,13 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     draft, files = inputs.draft, RunFiles.in_directory(directory)
     if draft.rl and draft.rl.code:
         write_task(inputs, files)
-    precision = precision_that_fits(_num_parameters(inputs), draft)
+    architecture = presets.build_config(inputs.model, draft.data.sequence_length)
+    comes_4bit = is_4bit(architecture)
+    precision = precision_that_fits(_num_parameters(inputs, architecture), draft, comes_4bit)
     model = _original(inputs, precision)
     logits = probes.probe_logits(model)
     _require_room_for_tokens(inputs, model)
+    inputs.warnings += _surprises(model, draft.adapter, comes_4bit)
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed)
     config = presets.config_table(model) if draft.model.checkpoint else None
@@ -73,11 +79,12 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     if not draft.needs_manifest:
         return Built(completed(draft, genesis, None), logits, precision, None)
     task, data, example_tokens_max = _write_data(inputs, files, model)
-    if TASKS[task].data_format == "chat" and draft.adapter:
+    if TASKS[task].data_format == "chat" and draft.adapter and not _adapts_head(model):
         _warn_of_untrained_ends(inputs, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
+    footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
     manifest = finish_files(inputs, files, task, footprint, is_kept)
     if draft.rl:
         end_tokens = end_tokens_of(inputs.tokenizer, model.generation_config)
@@ -86,10 +93,34 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     return Built(spec, logits, precision, data)
 
 
-def _num_parameters(inputs: Inputs) -> int:
-    config = presets.build_config(inputs.model, inputs.draft.data.sequence_length)
-    with torch.device("meta"):
-        return int(AutoModelForCausalLM.from_config(config, **BUILT_IN_CODE).num_parameters())
+def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
+    source = inputs.model.checkpoint
+    with torch.device("meta"), loading(source) if source else nullcontext():
+        return int(auto_class(config).from_config(config, **BUILT_IN_CODE).num_parameters())
+
+
+def _surprises(
+    model: PreTrainedModel, adapter: AdapterSpec | None, comes_4bit: bool
+) -> Iterator[str]:
+    """What the run does to this checkpoint that its spec does not say."""
+    if towers := dropped_towers(model):
+        names = ", ".join(name.rpartition(".")[2] for name in towers)
+        yield f"only the text model is trained; what text does not use stays as it is: {names}"
+    if adapter is None:
+        if comes_4bit:
+            yield (
+                "the checkpoint is in 4 bits, but a whole model is trained in float32, from the "
+                "rounded weights; name the original checkpoint, or add an adapter"
+            )
+        return
+    if adapter.dropout and not adapter.targets and stack_names(model):
+        yield "the experts are not adapted, because peft has no adapter.dropout for them"
+    is_tied = model.get_output_embeddings().weight is model.get_input_embeddings().weight
+    if is_tied and adapts_an_end(model, adapter):
+        yield (
+            "adapter.targets names one of the tied embedding and head, so the merged model has "
+            "the two apart and is larger than the checkpoint"
+        )
 
 
 def _original(inputs: Inputs, precision: Precision) -> PreTrainedModel:
@@ -101,7 +132,7 @@ def _original(inputs: Inputs, precision: Precision) -> PreTrainedModel:
 
 
 def _require_room_for_tokens(inputs: Inputs, model: PreTrainedModel) -> None:
-    num_tokens, num_rows = len(inputs.tokenizer), model.get_input_embeddings().num_embeddings
+    num_tokens, num_rows = len(inputs.tokenizer), probes.num_embeddings(model)
     # Some checkpoints have added tokens without an embedding, which the data must then avoid.
     if (inputs.tokenizer.vocab_size if inputs.model.checkpoint else num_tokens) <= num_rows:
         return
@@ -121,6 +152,10 @@ def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
             "no embedding; save the checkpoint again after resize_token_embeddings"
         )
     return example
+
+
+def _adapts_head(model: PreTrainedModel) -> bool:
+    return any(each.requires_grad for each in model.get_output_embeddings().parameters())
 
 
 def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
@@ -145,7 +180,7 @@ def _write_data(
     files.data.mkdir(parents=True, exist_ok=True)
     with progress_bar("tokenizing") as progress:
         kind, examples = inputs.examples(progress)
-        if len(tokenizer) > (num_rows := model.get_input_embeddings().num_embeddings):
+        if len(tokenizer) > (num_rows := probes.num_embeddings(model)):
             examples = (_embeddable(example, inputs, num_rows) for example in examples)
         first = next(examples)
         written = write_shards(chain([first], examples), kind, tokenizer, length, files.data)

@@ -42,17 +42,19 @@ class Built:
     images: ImageFacts | None = None
 
 
-def precision_that_fits(size: int, draft: RunSpec) -> Precision:
+def precision_that_fits(size: int, draft: RunSpec, is_4bit: bool = False) -> Precision:
     """Decides from the number of parameters alone, before any weights are downloaded."""
     free, has_adapter = free_memory_bytes("cpu"), draft.adapter is not None
-    needed = size * (2 if has_adapter else TRAINED_BYTES_PER_PARAMETER)
+    needed = size * ((1 if is_4bit else 2) if has_adapter else TRAINED_BYTES_PER_PARAMETER)
     if needed > free:
         raise UserError(
             f"there is not enough memory to try this model: its {size:,} parameters need "
             f"{needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free; choose a smaller model"
             f"{'' if has_adapter else ' or an adapter'}, or start the run on a larger machine"
         )
-    return "bf16" if has_adapter and 4 * size > free / 2 else "float32"
+    if has_adapter and 4 * size > free / 2:
+        return "4bit" if is_4bit else "bf16"
+    return "float32"
 
 
 def write_states(

@@ -1,0 +1,59 @@
+"""A frozen base whose linear layers are held in 4 bits, by bitsandbytes (QLoRA, arXiv 2305.14314).
+
+A checkpoint may be quantized while it is loaded, or come that way. One that comes that way is
+unpacked for any other precision, so members of every precision compute with the same weights.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+from transformers import BitsAndBytesConfig, PretrainedConfig, PreTrainedModel
+from transformers.pytorch_utils import Conv1D
+
+
+def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
+    """How the checkpoint says that it is quantized; empty if it is not."""
+    tables = (getattr(c, "quantization_config", None) for c in (config, config.get_text_config()))
+    return next(filter(None, tables), {})
+
+
+def is_4bit(config: PretrainedConfig) -> bool:
+    """Whether the checkpoint comes in the 4 bits of bitsandbytes, NF4 or FP4."""
+    return bool(quantization_of(config).get("load_in_4bit"))
+
+
+def nf4(exempt: Collection[str]) -> BitsAndBytesConfig:
+    """The settings that quantize a checkpoint while it is loaded."""
+    return BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", llm_int8_skip_modules=list(exempt) or None
+    )
+
+
+def prepare_for_training(model: PreTrainedModel, device: str) -> None:
+    """The device decides how the layers compute, and not the checkpoint."""
+    for layer in _packed_layers(model).values():
+        layer.compute_dtype = torch.bfloat16 if device.startswith("cuda") else torch.float32
+        layer.compute_type_is_set = True
+        # In an evaluation, bitsandbytes would repack the layer for a kernel without gradients.
+        layer.support_avx512bf16_for_cpu = False
+
+
+def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
+    """Makes it a plain model. transformers turns every layer into a Linear, also a Conv1D, whose
+    weight is the transpose."""
+    transposed = [name for name, each in _packed_layers(model).items() if each.source_cls is Conv1D]
+    model.dequantize(dtype)
+    for name in transposed:
+        linear = model.get_submodule(name)
+        with torch.device("meta"):
+            layer = Conv1D(linear.out_features, linear.in_features)
+        layer.weight, layer.bias = torch.nn.Parameter(linear.weight.T.contiguous()), linear.bias
+        model.set_submodule(name, layer)
+    model.is_loaded_in_4bit = False
+    model.requires_grad_()
+
+
+def _packed_layers(model: PreTrainedModel) -> dict[str, Any]:
+    modules = model.named_modules()
+    return {name: each for name, each in modules if type(each).__name__ == "Linear4bit"}

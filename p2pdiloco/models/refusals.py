@@ -1,0 +1,103 @@
+"""What people take for a checkpoint although it cannot be trained: its name, and the way out.
+
+Each answer continues a sentence that begins with the checkpoint's name. None is no objection.
+"""
+
+import json
+from collections.abc import Collection
+from contextlib import suppress
+from fnmatch import filter as matching
+from importlib.util import find_spec
+from pathlib import Path
+
+from transformers import PretrainedConfig
+
+from p2pdiloco.install_hints import install_command
+from p2pdiloco.models.four_bit import is_4bit, quantization_of
+
+_WEIGHTS = "model*.safetensors"
+_NEEDED = (_WEIGHTS, "*config.json", "*.index.json", "tokenizer.*")
+_LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+
+_ORIGINAL = "name the checkpoint that it was made from (on the hub, its base model)"
+_GGUF = f"is in GGUF, the format of llama.cpp and Ollama, which cannot be trained; {_ORIGINAL}"
+
+_OTHER_FORMATS = {
+    "*.gguf": _GGUF,
+    "pytorch_model*.bin": (
+        "cannot be loaded: its weights are pickled, which can run code; if you trust it, load it "
+        "with transformers and save_pretrained it as safetensors"
+    ),
+    "consolidated*": (
+        "is in the format of Mistral's or Meta's own code; name its version for transformers, "
+        "which has config.json and model.safetensors"
+    ),
+    "*.onnx": f"is in ONNX, which cannot be trained; {_ORIGINAL}",
+    "*.npz": f"is in the format of MLX, which only MLX can train; {_ORIGINAL}",
+}
+
+_UNPACKING_CONFIGS = {"mxfp4": "Mxfp4Config", "fp8": "FineGrainedFP8Config"}
+"""Some models are published in these alone, so there is no original to name."""
+
+
+def objection_to_path(path: Path) -> str | None:
+    """For a file or folder on this machine."""
+    if path.is_file():
+        return _GGUF if path.suffix == ".gguf" else "is a file; name the folder with config.json"
+    if not path.is_dir():
+        return None
+    files = sorted(each.name for each in path.glob("*") if each.is_file())
+    needed = (name for pattern in _NEEDED for name in matching(files, pattern))
+    if pointer := next((name for name in needed if _is_lfs_pointer(path / name)), None):
+        return (
+            f"has a Git LFS pointer in place of {pointer}; run `git lfs install` and "
+            "`git lfs pull` in that folder"
+        )
+    return objection_to_files(files, _base_of_adapter(path))
+
+
+def objection_to_files(files: Collection[str], base: str | None = None) -> str | None:
+    """For the names of the files in a folder or on the hub; `base` is what an adapter names."""
+    if "adapter_config.json" in files:
+        return (
+            f"is an adapter, not a whole model; name its base{f' {base!r}' if base else ''}, or "
+            "merge the two first, as peft's merge_and_unload does, and `p2pdiloco export` without "
+            "--adapter"
+        )
+    if matching(files, _WEIGHTS):
+        return None
+    return next((why for pattern, why in _OTHER_FORMATS.items() if matching(files, pattern)), None)
+
+
+def objection_to_quantization(config: PretrainedConfig) -> str | None:
+    """Only the 4 bits of bitsandbytes pass a gradient on every device."""
+    table = quantization_of(config)
+    if is_4bit(config):
+        if find_spec("bitsandbytes"):
+            return None
+        return f"is in 4 bits, which needs bitsandbytes: {install_command('bitsandbytes')}"
+    method = str(table.get("quant_method") or "")
+    if not method and "bits" in (getattr(config, "quantization", None) or table):
+        return f"is quantized for MLX, which only MLX can train; {_ORIGINAL}"
+    if not table:
+        return None
+    name = "8 bits of bitsandbytes" if table.get("load_in_8bit") else method.upper()
+    way_out = f"{_ORIGINAL}, or a copy in the 4 bits of bitsandbytes"
+    if unpacking := _UNPACKING_CONFIGS.get(method):
+        way_out = (
+            "name a copy in BF16, or make one: load it in transformers with quantization_config="
+            f"{unpacking}(dequantize=True), and save_pretrained it with its tokenizer"
+        )
+    return f"is quantized ({name or 'by an unnamed method'}), which cannot be trained; {way_out}"
+
+
+def _is_lfs_pointer(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(len(_LFS_POINTER)) == _LFS_POINTER
+
+
+def _base_of_adapter(folder: Path) -> str | None:
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        config = json.loads((folder / "adapter_config.json").read_bytes())
+        return str(config["base_model_name_or_path"] or "")[:200]
+    return None

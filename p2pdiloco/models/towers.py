@@ -1,0 +1,69 @@
+"""Towers: the parts of a multimodal model that text does not pass through, such as the encoders of
+images and sound and their projectors.
+
+A run trains on text, so it takes them out of the model: they are neither held, trained nor sent.
+The other tensors keep the names that they have in the whole model.
+"""
+
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack
+
+import torch
+from transformers import PretrainedConfig, PreTrainedModel
+
+from p2pdiloco.errors import UserError, one_line
+
+
+def is_multimodal(config: PretrainedConfig) -> bool:
+    return config.get_text_config() is not config
+
+
+def drop_towers(model: PreTrainedModel, trained: Collection[str] = ()) -> None:
+    """Replaces each tower by None. One that holds a `trained` tensor stays: runs of earlier
+    releases have signed those of their towers."""
+    if not is_multimodal(model.config):
+        return
+    for name in list(_unused(model, "", _used_by_text(model))):
+        if not any(tensor.startswith(f"{name}.") for tensor in trained):
+            parent, _, child = name.rpartition(".")
+            setattr(model.get_submodule(parent), child, None)
+
+
+def dropped_towers(model: torch.nn.Module) -> list[str]:
+    """The names of what `drop_towers` has taken out."""
+    return [
+        f"{prefix}.{name}".lstrip(".")
+        for prefix, module in model.named_modules()
+        for name, child in module._modules.items()
+        if child is None
+    ]
+
+
+@torch.no_grad()
+def _used_by_text(model: PreTrainedModel) -> set[torch.nn.Module]:
+    """What a token passes through, and every layer of the stack that it passes: another token may
+    take other experts."""
+    used: set[torch.nn.Module] = set()
+    with ExitStack() as undo:
+        undo.callback(model.train, model.training)
+        for module in model.eval().modules():
+            undo.enter_context(module.register_forward_pre_hook(lambda each, _: used.add(each)))
+        tokens = torch.ones(1, 2, dtype=torch.long, device=model.device)
+        try:
+            model(input_ids=tokens, use_cache=False)
+        except (AttributeError, NotImplementedError, TypeError, ValueError) as error:
+            raise UserError(
+                f"this {model.config.model_type} model does not run on text alone "
+                f"({one_line(error)}); choose one that does, such as Gemma 3, Mistral 3 or Qwen3-VL"
+            ) from error
+    stacks = [each for each in model.modules() if isinstance(each, torch.nn.ModuleList)]
+    return used.union(*(stack.modules() for stack in stacks if not used.isdisjoint(stack)))
+
+
+def _unused(module: torch.nn.Module, prefix: str, used: set[torch.nn.Module]) -> Iterator[str]:
+    """The outermost modules with weights of which nothing is used."""
+    for name, child in module.named_children():
+        if not used.isdisjoint(child.modules()):
+            yield from _unused(child, f"{prefix}{name}.", used)
+        elif any(True for _ in child.parameters()):
+            yield prefix + name

@@ -1,0 +1,269 @@
+"""The checkpoints that people name train, whole and with an adapter, or are called by name."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from checkpoint_kinds import TEXT_MODELS, WITH_TOWERS, model_with_tower
+from peft import LoraConfig, PeftModel, get_peft_model
+from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.genesis_spec import TensorLayout
+from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
+from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit
+from p2pdiloco.models.presets import config_table, parameter_shapes
+from p2pdiloco.models.probes import probe_logits
+from p2pdiloco.models.refusals import objection_to_files
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.recipes import fine_tuning, with_defaults
+from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec import AdapterSpec, DataSpec
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.preflight import trial
+from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.sampling import Sampler
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.storage.replica import genesis, replica_of
+
+BASE, FIRST, LORA = Path("base"), Path("first"), AdapterSpec(alpha=256.0)
+
+
+def quick(kinds: dict, *chosen: str) -> list:
+    return [k if k in chosen else pytest.param(k, marks=pytest.mark.exhaustive) for k in kinds]
+
+
+@pytest.fixture(autouse=True)
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_chats(Path("chats.jsonl"))
+
+
+def start(adapter: AdapterSpec | None) -> tuple[Task, str]:
+    """The run of the checkpoint in BASE, and the warnings of `check`."""
+    data = DataSpec(source="files", paths=("chats.jsonl",))
+    draft = with_defaults(fine_tuning("a", str(BASE), data, adapter, 128))
+    draft = draft.model_copy(update={"inner": draft.inner.model_copy(update={"batch_size": 2})})
+    checked = trial.try_draft(TrialRequest(draft=draft, directory=FIRST))
+    task = open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(FIRST))
+    return task, "\n".join(checked.report.warnings)
+
+
+def train(task: Task, precision: Precision = "float32") -> tuple[list[np.ndarray], torch.Tensor]:
+    """The fragments and the logits after a few steps, which must have changed the model."""
+    model = task.model(precision)
+    set_weights(model, task.spec, genesis_anchors(FIRST, task.spec))
+    before = probe_logits(model)
+    learner = task.trainer(model, "node", "cpu", Fit(precision, 2, gradient_checkpointing=True))
+    assert all(learner.step().tokens for _ in range(3))
+    anchors = [np.empty(fragment.size, np.float32) for fragment in learner.fragments]
+    for p, anchor in enumerate(anchors):
+        learner.read_fragment(p, anchor)
+    logits = probe_logits(model)
+    assert not torch.allclose(logits, before, atol=1e-4)
+    return anchors, logits
+
+
+def require_faithful_exports(task: Task) -> None:
+    """An adapter is tried on the whole checkpoint, towers included."""
+    anchors, logits = train(task)
+    task.export(anchors, Path("merged"))
+    torch.testing.assert_close(probe_logits(load_checkpoint("merged")), logits)
+    if task.spec.adapter:
+        task.export(anchors, Path("adapter"), adapter_only=True)
+        whole = auto_class(load_config(str(BASE))).from_pretrained(BASE)
+        PeftModel.from_pretrained(whole, "adapter", is_trainable=True)
+        assert set(parameter_shapes(whole)) >= set(names(task))
+        assert not any("vis" in name for name in parameter_shapes(whole))
+        torch.testing.assert_close(probe_logits(whole), logits)
+
+
+def names(task: Task) -> list[str]:
+    return task.spec.genesis.tensor_names
+
+
+def adapted(task: Task) -> set[str]:
+    return {name.partition(".lora_")[0].rpartition(".")[2] for name in names(task)}
+
+
+@pytest.mark.parametrize("adapter", [None, LORA], ids=["whole", "lora"])
+@pytest.mark.parametrize("kind", quick(WITH_TOWERS, "gemma4", "mistral3", "qwen3_5"))
+def test_a_model_with_a_tower_trains_its_text_model(kind: str, adapter: AdapterSpec | None) -> None:
+    write_checkpoint(BASE, model_with_tower(kind))
+    task, warnings = start(adapter)
+    assert "vis" in warnings
+    assert not any("vis" in name or "projector" in name for name in names(task))
+    require_faithful_exports(task)
+    for export in ("merged", "adapter") if adapter else ("merged",):
+        Sampler(Path(export), 2, seed=0).continue_text("How")
+
+
+@pytest.mark.parametrize("kind", quick(TEXT_MODELS, "mamba", "gpt_oss", "phimoe"))
+def test_the_default_targets_fit_any_architecture(kind: str) -> None:
+    write_checkpoint(BASE, tiny_model(kind, **TEXT_MODELS[kind]))
+    task, _ = start(LORA)
+    assert ("experts" in adapted(task)) == (kind in ("qwen3_moe", "gpt_oss", "phimoe"))
+    require_faithful_exports(task)
+
+
+def test_dropout_leaves_the_experts_out_and_says_so() -> None:
+    options = TEXT_MODELS["qwen3_moe"] | {"mlp_only_layers": [0]}
+    write_checkpoint(BASE, tiny_model("qwen3_moe", **options))
+    task, warnings = start(LORA.model_copy(update={"dropout": 0.1}))
+    assert "experts are not adapted" in warnings and "experts" not in adapted(task)
+    require_faithful_exports(task)
+
+
+def test_experts_can_be_named_as_a_target() -> None:
+    write_checkpoint(BASE, tiny_model("qwen3_moe", **TEXT_MODELS["qwen3_moe"]))
+    with pytest.raises(UserError, match=r"'up_proj' cannot be adapted.*choose from.*experts"):
+        start(AdapterSpec(targets=("up_proj",)))
+    require_faithful_exports(start(LORA.model_copy(update={"targets": ("experts",)}))[0])
+
+
+@pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`")
+@pytest.mark.parametrize(("is_tied", "freeze_a"), [(False, True), (True, False)])
+def test_the_embedding_and_the_head_take_an_adapter(is_tied: bool, freeze_a: bool) -> None:
+    write_checkpoint(BASE, tiny_model("gemma3_text", head_dim=32, tie_word_embeddings=is_tied))
+    targets = ("q_proj", "v_proj", "embed_tokens", "lm_head")
+    task, warnings = start(LORA.model_copy(update={"targets": targets, "freeze_a": freeze_a}))
+    assert (adapted(task), "tied embedding" in warnings) == (set(targets), is_tied)
+    assert any("lora_embedding_B" in name for name in names(task)) != freeze_a
+    require_faithful_exports(task)
+
+
+@pytest.mark.parametrize(
+    ("kind", "adapter"), [("gemma3", None), ("gemma3", LORA), ("qwen3_5", LORA), ("bamba", LORA)]
+)
+def test_a_run_of_an_earlier_release_keeps_its_tensors(
+    kind: str, adapter: AdapterSpec | None
+) -> None:
+    """Those built AutoModelForCausalLM, and adapted all its linear layers."""
+    has_tower = kind in WITH_TOWERS
+    original = model_with_tower(kind) if has_tower else tiny_model(kind, **TEXT_MODELS[kind])
+    write_checkpoint(BASE, original)
+    task, _ = start(adapter)
+    earlier = AutoModelForCausalLM.from_pretrained(BASE)
+    if adapter:
+        get_peft_model(earlier, LoraConfig(target_modules="all-linear"))
+    shapes = parameter_shapes(earlier)
+    tensors = tuple(TensorLayout(name=name, shape=shape) for name, shape in shapes.items())
+    signed = task.spec.genesis.model_copy(
+        update={"tensors": tensors, "config": config_table(earlier)}
+    )
+    task = open_task(task.spec.model_copy(update={"genesis": signed}), task.files)
+    assert set(names(task)) != set(start(adapter)[0].spec.genesis.tensor_names)
+    assert parameter_shapes(task.model()) == shapes
+
+
+def write_in_4_bits(model: PreTrainedModel) -> torch.Tensor:
+    """Returns the logits of the rounded weights."""
+    write_checkpoint(BASE, model).rename("original")
+    settings = BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True
+    )
+    packed = type(model).from_pretrained("original", quantization_config=settings, device_map="cpu")
+    write_checkpoint(BASE, packed)
+    shutil.rmtree("original")
+    return probe_logits(load_checkpoint(str(BASE), "4bit"))
+
+
+@pytest.mark.parametrize(
+    "kind", quick(dict.fromkeys(["llama", "gpt2", "mistral3"]), "llama", "gpt2")
+)
+def test_a_base_in_4_bits_is_the_same_model_in_every_precision(kind: str) -> None:
+    logits = write_in_4_bits(model_with_tower(kind) if kind in WITH_TOWERS else tiny_model(kind))
+    task, _ = start(LORA)
+    torch.testing.assert_close(probe_logits(task.model()), logits)
+    assert smallest_fit(task.spec, Preferences()).precision == "4bit"
+    anchors, trained = train(task, "4bit")
+    task.export(anchors, Path("merged"))
+    assert "quantization_config" not in Path("merged/config.json").read_text()
+    torch.testing.assert_close(probe_logits(load_checkpoint("merged")), trained)
+    sharded = NodeOptions(directory=FIRST, listen=("127.0.0.1", 0), device="cpu", is_sharded=True)
+    with pytest.raises(UserError, match="--shard cannot split; add --precision bf16"):
+        sharded.require_suitable(task.spec)
+
+
+def test_an_owner_with_little_memory_tries_a_base_in_4_bits_as_it_is(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    write_in_4_bits(model := tiny_model())
+    roomy = start(LORA)[0].spec.footprint
+    free = 3 * model.num_parameters() // 2
+    monkeypatch.setattr("p2pdiloco_daemon.preflight.run_writing.free_memory_bytes", lambda _: free)
+    tight = start(LORA)[0].spec.footprint
+    assert tight.num_frozen_parameters == roomy.num_frozen_parameters == model.num_parameters()
+    assert tight.num_quantizable_parameters == roomy.num_quantizable_parameters
+
+
+def test_a_checkpoint_in_4_bits_trains_whole_from_its_rounded_weights() -> None:
+    write_in_4_bits(tiny_model())
+    task, warnings = start(None)
+    assert "from the rounded weights" in warnings
+    require_faithful_exports(task)
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ({"quantization_config": {"quant_method": "mxfp4"}}, r"MXFP4.*Mxfp4Config\(dequantize"),
+        ({"quantization_config": {"quant_method": "fp8"}}, "FP8.*copy in BF16"),
+        ({"quantization_config": {"quant_method": "awq", "bits": 4}}, "AWQ.*made from"),
+        ({"quantization_config": {"load_in_8bit": True}}, "8 bits of bitsandbytes"),
+        ({"quantization": {"group_size": 64, "bits": 4}}, "MLX.*made from"),
+    ],
+)
+def test_another_quantization_is_called_by_its_name(keys: dict, cause: str) -> None:
+    BASE.mkdir()
+    (BASE / "config.json").write_text(json.dumps({"model_type": "llama"} | keys))
+    with pytest.raises(UserError, match=cause):
+        load_config(str(BASE))
+
+
+POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 9\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        ("model-00002-of-00002.safetensors", POINTER, "LFS pointer in place of model-0.*lfs pull"),
+        ("tokenizer.json", POINTER, "LFS pointer in place of tokenizer.json"),
+        ("small-Q4_K_M.gguf", "GGUF", "in GGUF"),
+        ("consolidated.safetensors", "", "Mistral's or Meta's"),
+        ("pytorch_model.bin", "", "pickled"),
+        ("model.safetensors", "cut short", "damaged or incomplete"),
+        ("adapter_config.json", '{"base_model_name_or_path": "a/b"}', "adapter.*its base 'a/b'"),
+    ],
+)
+def test_other_files_are_called_by_their_name(name: str, content: str, cause: str) -> None:
+    tiny_model().config.save_pretrained(BASE)
+    (BASE / name).write_text(content)
+    with pytest.raises(UserError, match=cause):
+        load_checkpoint(str(BASE))
+
+
+def test_other_formats_beside_the_weights_do_no_harm() -> None:
+    assert objection_to_files(["model.safetensors", "small.gguf", "consolidated.pth"]) is None
+
+
+@pytest.mark.parametrize("wire", ["int8", "sparse"])
+def test_a_fragment_that_never_changes_is_merged_like_any_other(wire: str) -> None:
+    write_checkpoint(BASE)
+    spec = start(None)[0].spec
+    spec = spec.model_copy(update={"sync": spec.sync.model_copy(update={"wire": wire})})
+    replica, anchor = replica_of(spec, fragments_of(spec)), genesis_anchors(FIRST, spec)[0]
+    replica.put(genesis(0, anchor, spec.stores_momentum))
+    if wire == "sparse":
+        payload = replica.encode_with_error(0, 0, anchor, None).payload
+    else:
+        payload = replica.encode_outer_gradient(0, 0, anchor)
+    merged = replica.merge(0, [(replica.check_contribution(0, payload), 1.0)] * 2)
+    assert np.array_equal(replica.apply(0, 1, merged, spec.sync.inner_steps).anchor, anchor)
