@@ -43,14 +43,15 @@ def direction_findings(
     deltas: Sequence[EncodedVector],
     rng: Random,
 ) -> list[Finding]:
-    """Tells who disagrees with others that agree. All must train on the same data."""
+    """Tells who disagrees with others that agree, or sends zeros while they do. All must train on
+    the same data."""
     cosines, num_values = _cosines(deltas, rng)
     floor = max(COSINE_MIN, DEVIATIONS_MIN / math.sqrt(num_values))
     overlap = np.array([size.density for size in sizes]) ** 0.25  # sparser payloads agree less
     agreement = cosines / np.outer(overlap, overlap)
     present = [i for i in range(len(parts)) if cosines[i, i]]
     findings = []
-    for i in present:
+    for i in present + [i for i, size in enumerate(sizes) if not size.norm]:
         others = np.array([j for j in present if j != i and _are_alike(parts[i], parts[j])])
         if len(others) < OTHERS_MIN:
             continue

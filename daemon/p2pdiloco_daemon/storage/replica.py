@@ -31,7 +31,7 @@ from p2pdiloco.pacing import scaling
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import STEERING_PROTOCOL_VERSION, RunSpec
 from p2pdiloco_daemon.storage.scratch import Scratch, pieces
 from p2pdiloco_daemon.storage.vector_pieces import (
     candidates,
@@ -128,8 +128,8 @@ class Replica:
         autoscales: bool = False,
     ) -> None:
         """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
-        outer gradient, which is normal for rollouts with equal rewards and for a script's unused
-        layers, and a fault elsewhere."""
+        outer gradient, as of layers that the data does not reach or of rollouts with equal
+        rewards. Without it such a fragment never merges, and the run cannot end."""
         assert stores_momentum or outer_momentum == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
@@ -471,7 +471,8 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         wire=spec.sync.wire,
         merge_rule=spec.sync.merge,
         paced_inner_steps=spec.sync.inner_steps if spec.sync.slack_steps else None,
-        allows_zero=spec.task_name in ("rl", "script"),
+        allows_zero=spec.task_name in ("rl", "script")
+        or spec.protocol_version >= STEERING_PROTOCOL_VERSION,  # older nodes refuse it
         stores_momentum=spec.stores_momentum,
         density=spec.sync.density,
         error_decay=spec.sync.error_decay,

@@ -39,7 +39,7 @@ def test_length_and_counts_are_bounded_by_the_others() -> None:
     ("signal", "scale", "steps", "faults"),
     [
         (1, 1, 6, []),
-        (1, 0, 6, []),
+        (1, 0, 6, ["harmful"]),
         (0, 1, 6, ["harmful"]),
         (1, -1, 6, ["harmful"]),
         (1, 10, 6, ["oversized"]),
