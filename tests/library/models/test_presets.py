@@ -101,7 +101,7 @@ def test_a_checkpoint_that_was_cut_off_is_refused(tmp_path: Path) -> None:
     build_model(ModelSpec(config=UNTIED), 0, 64).save_pretrained(tmp_path)  # type: ignore[operator]
     weights = tmp_path / "model.safetensors"
     weights.write_bytes(weights.read_bytes()[:5000])
-    with pytest.raises(UserError, match="cannot be loaded: Error while deserializing header"):
+    with pytest.raises(UserError, match="damaged or incomplete"):
         build_model(ModelSpec(checkpoint=str(tmp_path)), 0, 64)
 
 
