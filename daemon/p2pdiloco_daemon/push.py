@@ -63,7 +63,7 @@ def _cause(error: BaseException) -> str:
     """The client wraps the errors of uploads, and of a card that the hub finds invalid."""
     answer = error if isinstance(error, HfHubHTTPError) else error.__cause__
     if not isinstance(answer, HfHubHTTPError):
-        return f"the hub was not reached ({one_line(error)}); check the connection"
+        return f"the hub was not reached ({one_line(error.__cause__ or error)}); check the network"
     status = answer.response.status_code
     said = " ".join((answer.server_message or str(error)).split())[:300]
     advice = "try again later" if status >= 500 else _ADVICE.get(status, "correct that")

@@ -12,7 +12,7 @@ from p2pdiloco.errors import UserError
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|"
 _REST = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-_SPLITS = {
+SPLITS = {
     ("words",): "gpt-2",
     ("digits", "words"): "smollm",
     (_CONTRACTIONS + r"\p{N}" + _REST,): "qwen2",
@@ -93,7 +93,7 @@ def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
             found.append("digits")
         else:
             found.append(step.get("pattern", {}).get("Regex", step["type"]))
-    name = _SPLITS.get(tuple(found)) if has_merges else "gpt-2"
+    name = SPLITS.get(tuple(found)) if has_merges else "gpt-2"
     if name is None or not is_byte_level:
         raise UserError("its tokenizer splits text in a way that --gguf does not know")
     return name

@@ -91,10 +91,11 @@ def _write_shards(model: PreTrainedModel, origin: Origin, folder: Path, dtype: t
 
 def _newest(value: Tensor | None, original: Tensor | None) -> Tensor:
     """The original if nothing but loading has changed it."""
-    if value is None or (original is not None and torch.equal(original.to(value.dtype), value)):
+    if value is None:
         assert original is not None, "a run carries what its model does not load"
         return original
-    return value
+    is_same = original is not None and torch.equal(original.to(value.dtype), value)
+    return original if original is not None and is_same else value
 
 
 def _as_stored(value: Tensor, came_as: torch.dtype | None, dtype: torch.dtype) -> Tensor:

@@ -13,7 +13,10 @@ from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
 
-pytestmark = pytest.mark.loopback
+pytestmark = [
+    pytest.mark.loopback,
+    pytest.mark.filterwarnings("ignore:Use 'content=:DeprecationWarning"),  # in the client's LFS
+]
 
 Push = Callable[..., tuple[int, str]]
 

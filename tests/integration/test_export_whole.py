@@ -116,6 +116,17 @@ def test_the_other_files_are_kept_byte_for_byte(adapter: AdapterSpec | None) -> 
         assert before.items() - beside.items() == {("config.json", before["config.json"])}
 
 
+def test_a_base_in_4_bits_is_exported_unpacked() -> None:
+    packing = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+    plain = tensors_in(write_checkpoint(Path("plain")))
+    packed = AutoModelForCausalLM.from_pretrained("plain", quantization_config=packing)
+    write_checkpoint(BASE, packed)
+    (member := member_of(LORA)).train()
+    out = member.export()
+    assert tensors_in(out).keys() == plain.keys()
+    assert_computes_what_was_trained(member, out)
+
+
 def test_only_the_type_changes_in_the_config_and_bf16_halves_the_size() -> None:
     before = json_in(as_of_transformers_4(write_checkpoint(BASE)) / "config.json")
     out = member_of(LORA).export(precision="bf16")

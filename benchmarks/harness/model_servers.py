@@ -1,0 +1,95 @@
+"""llama.cpp's server and Ollama, from the PATH, on loopback and with one thread."""
+
+import json
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from urllib.request import ProxyHandler, Request, build_opener
+
+START_S = 120.0
+ANSWER_S = 600.0
+OLLAMA_OPTIONS = {"temperature": 0, "num_thread": 1, "num_ctx": 512}
+
+Ask = Callable[..., Any]
+"""Takes a route and a JSON body, and returns the JSON answer."""
+
+
+@contextmanager
+def llama_cpp(weights: Path) -> Iterator[Ask]:
+    port = _free_port()
+    options = f"--host 127.0.0.1 --port {port} -t 1 -c 512 -np 1 --jinja --no-warmup"
+    with _serving(
+        ["llama-server", "-m", str(weights), *options.split()], {}, port, "health"
+    ) as ask:
+        yield ask
+
+
+@contextmanager
+def ollama() -> Iterator[tuple[Ask, Callable[[str, Path], object]]]:
+    """Also gives `ollama create`, which takes a name and a Modelfile. Its models are temporary."""
+    port = _free_port()
+    with TemporaryDirectory() as home:
+        settings = {"HOME": home, "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
+        settings["OLLAMA_MODELS"] = f"{home}/models"
+
+        def create(name: str, modelfile: Path) -> None:
+            command = ["ollama", "create", name, "-f", str(modelfile)]
+            done = subprocess.run(command, env=os.environ | settings, capture_output=True)
+            assert done.returncode == 0, done.stderr[-500:]
+
+        with _serving(["ollama", "serve"], settings, port, "api/version") as ask:
+            yield ask, create
+
+
+def llama_cpp_version() -> str:
+    told = subprocess.run(["llama-server", "--version"], capture_output=True, text=True).stderr
+    return next(line for line in told.splitlines() if line.startswith("version")).split()[1]
+
+
+@contextmanager
+def _serving(
+    command: Sequence[str], settings: dict[str, str], port: int, health: str
+) -> Iterator[Ask]:
+    with TemporaryDirectory() as scratch, (log := Path(scratch, "log")).open("w") as output:
+        server = subprocess.Popen(command, env=os.environ | settings, stdout=output, stderr=output)
+        try:
+            deadline = time.monotonic() + START_S
+            while not _answers(port, health):
+                assert server.poll() is None and time.monotonic() < deadline, log.read_text()[
+                    -2000:
+                ]
+                time.sleep(0.1)
+            yield partial(_ask, port)
+        except OSError as error:
+            error.add_note(log.read_text(errors="replace")[-2000:])
+            raise
+        finally:
+            server.terminate()
+            server.wait()
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return int(free.getsockname()[1])
+
+
+def _answers(port: int, route: str) -> bool:
+    with suppress(OSError):
+        return bool(_ask(port, route))
+    return False
+
+
+def _ask(port: int, route: str, body: object = None) -> Any:
+    data = None if body is None else json.dumps(body).encode()
+    request = Request(
+        f"http://127.0.0.1:{port}/{route}", data, {"Content-Type": "application/json"}
+    )
+    with build_opener(ProxyHandler({})).open(request, timeout=ANSWER_S) as response:
+        return json.load(response)
