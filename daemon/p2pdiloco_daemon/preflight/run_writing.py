@@ -4,13 +4,17 @@ import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 
 import torch
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.paths import find_files
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
@@ -42,17 +46,19 @@ class Built:
     images: ImageFacts | None = None
 
 
-def precision_that_fits(size: int, draft: RunSpec) -> Precision:
+def precision_that_fits(size: int, draft: RunSpec, is_4bit: bool = False) -> Precision:
     """Decides from the number of parameters alone, before any weights are downloaded."""
     free, has_adapter = free_memory_bytes("cpu"), draft.adapter is not None
-    needed = size * (2 if has_adapter else TRAINED_BYTES_PER_PARAMETER)
+    needed = size * ((1 if is_4bit else 2) if has_adapter else TRAINED_BYTES_PER_PARAMETER)
     if needed > free:
         raise UserError(
             f"there is not enough memory to try this model: its {size:,} parameters need "
             f"{needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free; choose a smaller model"
             f"{'' if has_adapter else ' or an adapter'}, or start the run on a larger machine"
         )
-    return "bf16" if has_adapter and 4 * size > free / 2 else "float32"
+    if has_adapter and 4 * size > free / 2:
+        return "4bit" if is_4bit else "bf16"
+    return "float32"
 
 
 def write_states(
@@ -64,10 +70,17 @@ def write_states(
 
 
 def finish_files(
-    inputs: Inputs, files: RunFiles, task: TaskName, footprint: Footprint, is_kept: bool
+    inputs: Inputs,
+    files: RunFiles,
+    model: PreTrainedModel,
+    task: TaskName,
+    footprint: Footprint,
+    is_kept: bool,
 ) -> Manifest:
-    """Adds the base of an adapter to the files, and lists them all."""
+    """Adds what the run keeps of its checkpoint to the files, and lists them all."""
     draft = inputs.draft
+    if checkpoint := inputs.model.checkpoint:
+        _write_origin(inputs, checkpoint, files, model)
     hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
     return Manifest(
         task=task,
@@ -89,6 +102,25 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
 def _built_in_epoch_tokens(draft: RunSpec) -> int:
     length = draft.data.sequence_length
     return length * TextStream(open_text(draft.data), length, draft.seed, "").windows_per_epoch
+
+
+def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:
+    """An adapter's base has all tensors. Data that lies in the checkpoint's folder is not sent."""
+    draft = inputs.draft
+
+    @cache
+    def data_files() -> set[Path]:
+        found = find_files(draft.data.paths, inputs.base, DataReport(), draft.data.split)
+        return {path.resolve() for path in found}
+
+    keep_origin(
+        checkpoint,
+        files,
+        None if draft.adapter else model,
+        inputs.warnings.append,
+        with_tokenizer=draft.data_format == "images" or inputs.tokenizer.name_or_path == checkpoint,
+        is_private=lambda path: path.resolve() in data_files(),
+    )
 
 
 def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | None:
