@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
-from p2pdiloco.protocol import events, learner, order_gossip, steering, verdicts
+from p2pdiloco.protocol import events, learner, order_gossip, standstill, steering, verdicts
 from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
@@ -97,6 +97,7 @@ class Node:
             self.ending.update()
             if state.config.autoscales and state.is_ending != was_ending:
                 self.strategy.heartbeats.deadline = now  # the last rounds wait for this news
+            standstill.watch(state, event, self.strategy.holds_learner)
             learner.follow_amendments(state)
             if isinstance(event, _STEERING_EVENTS):
                 steering.steer(state, self.strategy.tokens_merged)
@@ -196,6 +197,8 @@ class Node:
                 strategy.handle(event)
             case events.LearnerStarted():
                 self._learner_started()
+            case events.BatchesSeen(tag):
+                state.batches_tag = tag
             case events.RecordsFailed():
                 strategy.fetcher.records_failed(event)
             case events.CatchUpFailed():

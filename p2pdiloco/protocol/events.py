@@ -46,6 +46,13 @@ class StepsDone:
 
 
 @dataclass(frozen=True, slots=True)
+class BatchesSeen:
+    """An attached script has begun with the batches of this digest."""
+
+    tag: int
+
+
+@dataclass(frozen=True, slots=True)
 class MachineMeasured:
     """The machine's load was measured. `served` is None unless a local server reports to us."""
 
@@ -332,7 +339,7 @@ class LeaveAsked:
     """The owner stops this node."""
 
 
-LearnerEvent = StepsDone | LearnerStarted | LearnerStopped | FragmentInstalled
+LearnerEvent = StepsDone | BatchesSeen | LearnerStarted | LearnerStopped | FragmentInstalled
 CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
 ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
 AuditEvent = MergeAudited | AuditFailed

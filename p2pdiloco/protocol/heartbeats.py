@@ -132,6 +132,7 @@ class Heartbeats:
             is_confirmed=state.is_confirmed,
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
+            batches_tag=state.batches_tag,
         )
 
     def _head(self, register: Register) -> Head:

@@ -173,6 +173,12 @@ class CoreState:
     plan: RoundPlan | None = None
     """In an adaptive run, from the first step of any learner on."""
     stepped_at: float = float("-inf")
+    stands_still: bool = False
+    active_at: float = 0.0
+    step_s_before: float = 0.0
+    """These three are kept by `standstill.py`."""
+    batches_tag: int = 0
+    """A digest of the first batches of an attached script; 0 if there is none."""
     orders: OrderLog | None = None
     """None in a run that takes no orders."""
     evidence: Evidence = field(default_factory=Evidence)

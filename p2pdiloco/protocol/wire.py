@@ -149,6 +149,8 @@ class Heartbeat:
     ] = ()
     """See `Tally`."""
     reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
+    batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """Scripts with the same tag have begun with the same batches. Earlier releases ignore it."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -218,7 +218,9 @@ class World(DataPlane):
             self.soon(machine, 0.0, partial(self._leave_if_finished, machine))
 
     def _leave_if_finished(self, machine: Machine) -> None:
-        if machine.node and machine.node.condition is Condition.FINISHED:
+        """A node stays for a learner that has yet to take the final model, as for a script."""
+        is_finished = machine.node and machine.node.condition is Condition.FINISHED
+        if is_finished and not machine.learner.stalled:
             self.checkers.finished(machine)
             self.final_models[machine.name] = list(machine.replica)
             self.leave(machine)

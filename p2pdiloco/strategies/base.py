@@ -66,6 +66,11 @@ class Strategy(ABC):
         return False
 
     @property
+    def holds_learner(self) -> bool:
+        """Whether a round keeps the learner from stepping."""
+        return False
+
+    @property
     def tokens_merged(self) -> int:
         """The run's progress: the tokens that have gone into every fragment."""
         return min(r.chain.tokens_total if r.chain else 0 for r in self.state.registers)

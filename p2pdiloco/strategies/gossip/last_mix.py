@@ -52,9 +52,9 @@ class LastMix:
         return bool(self.averaging) or any(swap.is_open for swap in self._swaps or ())
 
     def begin(self) -> None:
-        """A node that has ended before, or that holds no state of its own, takes no part."""
+        """A node takes no part if it has ended before, or its own state is stale or missing."""
         node, self._swaps = self.node, []
-        is_settled = node.is_confirmed or node.sealed_by
+        is_settled = node.is_confirmed or node.sealed_by or node.stands_still
         if is_settled or not node.ready or not all(map(has_valid_state, node.registers)):
             return
         row = Groups(self._sizes.group_max)(node.me, [node.me, *node.ready_peers], 0, self._seed)

@@ -104,6 +104,8 @@ class Gossiper:
     def has_last_work(self) -> bool:
         """At the end of the run: whether a round has yet to take in steps of ours."""
         node = self.node
+        if node.stands_still:
+            return False
         is_late = node.ending_since is None or node.now > node.ending_since + LAST_ROUND_S
         return self.is_busy or (not is_late and any(map(node.local_steps, node.registers)))
 
@@ -283,7 +285,7 @@ class Gossiper:
         """
         node, p = self.node, register.index
         mine, due = node.local_steps(register), node.window(register).opens
-        if not mine or node.settling or not node.learner_alive:
+        if not mine or node.settling or node.stands_still or not node.learner_alive:
             return False
         done, ahead = [mine >= due], [False]
         for member, heartbeat in node.membership.ready(node.now):
@@ -324,10 +326,14 @@ class Gossiper:
             if not node.is_alive(peer):
                 links.give_up(peer, "it is gone")
             elif not links.has_offered(peer):
-                if not awaits_start:
+                if not awaits_start or self._is_idle(peer):
                     links.give_up(peer, "it had not begun the round at its end")
             elif not links.is_arriving(peer) and node.now > round_.due_since + timeout_s:
                 links.give_up(peer, "it did not say in time that it has ours")
+
+    def _is_idle(self, peer: PeerId) -> bool:
+        heartbeat = self.node.membership.members[peer].heartbeat
+        return heartbeat is not None and not heartbeat.step_s
 
     def _time_out_mix2(self, round_: GossipRound) -> None:
         node, links = self.node, round_.outers
@@ -337,6 +343,9 @@ class Gossiper:
         for peer in links.waiting_for():
             if not node.is_alive(peer):
                 links.give_up(peer, "it is gone")
+                continue
+            if self._is_idle(peer) and not links.has_offered(peer):
+                links.give_up(peer, "its learner takes no steps")
                 continue
             limit_s = timeout_s * (2 if links.is_arriving(peer) else 1)
             if node.now > round_.cut_at + limit_s:

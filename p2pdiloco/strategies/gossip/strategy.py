@@ -13,7 +13,7 @@ from p2pdiloco.protocol.wire import (
 )
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.last_mix import LastMix
-from p2pdiloco.strategies.gossip.rounds import Gossiper
+from p2pdiloco.strategies.gossip.rounds import Gossiper, GossipStage
 from p2pdiloco.strategies.gossip.state import GossipState
 from p2pdiloco.strategies.gossip.transfer import GossipFetcher
 
@@ -40,6 +40,10 @@ class GossipStrategy(Strategy):
     @property
     def is_busy(self) -> bool:
         return self.gossiper.is_busy or (self.last_mix is not None and self.last_mix.is_busy)
+
+    @property
+    def holds_learner(self) -> bool:
+        return any(each and each.stage is GossipStage.MIXING for each in self.gossiper.rounds)
 
     @property
     def tokens_merged(self) -> int:

@@ -107,6 +107,8 @@ def _reason_not_to_offer(
         return "the fragment has had its last merge"
     if not node.learner_alive:
         return "the learner is not running"
+    if node.stands_still and not node.is_slow:  # a slow one offers its last snapshot
+        return "the learner stands still"
     if node.is_slow and register.installed != register.version:
         return NO_NEW_STEP
     return None

@@ -47,6 +47,13 @@ class QuorumStrategy(Strategy):
         return min((d for d in deadlines if d is not None), default=None)
 
     @property
+    def holds_learner(self) -> bool:
+        return self.state.config.blocks and any(
+            r.offer and r.offer.preparing and r.offer.report and r.installed == r.version
+            for r in self.state.registers
+        )
+
+    @property
     def is_drained(self) -> bool:
         state = self.state
         ready = state.membership.ready(state.now)

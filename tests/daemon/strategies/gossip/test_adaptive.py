@@ -167,3 +167,19 @@ def test_a_run_whose_end_is_moved_mixes_on_and_ends_again(tmp_path: Path, after_
         assert distance(swarm, "anna") < 0.8 * before
 
     swarm.play(scenario)
+
+
+def test_a_learner_that_stands_still_has_no_part_in_the_final_model(tmp_path: Path) -> None:
+    swarm = new_swarm(tmp_path, steps=1200)
+
+    async def scenario() -> None:
+        start(swarm, 0.2, 3 * (STEP_S,))
+        await swarm.train(10)
+        swarm.shells["cleo"].learner._held.add(-1)  # no install releases it
+        await until_the_last_mix(swarm)
+        mean = np.mean([np.concatenate(swarm.anchors(name)) for name in NAMES[:2]], axis=0)
+        stale = np.concatenate(swarm.anchors("cleo"))
+        await until_finished(swarm)
+        assert norm(np.concatenate(swarm.anchors("anna")) - mean) < 0.1 * norm(stale - mean)
+
+    swarm.play(scenario)

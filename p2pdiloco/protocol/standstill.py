@@ -1,0 +1,46 @@
+"""Notices a learner that has stopped stepping without dying: an idle notebook, a hung process.
+
+Until its next step it has no speed, like a learner that is not running. Every strategy, and every
+release, leaves those out when it plans its rounds and decides which are due.
+"""
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.state import CoreState
+
+STILL_STEPS, STILL_MIN_S = 10, 5.0
+"""A learner stands still once it has finished no step for both of these."""
+STILL_MIN_FIXED_S = 20.0
+"""Without a plan, a learner that misses a round loses its period, so an evaluation gets longer."""
+PATIENCE_S = 60.0
+"""What a learner gets on top for its first step, and at the end of the run for its last answer."""
+
+
+def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
+    """Call it after each event. `is_held` says that the strategy makes the learner wait."""
+    if is_held or _shows_life(node, event):
+        node.active_at = node.now
+    was_still, node.stands_still = node.stands_still, _stands_still(node)
+    if node.stands_still and not was_still:
+        node.step_s_before, node.step_s, node.tokens_per_s = node.step_s, 0.0, 0.0
+    elif was_still and not node.stands_still and node.learner_alive:
+        node.step_s = node.step_s or node.step_s_before
+
+
+def _shows_life(node: CoreState, event: events.Event) -> bool:
+    """At the end of the run a learner only answers."""
+    if isinstance(event, events.FragmentInstalled | events.ContributionPrepared):
+        return node.is_ending
+    return isinstance(event, events.StepsDone | events.LearnerStarted)
+
+
+def _stands_still(node: CoreState) -> bool:
+    """In an rl run it is normal that a learner waits, for as long as its rollouts take."""
+    if not node.learner_alive or node.settling or node.config.rolls_out:
+        return False
+    step_s = node.step_s_before if node.stands_still else node.step_s
+    least_s = STILL_MIN_S if node.plan else STILL_MIN_FIXED_S
+    limit_s = max(least_s, STILL_STEPS * node.steering.batch_factor * step_s)
+    still_at = node.active_at + limit_s + (0.0 if step_s else PATIENCE_S)
+    if node.ending_since is None:
+        return node.now > still_at
+    return node.ending_since > still_at and node.now > still_at + PATIENCE_S

@@ -1,0 +1,97 @@
+"""A learner that stops stepping, while its node goes on, holds up nobody under any strategy."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pdiloco.pacing.gossip import MixSizes
+from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.protocol.orders import Finish
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.world import World
+from p2pdiloco.strategies.gossip.topology import everybody
+
+PAIR = Swarm(num_machines=2, num_fragments=2, takes_orders=True, state_bytes=1000)
+SCALED = PAIR.with_defaults(10**6)
+SIZES = MixSizes(
+    mix="GlobalM1",
+    group_max=16,
+    num_values=10**5,
+    whole_bytes=10**5,
+    difference_bytes=None,
+    last_bytes=10**5,
+)
+GOSSIP = GossipPlan(mix1=everybody, mix2=None, seed="test", by_quorum=False)
+SWARMS = {
+    "scaled": SCALED,
+    "adaptive": replace(SCALED, autoscales=False, keep_in_flight=0.75),
+    "fixed": PAIR,
+    "diloco": replace(PAIR, blocks=True),
+    "hybrid": replace(PAIR, mixes_below_quorum=True),
+    "gossip": replace(PAIR, gossip=GOSSIP),
+    "adaptive gossip": replace(PAIR, gossip=replace(GOSSIP, sizes=SIZES)),
+    "factored": replace(PAIR, quorum=2, gossip=replace(GOSSIP, mix2=everybody, by_quorum=True)),
+}
+
+ENDING = [kind for kind in SWARMS if kind != "adaptive gossip"]
+"""The simulator has no last mix."""
+
+
+def with_idle_learner(kind: str) -> tuple[World, Machine, Machine]:
+    """The learner that stops is the faster one, so it has most of the throughput."""
+    world = World(1, SWARMS[kind])
+    idle, busy = world.machines.values()
+    idle.learner.step_s, busy.learner.step_s = 0.3, 0.6
+    world.start_all()
+    world.run(30)
+    idle.learner.stalled += 1
+    return world, idle, busy
+
+
+def progress_in(seconds: float, world: World, machine: Machine) -> tuple[int, int]:
+    """The machine's steps, and the rounds of its slowest fragment."""
+    steps, registers = machine.learner.steps_total, machine.node.state.registers
+    before = [register.version for register in registers]
+    world.run(world.now + seconds)
+    rounds = min(r.version - version for r, version in zip(registers, before, strict=True))
+    return machine.learner.steps_total - steps, rounds
+
+
+@pytest.mark.parametrize("kind", SWARMS)
+def test_the_other_goes_on_as_if_alone_until_the_next_step(kind: str) -> None:
+    world, idle, busy = with_idle_learner(kind)
+    world.run(70)
+    alone, gone, left = with_idle_learner(kind)
+    alone.crash(gone)
+    alone.run(70)
+    steps, rounds = progress_in(60, world, busy)
+    steps_alone, rounds_alone = progress_in(60, alone, left)
+    assert steps >= 0.9 * steps_alone and rounds >= 0.8 * rounds_alone > 0
+    assert idle.node.state.stands_still and not idle.node.state.tokens_per_s
+    idle.learner.stalled -= 1
+    world.training.go_on(idle)
+    world.run(145)
+    merged = world.checkers.totals(idle).merged
+    world.run(165)
+    assert idle.node.state.step_s and world.checkers.totals(idle).merged > merged
+
+
+@pytest.mark.parametrize("kind", ENDING)
+def test_the_run_ends_without_it(kind: str) -> None:
+    world, _, busy = with_idle_learner(kind)
+    world.run(120)
+    world.owner.issue(Finish())
+    node = busy.node
+    world.run(140)
+    assert node.ending.is_finished and node.state.is_confirmed
+
+
+@pytest.mark.parametrize("kind", ["scaled", "fixed"])
+def test_a_learner_that_evaluates_at_the_end_is_waited_for(kind: str) -> None:
+    world, idle, _ = with_idle_learner(kind)
+    world.run(55)
+    assert idle.node.state.stands_still
+    world.owner.issue(Finish())
+    world.run(62)
+    assert idle.node.state.step_s and not idle.node.state.stands_still
