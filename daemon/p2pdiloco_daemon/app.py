@@ -375,7 +375,8 @@ def _learning(
     on_event, anchors = partial(_on_learner, run), run.storage.replica.anchors
     if context.scripts is None:
         return running_learner(options, on_event, worker)
-    return attached_learner(options, on_event, worker, context.scripts, anchors, run.shell.finished)
+    finished, node = run.shell.finished, run.shell.node.state
+    return attached_learner(options, on_event, worker, context.scripts, anchors, finished, node)
 
 
 def _learner_options(

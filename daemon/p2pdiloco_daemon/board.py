@@ -57,9 +57,10 @@ class StatusBoard:
         )
 
     def doing(self) -> str:
-        """The page's sentence, with how far the work is."""
+        """The page's sentence, with the advice on its problems and how far the work is."""
         status = self.read()
-        return " ".join([status.sentence, *(f"{bar.words}." for bar in status.progress)])
+        advice = [each.advice for each in status.findings if each.cause.is_problem and each.advice]
+        return " ".join([status.sentence, *advice, *(f"{bar.words}." for bar in status.progress)])
 
     def _starting(self, facts: Facts) -> view.Status:
         diagnosis = diagnose(with_network(facts, self.network) if self.network else facts)

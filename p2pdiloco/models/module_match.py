@@ -57,10 +57,10 @@ class MatchedState(Mapping[str, Tensor]):
                 raise UserError(f"the run's values of {name} have another shape than its layout")
             local_shard(self[name]).copy_(shard_like(values[name], self[name]))
 
-    def unfrozen(self) -> str | None:
-        """Names a tensor that the script now trains although the run keeps it fixed."""
-        fixed = (name for name in self._layout.names("fixed") if name in self._names)
-        return next((name for name in fixed if self[name].requires_grad), None)
+    @property
+    def fixed(self) -> list[str]:
+        """The names of the tensors that the run does not merge."""
+        return [name for name in self._layout.names("fixed") if name in self._names]
 
     def _missing(self, spec: RunSpec) -> Iterator[str]:
         taken: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""The daemons that a script starts. Each leaves by itself when the script ends in any way."""
+"""The daemons that a script starts. Each notices when the script ends in any way."""
 
 import logging
 import re
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_bootstrap.invite import PREFIX
+from p2pdiloco_daemon.first_peer.outlasting import STAYING
 from p2pdiloco_daemon.storage.files import lock_directory
 
 LEAVE_S = 10.0
@@ -50,6 +51,9 @@ class OwnDaemon:
             raise UserError(f"`p2pdiloco {arguments[0]}` cannot be started: {error}") from error
         self.invite: str | None = None
         """The invite that a first peer has printed."""
+        self._stays = False
+        self._has_decided = threading.Event()
+        """Set once it has ended, or has said that it stays."""
         self._options_name = f"{arguments[0]}_options"
         self._warnings: deque[str] = deque()
         self._kinds_warned: set[str] = set()
@@ -93,6 +97,16 @@ class OwnDaemon:
             self._process.kill()
             self._process.wait()
 
+    def let_go(self) -> int | None:
+        """Releases a first peer, and waits until it has left. Returns its pid if it stays."""
+        self.release()
+        self._has_decided.wait(LEAVE_S)
+        if self._stays and self._process.poll() is None:
+            return self._process.pid
+        self.ask_to_leave()
+        self.wait()
+        return None
+
     def _read(self) -> None:
         assert self._process.stdout
         with self._process.stdout as output:
@@ -101,11 +115,16 @@ class OwnDaemon:
                 *lines, rest = (rest[-LINE_BYTES_MAX:] + data).split(b"\n")
                 for line in lines:
                     self._take(line.decode(errors="replace"))
+        self._process.wait()
+        self._has_decided.set()
 
     def _take(self, line: str) -> None:
         if line.startswith(PREFIX) and " " not in line:
             self.invite = line  # a secret, which no log should have
             return
+        if line == STAYING:
+            self._stays = True
+            self._has_decided.set()
         self._lines.append(line)
         logger.debug("%s", line)
         if warning := _WARNING.match(line):

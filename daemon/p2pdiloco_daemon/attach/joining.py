@@ -13,16 +13,19 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.fragment_tensors import FragmentTensors, is_sharded
 from p2pdiloco.models.module_file import FIXED_FILE, ModuleLayout, describe
 from p2pdiloco.models.module_match import MatchedState, layout_of
+from p2pdiloco.models.module_state import ModuleState
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.identity import Identity
 from p2pdiloco_bootstrap.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.leader import Leader
 from p2pdiloco_daemon.attach.link import Attachment, NodeLink
 from p2pdiloco_daemon.attach.owner import FirstPeer, write_run
-from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.attach.samples import fingerprints
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, open_directory
 
 LOOK_S = 0.05
 TELL_S = 10.0
@@ -43,6 +46,13 @@ class Request:
     timeout_s: float
     say: Callable[[str], None]
 
+    def repeats(self, earlier: "Request") -> bool:
+        """Whether it asks for the same node, as a notebook's cell that is run again does."""
+        if self.directory or earlier.directory:
+            return self.directory == earlier.directory
+        is_same_run = (self.invite, self.start) == (earlier.invite, earlier.start)
+        return is_same_run and self.join_options == earlier.join_options
+
 
 class Membership:
     """What `join` sets up. All but `spec`, `state` and `tensors` is rank 0's alone."""
@@ -53,6 +63,8 @@ class Membership:
 
     def __init__(self, request: Request, group: Group) -> None:
         self.invite = request.invite
+        self.has_overwritten = False
+        """Whether the model had other weights than the run."""
         self.link: NodeLink | None = None
         self.leader: Leader | None = None
         self._request = request
@@ -65,7 +77,9 @@ class Membership:
     def join(self, model: nn.Module) -> None:
         """Returns when the model has the run's weights. Raises UserError on every rank."""
         group, start = self._group, self._request.start
-        if start and not group.lead(start.exists):
+        before = fingerprints(ModuleState(model).values())
+        is_new = bool(start and not group.lead(start.exists))
+        if start and is_new:
             layout, values = describe(model)
             group.lead(lambda: write_run(start, layout, values))
             values.clear()
@@ -90,6 +104,13 @@ class Membership:
             self._wait(self._has_weights, lambda: "copying the weights from the node")
 
         group.lead(receive_weights)
+        self.has_overwritten = before != fingerprints(ModuleState(model).values())
+        if start and not is_new and self.has_overwritten and self.leader:
+            self._request.say(
+                f"going on with the run in {start} after {self.leader.num_merges} merges: its "
+                "weights have replaced those that the model had. To start a new run from those, "
+                "name another file in start"
+            )
 
     @property
     def daemons(self) -> list[OwnDaemon]:
@@ -113,14 +134,15 @@ class Membership:
             daemon.release()
 
     def leave(self) -> None:
-        """Also waits for the daemons that this script has started."""
+        """Also waits for the daemons that this script has started, unless the first peer stays."""
         try:
             if self.leader:
                 self.leader.hang_up(flush=True)
-            for daemon in self.daemons:
-                daemon.ask_to_leave()
-            for daemon in self.daemons:
-                daemon.wait()
+            if self.link and self.link.daemon:
+                self.link.daemon.ask_to_leave()
+                self.link.daemon.wait()
+            if self._first_peer and (words := self._first_peer.leave(self._own_node())):
+                self._request.say(words)
         finally:
             self.release()
 
@@ -141,6 +163,10 @@ class Membership:
         has_fixed = listed(spec, f"model/{FIXED_FILE}")
         fixed = (run_files.model / FIXED_FILE).read_bytes() if has_fixed else b""
         return signed.spec_bytes, layout_of(spec, run_files).model_dump_json().encode(), fixed
+
+    def _own_node(self) -> str | None:
+        key = self.link.directory / IDENTITY_FILE if self.link else None
+        return Identity.load_or_create(key).peer_id if key and key.exists() else None
 
     def _has_weights(self) -> bool:
         assert self.leader

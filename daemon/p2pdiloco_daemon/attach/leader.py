@@ -8,6 +8,7 @@ from contextlib import suppress
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.learn.local_fragments import LocalFragments
 from p2pdiloco.models.fragment_tensors import FragmentAccess
+from p2pdiloco.protocol.standstill import STILL_MIN_S, STILL_STEPS
 from p2pdiloco_daemon.attach.link import Attachment, NodeLink
 from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner import messages
@@ -20,6 +21,9 @@ EXPECTED_INSTALL_SHARE = 0.01
 LINGER_S, SILENCE_S = 5.0, 1.0
 """A leaving script serves the rounds of its last steps this long, unless none comes for so long."""
 
+FIRST_STEP_S = 0.1
+"""What a first step counts as if it comes after a pause, as in a later cell of a notebook."""
+
 
 class Leader:
     """`say` shows a line to the user. Only `linger` and `wait` wait."""
@@ -29,6 +33,7 @@ class Leader:
     ) -> None:
         self.page_url = ""
         self.is_finished = False
+        self.batches_tag = 0
         self._tensors = tensors
         self._link = link
         self._device = device
@@ -36,13 +41,21 @@ class Leader:
         self._session: _Session | None = None
         self._num_steps = 0
         self._step_started = time.perf_counter()
+        self._last_step_s = FIRST_STEP_S
         self._stall_s = 0.0
+        self._num_unmerged = 0
+        """The steps that no session counts: those of a lost one, and those taken without one."""
         self._problem: str | None = None
         """What the user was last told, while there is no node."""
 
     @property
     def has_model(self) -> bool:
         return self.is_finished or bool(self._session and self._session.server.has_model)
+
+    @property
+    def num_merges(self) -> int:
+        """Of the weights that the model holds."""
+        return self._session.server.num_merges if self._session else 0
 
     def adopt(self, attachment: Attachment) -> None:
         self.page_url = attachment.page_url
@@ -69,13 +82,15 @@ class Leader:
     def after_steps(self, num_steps: int, tokens: int, loss: float, learning_rate: float) -> float:
         """Counts the steps since the last call, serves the node, and returns a step's seconds."""
         ended = time.perf_counter()
-        steps_s = ended - self._step_started
+        steps_s = self._without_pause(ended - self._step_started, num_steps)
         self._num_steps += num_steps
         if (session := self._session) and session.counts_steps:
             session.local.count_step(tokens, num_steps)
-            session.num_steps += num_steps
             done = self._num_steps, num_steps, tokens, steps_s, self._stall_s, loss
             session.control.post(messages.StepsDone(*done, learning_rate=learning_rate))
+            session.tell_batches(self.batches_tag)
+        else:
+            self._num_unmerged += num_steps
         self._serve(EXPECTED_INSTALL_SHARE * steps_s)
         self._step_started = time.perf_counter()
         self._stall_s = self._step_started - ended
@@ -83,15 +98,6 @@ class Leader:
 
     def linger(self) -> None:
         """Offers the last steps to rounds that are due, and takes in their merges."""
-        self._serve_last_rounds()
-        session = self._session
-        if session and session.num_steps and max(session.local.steps) >= session.num_steps:
-            self._say(
-                f"the script ends after {session.num_steps} steps, before all of the model was due "
-                "for a merge, so the run lacks some of what it has learnt"
-            )
-
-    def _serve_last_rounds(self) -> None:
         now = time.monotonic()
         deadline, quiet_at, before = now + LINGER_S, now + SILENCE_S, None
         while (session := self._session) and any(session.local.steps):
@@ -101,6 +107,16 @@ class Leader:
             if before != session.local.steps:
                 before, quiet_at = list(session.local.steps), now + SILENCE_S
 
+    def tell_unmerged(self, num_uncounted: int) -> None:
+        """Call it on leaving, with the steps since the last `after_steps`."""
+        total = self._num_steps + num_uncounted
+        pending = max(self._session.local.steps) if self._session else 0
+        if num := min(total, pending + self._num_unmerged + num_uncounted):
+            self._say(
+                f"the script leaves before the last {num} of its {total} steps were merged, so the "
+                "run lacks some of what it has learnt"
+            )
+
     def hang_up(self, *, flush: bool) -> None:
         if session := self._session:
             self._session = None
@@ -108,6 +124,11 @@ class Leader:
                 with suppress(EOFError):
                     session.control.drain()
             session.connection.close()
+
+    def _without_pause(self, steps_s: float, num_steps: int) -> float:
+        """An evaluation or an idle notebook is no slow step, unless the next one takes as long."""
+        usual_s, self._last_step_s = self._last_step_s * num_steps, steps_s / num_steps
+        return usual_s if steps_s > max(STILL_MIN_S, STILL_STEPS * usual_s) else steps_s
 
     def _serve(self, expected_s: float) -> None:
         if self._session is None:
@@ -117,6 +138,7 @@ class Leader:
         try:
             self._session.serve(expected_s)
         except EOFError:
+            self._num_unmerged += max(self._session.local.steps)
             self.hang_up(flush=False)
             self._link.note_loss()
             self._tell("the node is gone")
@@ -124,10 +146,16 @@ class Leader:
         if self._session.server.is_stopping:
             self.is_finished = True
             self.hang_up(flush=False)
-            self._say("the run is finished, and the model holds its final weights")
+            self._say(
+                "the run is finished, and the model holds its final weights; further steps are "
+                "not merged"
+            )
         elif self._problem and self._session.server.has_model:
-            self._problem = None
-            self._say(f"attached again, with the run's weights; status page at {self.page_url}")
+            self._say(
+                f"attached again, and the run's weights have replaced the last "
+                f"{self._num_unmerged} steps; status page at {self.page_url}"
+            )
+            self._problem, self._num_unmerged = None, 0
 
     def _reattach(self) -> None:
         try:
@@ -154,7 +182,7 @@ class _Session:
             os.close(attachment.memory_fd)
         self._say = say
         self._was_steered = False
-        self.num_steps = 0
+        self._batches_tag = 0
         self.connection = attachment.connection
         self.control = Control(attachment.connection)
         self.local = LocalFragments(tensors)
@@ -167,6 +195,12 @@ class _Session:
         """A script cannot be paused, but its steps can be left out."""
         return self.server.has_model and not self.server.is_paused
 
+    def tell_batches(self, tag: int) -> None:
+        if tag != self._batches_tag:
+            self._batches_tag = tag
+            with suppress(EOFError):  # the next call notices it too
+                self.control.post(messages.BatchesSeen(tag))
+
     def serve(self, expected_s: float) -> None:
         self.server.receive(expected_s)
         if self.server.is_stopping:
@@ -177,7 +211,9 @@ class _Session:
             self.server.send_eager_snapshots()
 
     def _on_command(self, command: messages.TrainingCommand) -> None:
-        if isinstance(command, messages.SetPeaks):
+        if isinstance(command, messages.Advise):
+            self._say(command.text)
+        elif isinstance(command, messages.SetPeaks):
             self._say("the owner has amended the learning rates; this script keeps its own")
         elif isinstance(command, messages.Steer) and not self._was_steered:
             self._was_steered = True

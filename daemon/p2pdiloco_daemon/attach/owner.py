@@ -5,6 +5,7 @@ import math
 import os
 import re
 import secrets
+import shlex
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -23,8 +24,7 @@ from p2pdiloco_daemon.cli.directories import bootstrap_directory
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.first_peer.members_file import read_members
-from p2pdiloco_daemon.first_peer.messages import INVITE_DAYS
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS, OwnerFiles
 from p2pdiloco_daemon.genesis import read_signed_spec
 
 STEP_TOKENS_MAX = 1 << 20
@@ -122,19 +122,41 @@ class FirstPeer:
         self._directory = chosen or bootstrap_directory(read_spec_file(path).name)
         self._key = owner_key_path(path)
         self._since = time.time()
+        self._arguments = ["bootstrap", str(path), "--outlast", *options]
         self.daemon: OwnDaemon | None = None
-        if user_of(self._directory) is None:
-            self.daemon = OwnDaemon(["bootstrap", str(path), *options])
         if chosen is None:
             remember_first_peer(self._directory)
 
     def invite(self) -> str | None:
         """None until the peer serves. Raises UserError if it has ended."""
+        if self.daemon is None and user_of(self._directory) is None:
+            self.daemon = OwnDaemon(self._arguments)
         if self.daemon is None:
             return self._invite_to_running_peer()
         if reason := self.daemon.why_ended():
             raise UserError(f"the first peer has ended: {reason}")
         return self.daemon.invite
+
+    def leave(self, own_node: str | None) -> str | None:
+        """Call it once the script's node has left. Returns what the owner should know if the run
+        goes on. A peer that this script has started then stays, and otherwise it is stopped."""
+        if self.daemon and not self.daemon.invite:  # it may still be importing
+            self.daemon.ask_to_leave()
+        if self.daemon:
+            pid = self.daemon.let_go()
+            follows = pid and f"stays until the last has left (`kill {pid}` stops it sooner)"
+        else:
+            known = read_members(self._directory)
+            members = known.members if known and known.versions and not known.is_finished else ()
+            has_others = any(each.is_alive and each.peer != own_node for each in members)
+            follows = has_others and "follows their merges"
+        if not follows:
+            return None
+        return (
+            f"other members are still in the run, so this script's model is not the final one. The "
+            f"first peer {follows}; get the result with: p2pdiloco export model --from "
+            f"{shlex.quote(str(self._directory))}"
+        )
 
     def _invite_to_running_peer(self) -> str | None:
         known = read_members(self._directory)

@@ -1,16 +1,22 @@
-"""How many tokens a step of a script has, which decides the script's weight in a merge.
+"""How many tokens a step of a script has, which decides its weight in a merge, and which batches.
 
 Unless the script reports them, they are estimated from the shapes of the model's inputs in the
-first steps. The hook is then removed, so that it costs nothing.
+first steps. The hooks are then removed, so that they cost nothing. If the loop calls only parts of
+the model, as that of a GAN does, the first part that it calls stands for the model.
 """
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
 
+from p2pdiloco.models.module_file import digest_of
+
 SAMPLED_STEPS = 8
+TAGGED_BATCHES = 4
 
 _SAMPLING: "WeakKeyDictionary[nn.Module, StepTokens]" = WeakKeyDictionary()
 """The hook is a plain function, so that a copy of the model is harmless and counts nothing."""
@@ -18,11 +24,16 @@ _SAMPLING: "WeakKeyDictionary[nn.Module, StepTokens]" = WeakKeyDictionary()
 
 class StepTokens:
     def __init__(self, model: nn.Module) -> None:
+        self.batches_tag = 0
+        """A digest of the first batches, once they are seen and unless they are all alike."""
         self._reported: int | None = None
-        self._sampled = 0
-        self._num_steps = 0
-        _SAMPLING[model] = self
-        self._hook = model.register_forward_pre_hook(_sample, with_kwargs=True)
+        self._sampled = self._num_calls = self._num_steps = 0
+        self._digests: list[str] = []
+        self._hooks = {
+            id(module): module.register_forward_pre_hook(_sample, with_kwargs=True)
+            for module in _entries(model)
+        }
+        _SAMPLING.update(dict.fromkeys(_entries(model), self))
 
     @property
     def is_unknown(self) -> bool:
@@ -41,26 +52,66 @@ class StepTokens:
         self._reported = self._reported and 0
         return max(1, tokens)
 
+    def count_calls_as_steps(self) -> None:
+        """Ends the sampling for a loop whose steps cannot be seen."""
+        if self._hooks and self._num_calls:
+            self._sampled = SAMPLED_STEPS * self._sampled // self._num_calls
+            self._num_steps = SAMPLED_STEPS
+        self.stop()
+
     def stop(self) -> None:
-        self._hook.remove()
+        while self._hooks:
+            self._hooks.popitem()[1].remove()
+
+    def _count(self, module: nn.Module, inputs: object) -> None:
+        if (batch := _batch_in(inputs)) is None or id(module) not in self._hooks:
+            return
+        for other in self._hooks.keys() - {id(module)}:
+            self._hooks.pop(other).remove()
+        self._sampled += tokens_in(batch)
+        self._num_calls += 1
+        if self._num_calls <= TAGGED_BATCHES:
+            with suppress(RuntimeError, TypeError):  # it is sparse, nested, or under vmap
+                self._digests.append(digest_of(batch.contiguous()))
+        if self._num_calls == TAGGED_BATCHES and len(set(self._digests)) > 1:
+            digest = hashlib.sha256("".join(self._digests).encode()).digest()
+            self.batches_tag = int.from_bytes(digest[:4])
 
 
 def tokens_in(inputs: object) -> int:
     """Of the first tensor: its elements if it holds token ids, and otherwise its rows."""
+    if (batch := _batch_in(inputs)) is None:
+        return 0
+    are_ids = batch.ndim <= 2 and batch.dtype in (torch.int32, torch.int64)
+    return batch.numel() if are_ids else len(batch)
+
+
+def _batch_in(inputs: object) -> Tensor | None:
     match inputs:
-        case Tensor() if inputs.ndim:
-            are_ids = inputs.ndim <= 2 and inputs.dtype in (torch.int32, torch.int64)
-            return inputs.numel() if are_ids else len(inputs)
+        case Tensor() if inputs.ndim and inputs.numel():
+            return inputs
         case Mapping():
             main = [inputs.get("input_ids"), inputs.get("pixel_values")]
-            return tokens_in([*main, *inputs.values()])
+            return _batch_in([*main, *inputs.values()])
         case list() | tuple():
-            return next(filter(None, map(tokens_in, inputs)), 0)
-    return 0
+            return next((each for each in map(_batch_in, inputs) if each is not None), None)
+    return None
 
 
-def _sample(model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+def _entries(module: nn.Module, is_root: bool = True) -> Iterator[nn.Module]:
+    """The model and its parts, looking through containers. TorchScript takes no hooks."""
+    if isinstance(module, torch.jit.ScriptModule):
+        return
+    is_container = type(module).forward is nn.Module.forward and "forward" not in vars(module)
+    if not is_container:
+        yield module
+    if is_container or (is_root and "_orig_mod" not in module._modules):
+        for child in module.children():
+            yield from _entries(child, is_root=False)
+
+
+def _sample(module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
     if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
         return
-    if torch.is_grad_enabled() and (counter := _SAMPLING.get(model)):
-        counter._sampled += tokens_in([args, kwargs])
+    if torch.is_grad_enabled() and (counter := _SAMPLING.get(module)):
+        counter._count(module, [args, kwargs])

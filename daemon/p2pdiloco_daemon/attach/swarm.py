@@ -7,12 +7,14 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_match import require_own_parameters
@@ -22,11 +24,15 @@ from p2pdiloco.round_settings import step_tokens_max
 from p2pdiloco_bootstrap.invite import find_invite
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import Membership, Request
+from p2pdiloco_daemon.attach.optimizer_steps import OptimizerSteps, optimizers_in
+from p2pdiloco_daemon.attach.samples import fingerprints
 from p2pdiloco_daemon.attach.step_tokens import StepTokens
+from p2pdiloco_daemon.attach.stray_changes import StrayChanges
+from p2pdiloco_daemon.attach.unmerged import Unmerged
 from p2pdiloco_daemon.preflight.merge_costs import adapts
 
 LOOK_PERIOD_S = 0.2
-"""How often the loss is read, which waits for the device, and frozen tensors are checked."""
+"""How often the loss is read, which waits for the device."""
 
 SERVE_PERIOD_S = 0.1
 """Serving the node takes about 0.5 ms with cold caches, so quick steps share one turn. It is
@@ -37,7 +43,7 @@ _OPEN: "list[Swarm]" = []
 
 def attach(
     model: nn.Module,
-    optimizer: Optimizer | Sequence[Optimizer],
+    optimizer: Optimizer | Sequence[Optimizer] | None = None,
     invite: str | None = None,
     *,
     start: str | os.PathLike[str] | None = None,
@@ -54,7 +60,8 @@ def attach(
 
     Args:
         model: On its device and with its wrappers.
-        optimizer: Of several, the one that steps last must come last.
+        optimizer: Of several, the one that steps last must come last. One that replaces it
+            later is followed. A loop that updates the weights itself calls `Swarm.step`.
         invite: The invite to the run.
         start: In place of an invite, the owner's spec file, such as "run.toml". It is written from
             the model unless it exists, and the run's first peer is started unless it is running.
@@ -73,8 +80,6 @@ def attach(
         raise UserError("give attach either an invite or, to start a run, start; not both")
     if not (invite or start or directory):
         raise UserError('attach needs an invite, or start="run.toml" to start a run')
-    for earlier in [each for each in _OPEN if unwrapped(each._model) is unwrapped(model)]:
-        earlier.close(linger=False)  # as when a notebook's cell is run again
     request = Request(
         invite=find_invite(invite) if invite else None,
         start=Path(start).expanduser().absolute() if start else None,
@@ -85,17 +90,20 @@ def attach(
         say=say or _say_on_stderr,
     )
     reshard(model)
-    return Swarm(model, _last_optimizer(model, optimizer), request)
+    if optimizers := optimizers_in(optimizer):
+        require_own_parameters(model, optimizers)
+    _close_earlier(model, request)
+    return Swarm(model, optimizers, request)
 
 
 class Swarm:
     """A script's place in a run, as `attach` returns it. It is closed when the script exits."""
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer, request: Request) -> None:
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> None:
         self.finished = False
         """Whether the run has ended. The model gets the final weights in the step that sets it."""
         self._model: nn.Module = model
-        self._optimizer, self._say = optimizer, request.say
+        self._request = request
         self._group = Group()
         self._membership = Membership(request, self._group)
         self._removals: list[Callable[[], None]] = []
@@ -105,7 +113,11 @@ class Swarm:
         self._num_steps = self._num_tokens = 0
         """Since the node was last served."""
         self._serve_after = 1
-        self._unfrozen: str | None = None
+        self._steps: OptimizerSteps | None = None
+        """None unless it is attached."""
+        self._is_stepped_by_hand = self._has_stepped = False
+        self._unmerged: Unmerged | None = None
+        self._strays: StrayChanges | None = None
         _OPEN.append(self)
         try:
             self._membership.join(model)
@@ -114,8 +126,12 @@ class Swarm:
             raise
         self._tokens = StepTokens(model)
         self._tokens_max = step_tokens_max(self._membership.spec)
-        self._removals += [self._tokens.stop, optimizer.register_step_post_hook(self._hook).remove]
+        self._removals.append(self._tokens.stop)
+        self._steps = OptimizerSteps(self._membership.state.values(), optimizers)
+        _watch_optimizers()
         self.finished = bool(self._group.lead(self._greet))
+        if self._group.leads:
+            self._watch(optimizers)
         atexit.unregister(_close_all)
         atexit.register(_close_all)  # the last one runs first, while torch is still whole
 
@@ -134,6 +150,13 @@ class Swarm:
         """Whether a node takes this script's steps now; always False on the other ranks."""
         leader = self._membership.leader
         return bool(leader and leader.has_model and not self.finished)
+
+    def step(self) -> None:
+        """Ends a step of a loop that updates the weights without a torch optimizer. From the first
+        call on, the steps of optimizers no longer count. It does nothing after `close`."""
+        self._is_stepped_by_hand = True
+        if self._steps and not self.finished:
+            self._count_step()
 
     def report(self, *, loss: Tensor | float | None = None, tokens: int | None = None) -> None:
         """Optional. `loss` is shown on the status page. `tokens` are this rank's since the last
@@ -155,6 +178,7 @@ class Swarm:
             if linger and not self.finished:
                 reshard(self._model)
                 self._group.lead(self._linger)
+            self._tell_what_is_lost()
         finally:
             self._membership.leave()
 
@@ -176,23 +200,62 @@ class Swarm:
             daemon.take_warnings()  # those of the wait are over
         if not leader.is_finished:
             name = self._membership.spec.name
-            self._say(f"attached to the run {name}; status page at {leader.page_url}")
+            whose = ", whose weights have replaced the model's" * self._membership.has_overwritten
+            self._tell(f"attached to the run {name}{whose}; status page at {leader.page_url}")
         return leader.is_finished
 
-    def _hook(self, *_step: object) -> None:
-        if self.finished:
+    def _watch(self, optimizers: Sequence[Optimizer]) -> None:
+        state = self._membership.state
+        self._first_weights = self._fingerprints()
+        self._unmerged = Unmerged(self._model, state, self._tell)
+        for optimizer in optimizers:
+            self._unmerged.check_optimizer(optimizer, [state])
+        if not any(isinstance(each, LBFGS) for each in optimizers):  # its step is a whole loop
+            self._strays = StrayChanges(state.values(), self._on_updates, self._on_jump)
+            self._removals.append(self._strays.stop)
+
+    def _on_updates(self) -> None:
+        self._tokens.count_calls_as_steps()
+        self._tell(
+            "the model's weights change without a step of a torch optimizer, so nothing is merged; "
+            "call step() of what attach has returned after each update"
+        )
+
+    def _on_jump(self) -> None:
+        self._tell(
+            "the script has replaced the model's weights, as load_state_dict does. The run takes "
+            "that for training, so it is averaged away or left out; to go on from a checkpoint, "
+            "start a new run from it"
+        )
+
+    def _on_optimizer(self, optimizer: Optimizer) -> None:
+        if self._steps is None or self.finished:
             return
+        if self._unmerged:
+            attached = (each._membership.state for each in _OPEN if each._steps)
+            self._unmerged.check_optimizer(optimizer, attached)
+        if not self._steps.is_own(optimizer):
+            return
+        if self._steps.ends_step(optimizer) and not self._is_stepped_by_hand:
+            self._count_step()
+        elif self._strays:
+            self._strays.note_step()
+
+    def _count_step(self) -> None:
         self._num_steps += 1
+        self._has_stepped = True
         self._num_tokens += min(self._tokens.take() * self._group.size, self._tokens_max)
-        if self._tokens.is_unknown and self._group.leads:
-            self._say(
-                "the model's inputs cannot be seen, as it is compiled or never called itself, so a "
-                "step counts as one token; pass attach what the loop calls, or use report(tokens=)"
+        if self._tokens.is_unknown:
+            self._tell(
+                "the model's inputs cannot be seen, so a step counts as one token; call "
+                "report(tokens=) in each step, or pass attach the result of torch.compile"
             )
         if self._num_steps >= self._serve_after:
             self._serve_after = self._group.lead(self._serve)
             self.finished = not self._serve_after
             self._num_steps = self._num_tokens = 0
+        if self._strays:
+            self._strays.note_step()
 
     def _serve(self) -> int:
         """Returns after how many steps the node is served again; 0 once the run is finished."""
@@ -201,9 +264,13 @@ class Swarm:
         if (now := time.monotonic()) >= self._look_at:
             self._look_at = now + LOOK_PERIOD_S
             self._look()
-        rate = self._optimizer.param_groups[0].get("lr")
+        last = self._steps.last if self._steps else None
+        rate = last.param_groups[0].get("lr") if last else None
         rate = float(rate) if isinstance(rate, float) else 0.0
+        leader.batches_tag = self._tokens.batches_tag
         step_s = leader.after_steps(self._num_steps, self._num_tokens, self._shown_loss, rate)
+        if self._strays:
+            self._strays.note_weights()
         if leader.is_finished:
             return 0
         if not adapts(self._membership.spec):  # its rounds wait for a few steps, however short
@@ -213,23 +280,41 @@ class Swarm:
     def _look(self) -> None:
         for daemon in self._membership.daemons:
             for warning in daemon.take_warnings():
-                self._say(f"the node warns: {warning}")
+                self._tell(f"the node warns: {warning}")
         loss = self._loss
         self._shown_loss = float(loss.float().mean() if isinstance(loss, Tensor) else loss)
-        if not self._unfrozen and (name := self._membership.state.unfrozen()):
-            self._unfrozen = name
-            self._say(
-                f"{name} is frozen in the run, so what this script learns in it is not merged"
-            )
+        if self._unmerged:
+            self._unmerged.look()
 
     def _linger(self) -> None:
         assert self._membership.leader
         if self._num_steps:
             self._serve()
+            self._num_steps = self._num_tokens = 0
         self._membership.leader.linger()
+
+    def _tell_what_is_lost(self) -> None:
+        leader = self._membership.leader
+        if not (leader and self._unmerged) or leader.is_finished:
+            return
+        self._unmerged.look(at_once=True)
+        leader.tell_unmerged(self._num_steps)
+        if not self._has_stepped and self._first_weights != self._fingerprints():
+            self._tell(
+                "the script has changed the model but counted no step, so nothing was merged; a "
+                "loop without a torch optimizer calls step() of what attach has returned"
+            )
+
+    def _fingerprints(self) -> list[str]:
+        return fingerprints(self._membership.state.values())
+
+    def _tell(self, line: str) -> None:
+        if self._group.leads:
+            self._request.say(line)
 
     def _unhook(self) -> None:
         _OPEN.remove(self)
+        self._steps = None
         while self._removals:
             self._removals.pop()()
 
@@ -244,19 +329,26 @@ class Swarm:
             self.close(linger=False)
 
 
-def _last_optimizer(model: nn.Module, given: Optimizer | Sequence[Optimizer]) -> Optimizer:
-    listed = given if isinstance(given, list | tuple) and given else [given]
-    optimizers = [_unwrapped(each) for each in listed]
-    require_own_parameters(model, optimizers)
-    return optimizers[-1]
+def _close_earlier(model: nn.Module, request: Request) -> None:
+    """As when a notebook's cell is run again. The same model does not linger, since the script may
+    have loaded other weights into it."""
+    for earlier in _OPEN:
+        if unwrapped(earlier._model) is unwrapped(model):
+            earlier.close(linger=False)
+        elif request.repeats(earlier._request):
+            earlier._tell("this call takes the place of an earlier one, whose model is detached")
+            earlier.close()
 
 
-def _unwrapped(given: object) -> Optimizer:
-    """The wrappers of accelerate and Lightning call no hooks of their own."""
-    optimizer = getattr(given, "optimizer", given)
-    if not (isinstance(optimizer, Optimizer) and hasattr(optimizer, "_optimizer_step_post_hooks")):
-        raise UserError(f"attach takes a torch.optim.Optimizer, got {type(given).__name__}")
-    return optimizer
+def _after_optimizer_step(optimizer: Optimizer, *_arguments: object) -> None:
+    for swarm in _OPEN:
+        swarm._on_optimizer(optimizer)
+
+
+@cache
+def _watch_optimizers() -> None:
+    """The hook stays, since removing it could disturb a step in another thread."""
+    register_optimizer_step_post_hook(_after_optimizer_step)
 
 
 def _flags(options: str | Sequence[str]) -> list[str]:

@@ -93,6 +93,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="for a small machine or link: keep no merged model, and have no status page",
     )
     add_supervisor_option(parser)
+    parser.add_argument("--outlast", action="store_true", help=argparse.SUPPRESS)
     parser.set_defaults(run=run)
 
 
@@ -173,6 +174,7 @@ def _serve(
         follows=not arguments.no_follow,
         evaluates=not arguments.no_evaluate,
         supervisor_fd=arguments.supervisor_fd,
+        outlasts=arguments.outlast and arguments.supervisor_fd is not None,
     )
     configure_logging()
     if arguments.supervisor_fd is None:  # a demo must not displace the owner's run

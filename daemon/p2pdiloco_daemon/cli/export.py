@@ -12,6 +12,7 @@ from pathlib import Path
 from p2pdiloco.averaging import Average
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.directories import directory_path, last_node
+from p2pdiloco_daemon.cli.freshness import fresher, why_not_final
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
@@ -99,6 +100,8 @@ def run(arguments: argparse.Namespace) -> int:
             print("it is an average of the merged models up to then")
     else:
         _tell_how_recent(node)
+        if reason := why_not_final(node):
+            print(reason)
         print(_which_model(exported.averages))
     if exported.is_state_dict:
         weights = str(arguments.directory / "model.safetensors")
@@ -152,7 +155,7 @@ def _tell_how_recent(node: Path) -> None:
 def _default_source(best: bool) -> Path:
     first_peer = last_first_peer()
     try:
-        return first_peer if best and first_peer else last_node()
+        return first_peer if best and first_peer else fresher(last_node())
     except UserError:
         if first_peer is None:
             raise

@@ -28,6 +28,8 @@ from p2pdiloco_daemon.first_peer.courier import carry_orders, first_peer_gate
 from p2pdiloco_daemon.first_peer.member_book import MemberBook
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
+from p2pdiloco_daemon.first_peer.outlasting import outlast
+from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
 from p2pdiloco_daemon.first_peer.room import require_room_to_follow
 from p2pdiloco_daemon.network import running_network
 from p2pdiloco_daemon.signals import stop_signals
@@ -38,8 +40,8 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 async def run_first_peer(options: FirstPeerOptions) -> None:
     """Runs until one of `stop_signals`. Raises NetworkError if p2pd does not stay."""
-    with stop_signals(options.supervisor_fd) as stop:
-        await _until(stop, _serve(options))
+    with stop_signals(None if options.outlasts else options.supervisor_fd) as stop:
+        await _until(stop, _serve(options, stop))
 
 
 async def _until(event: asyncio.Event, work: Coroutine[None, None, None]) -> None:
@@ -56,7 +58,7 @@ async def _until(event: asyncio.Event, work: Coroutine[None, None, None]) -> Non
         raise error from error.__cause__
 
 
-async def _serve(options: FirstPeerOptions) -> None:
+async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
     """Runs until it is cancelled, or the network has ended for good."""
     ended = asyncio.Event()
     async with AsyncExitStack() as stack:
@@ -73,7 +75,22 @@ async def _serve(options: FirstPeerOptions) -> None:
         is_serving, clerk = asyncio.Event(), Clerk(peer, observer)
         work = partial(_on_the_network, peer, observer, is_serving)
         await stack.enter_async_context(peer.network.working(work))
+        if options.outlasts:
+            await stack.enter_async_context(_outlasting(options, observer, stop))
         await _until(ended, _attend(peer, clerk, duties, is_serving))
+
+
+@asynccontextmanager
+async def _outlasting(
+    options: FirstPeerOptions, observer: Observer | None, stop: asyncio.Event
+) -> AsyncIterator[None]:
+    assert options.supervisor_fd is not None
+    node = observer.shell.node.state if observer else None
+    work = outlast(options.supervisor_fd, node, options.say, stop.set)
+    async with asyncio.TaskGroup() as tasks:
+        staying = tasks.create_task(work, name="outlasting the script")
+        yield
+        staying.cancel()
 
 
 async def _attend(
@@ -88,7 +105,7 @@ async def _attend(
 
 
 def _invite(options: FirstPeerOptions, addresses: tuple[str, ...]) -> str:
-    expires_at = int(time.time()) + messages.INVITE_DAYS * 86400
+    expires_at = int(time.time()) + INVITE_DAYS * 86400
     return options.owner_files.default_invite(options.owner, addresses, expires_at)
 
 

@@ -37,6 +37,8 @@ class FirstPeerOptions:
     evaluates: bool = True
     supervisor_fd: int | None = None
     """See `stop_signals`."""
+    outlasts: bool = False
+    """Whether it stays after its supervisor for as long as the run has members."""
 
     @property
     def owner_files(self) -> OwnerFiles:

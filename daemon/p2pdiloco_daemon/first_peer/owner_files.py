@@ -27,6 +27,8 @@ from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_
 
 DEFAULT_INVITE = "default"
 """The name of the invite that `bootstrap` prints."""
+INVITE_DAYS = 30
+"""How long an invite is good; `bootstrap` prints a new one at each start."""
 ID_CHARS = 8
 """People name a member by the end of its peer id, and an invite by the start of its key."""
 _LOCK = "owner.lock"

@@ -5,6 +5,7 @@ finished, and `incoming` holds its final model.
 """
 
 import asyncio
+import logging
 import socket
 from collections.abc import Callable
 from concurrent.futures import Executor
@@ -13,14 +14,16 @@ from contextlib import AbstractAsyncContextManager, suppress
 import numpy as np
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.children.channel import ChannelError, MessageReader
 from p2pdiloco_daemon.children.child import Connection
 from p2pdiloco_daemon.children.keeper import READ_BYTES, kept_alive
 from p2pdiloco_daemon.children.shared_memory import Vector, memory_bytes
+from p2pdiloco_daemon.learner.advice import ScriptAdvice
 from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
 from p2pdiloco_daemon.learner.listener import Opening, ScriptListener
-from p2pdiloco_daemon.learner.messages import Command, Message, Stop
+from p2pdiloco_daemon.learner.messages import Advise, Command, Message, Stop
 from p2pdiloco_daemon.options import NodeOptions
 
 UNREAD_BYTES_MAX = 1 << 20
@@ -32,6 +35,10 @@ script several times as long as the copy."""
 
 LOOK_S = 0.2
 """How often the backlog and the end of the run are looked at."""
+
+ADVICE_PERIOD_S = 1.0
+
+logger = logging.getLogger(__name__)
 
 
 def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
@@ -65,10 +72,13 @@ def attached_learner(
     listener: ScriptListener,
     anchors: Callable[[], list[Vector] | None],
     finished: asyncio.Event,
+    node: CoreState,
 ) -> AbstractAsyncContextManager["AttachedLearner"]:
     """Like `running_learner`. `anchors` returns the swarm's model once the node holds all of it."""
     return kept_alive(
-        lambda fd: AttachedLearner(options, on_event, executor, fd, listener, anchors, finished),
+        lambda fd: AttachedLearner(
+            options, on_event, executor, fd, listener, anchors, finished, node
+        ),
         [fragment.size for fragment in options.fragments],
     )
 
@@ -83,12 +93,14 @@ class AttachedLearner(Learner):
         listener: ScriptListener,
         anchors: Callable[[], list[Vector] | None],
         finished: asyncio.Event,
+        node: CoreState,
     ) -> None:
         super().__init__(options, on_event, executor, memory_fd)
         self._returns_memory = memory_bytes(self._sizes) > KEPT_BYTES_MAX
         self._listener = listener
         self._anchors = anchors
         self._finished = finished
+        self._node = node
         self._script: Connection[Command] | None = None
 
     async def keep_alive(self) -> None:
@@ -117,6 +129,7 @@ class AttachedLearner(Learner):
                 beside = [
                     tasks.create_task(self._run_alongside(script), name="installs for the script"),
                     tasks.create_task(self._end(script), name="the end for the script"),
+                    tasks.create_task(self._advise(script), name="advice for the script"),
                 ]
                 reason = await self._listen_to(script)
                 for task in beside:
@@ -139,6 +152,14 @@ class AttachedLearner(Learner):
         except ChannelError as error:
             return f"the script sent garbage: {error}"
         return "the script has left"
+
+    async def _advise(self, script: Connection[Command]) -> None:
+        advice = ScriptAdvice(self._node)
+        while True:
+            await asyncio.sleep(ADVICE_PERIOD_S)
+            for text in advice.news():
+                logger.info("%s", text)  # as a warning, the script would show it twice
+                script.send(Advise(text))
 
     async def _end(self, script: Connection[Command]) -> None:
         """Hands over the final model once the script has read all else, or drops an idle script."""

@@ -55,6 +55,10 @@ class FragmentServer:
         return None not in self._versions
 
     @property
+    def num_merges(self) -> int:
+        return sum(version or 0 for version in self._versions)
+
+    @property
     def is_blocked(self) -> bool:
         """Whether the daemon wants no step now."""
         return self.is_paused or bool(self._held)

@@ -2,12 +2,14 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.protocol.spans import Span
-from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.children.shared_memory import Vector
+
+if TYPE_CHECKING:  # these import transformers, which an attached script may not need
+    from p2pdiloco.learn.local_model import StepResult
+    from p2pdiloco.tasks.base import Score
 
 
 class Fragments(Protocol):
@@ -39,7 +41,7 @@ class Trainer(Fragments, Protocol):
     @property
     def learning_rate(self) -> float: ...
 
-    def step(self) -> StepResult: ...
+    def step(self) -> "StepResult": ...
 
     def follow(self, step: int) -> None: ...
 
@@ -55,7 +57,7 @@ class Trainer(Fragments, Protocol):
 class Evaluator(Protocol):
     """Evaluates the model between steps."""
 
-    def score(self) -> Score | None:
+    def score(self) -> "Score | None":
         """None if nothing is held out."""
 
     def predictions(self) -> bytes: ...

@@ -29,6 +29,7 @@ from p2pdiloco_daemon.learner.delivery import Delivery, Weights
 from p2pdiloco_daemon.learner.messages import (
     UNLIMITED,
     UNREQUESTED,
+    BatchesSeen,
     Blend,
     Blended,
     CheckpointFailed,
@@ -67,6 +68,7 @@ from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system_memory import count_oom_kills
 
 __all__ = [
+    "BatchesSeen",
     "Blended",
     "CheckpointFailed",
     "Detached",
@@ -149,6 +151,7 @@ class ShareQueued:
 LearnerEvent = (
     Ready
     | StepsDone
+    | BatchesSeen
     | Installed
     | RoundLeft
     | Blended

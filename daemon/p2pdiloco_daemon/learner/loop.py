@@ -130,6 +130,8 @@ class LearnerProcess:
                 self._evaluation_wanted = True
             case messages.Learn():
                 self._receive_share(command)
+            case messages.Advise():
+                raise ChannelError("advice is for an attached script, not for a learner process")
             case _:
                 assert_never(command)
 

@@ -188,7 +188,14 @@ class Stop:
     """Makes the learner save the inner checkpoint and exit."""
 
 
-TrainingCommand = SetProgress | SetPeaks | Steer | Deal | Evaluate | Learn
+@dataclass(frozen=True, slots=True)
+class Advise:
+    """A line for the user of an attached script."""
+
+    text: str
+
+
+TrainingCommand = SetProgress | SetPeaks | Steer | Deal | Evaluate | Learn | Advise
 """The commands that concern the trainer and not the exchange of fragments."""
 
 Command = (
@@ -394,9 +401,17 @@ class CheckpointFailed:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class BatchesSeen:
+    """An attached script has begun with the batches of this digest."""
+
+    tag: int
+
+
 Message = (
     Ready
     | StepsDone
+    | BatchesSeen
     | Installed
     | RoundEnded
     | Blended

@@ -215,7 +215,7 @@ def _unavailable(facts: Facts) -> Finding | None:
     """What the node needs cannot be had. A refusal or a full disk is the better explanation."""
     if _connection(facts):
         return None
-    come_in = "A newcomer needs a peer of the invite to be up, or to join --via another member."
+    come_in = "Ask the owner to start the run's first peer, or join --via another member."
     if facts.no_spec:
         detail = _as_sentence(facts.loneliness or facts.no_spec)
         return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)

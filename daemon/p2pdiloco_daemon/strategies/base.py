@@ -57,6 +57,8 @@ class StrategyHandlers(ABC):
                 speed = self._speed.after(event.tokens, _now()) if self._speed else None
                 blocks = unpacked(event.blocks)
                 post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
+            case learners.BatchesSeen(tag):
+                post(events.BatchesSeen(tag))
             case learners.Idle() | learners.ShareQueued():
                 self._speed = self._speed or RolloutSpeed(_now())
             case learners.Installed(fragment, version, _, tokens, kept_steps, kept_tokens):

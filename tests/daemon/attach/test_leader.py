@@ -1,7 +1,12 @@
-"""What a script is told of the commands that it cannot follow."""
+"""What a script is told by its node's commands, and what it tells the node."""
 
 import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
 
+import pytest
 import torch
 
 from p2pdiloco.models.fragment_tensors import FragmentTensors
@@ -10,16 +15,57 @@ from p2pdiloco_daemon.attach.leader import Leader
 from p2pdiloco_daemon.attach.link import Attachment
 from p2pdiloco_daemon.children.channel import pack
 from p2pdiloco_daemon.children.shared_memory import memory_bytes, open_memory_file
-from p2pdiloco_daemon.learner.messages import Steer
+from p2pdiloco_daemon.learner.messages import Advise, Command, Install, Steer
 
 
-def test_a_script_is_told_once_that_it_does_not_follow_the_runs_rates() -> None:
+@dataclass
+class Attached:
+    leader: Leader
+    node: socket.socket
+    said: list[str]
+
+    def receive(self, *commands: Command) -> None:
+        self.node.sendall(b"".join(map(pack, commands)))
+        self.leader.wait(1.0)
+
+    def step_after(self, seconds: float) -> float:
+        self.leader._step_started -= seconds
+        return self.leader.after_steps(1, 10, 0.0, 0.0)
+
+
+@pytest.fixture
+def script() -> Iterator[Attached]:
     fragment = Fragment(0, (TensorSlot("weight", (4,), 0, False),))
     tensors, said = FragmentTensors({"weight": torch.zeros(4)}, [fragment]), list[str]()
     leader = Leader(None, tensors, "cpu", said.append)
-    node, script = socket.socketpair()
-    with node, script:
-        leader.adopt(Attachment(script, open_memory_file(memory_bytes([4])), ""))
-        node.sendall(pack(Steer(0.5, 1)) + pack(Steer(0.25, 1)))
-        leader.wait(1.0)
-    assert len(said) == 1 and "keeps its own" in said[0]
+    node, ours = socket.socketpair()
+    with node, ours:
+        leader.adopt(Attachment(ours, open_memory_file(memory_bytes([4])), ""))
+        yield Attached(leader, node, said)
+
+
+def test_a_script_is_told_once_that_it_does_not_follow_the_runs_rates(script: Attached) -> None:
+    script.receive(Steer(0.5, 1), Steer(0.25, 1), Advise("change the seed"))
+    assert "keeps its own" in script.said[0] and script.said[1:] == ["change the seed"]
+
+
+def test_a_leaving_script_is_told_how_many_steps_were_not_merged(script: Attached) -> None:
+    for version, steps in enumerate((20, 3)):
+        script.receive(Install(0, version, version + 1))
+        script.leader.tell_unmerged(0)
+        script.leader.after_steps(steps, 10, 0.0, 0.0)
+    script.leader.tell_unmerged(2)
+    (line,) = script.said
+    assert "the last 5 of its 25 steps" in line
+
+
+def test_a_pause_is_no_slow_step_unless_the_next_takes_as_long(script: Attached) -> None:
+    assert script.step_after(6000) < 1 and script.step_after(6000) >= 6000
+
+
+def test_a_plain_loop_imports_neither_transformers_nor_the_network() -> None:
+    code = (
+        "import sys, p2pdiloco; p2pdiloco.attach, p2pdiloco.new_run; "
+        "print({'transformers', 'peft', 'datasets', 'hivemind'} & set(sys.modules))"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"

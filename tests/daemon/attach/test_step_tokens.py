@@ -67,3 +67,34 @@ def test_a_model_that_is_never_called_counts_one_token_and_says_so_once() -> Non
         assert counter.take() == 1
         told += counter.is_unknown
     assert told == 1
+
+
+def test_a_loop_that_calls_only_parts_of_the_model_is_counted_by_the_first() -> None:
+    model = nn.ModuleDict({"critic": nn.Flatten(), "maker": nn.Embedding(2, 2)})
+    counter = StepTokens(model)
+    model["critic"](model["maker"](IDS))
+    assert counter.take() == 64
+    counter.stop()
+    assert not any(each._forward_pre_hooks for each in model.modules())
+
+
+def test_a_loop_without_steps_loses_the_hook_and_keeps_a_fair_estimate() -> None:
+    model = nn.Sequential(nn.Embedding(2, 2))
+    counter = StepTokens(model)
+    for _ in range(30):
+        model(IDS)
+    counter.count_calls_as_steps()
+    assert counter.take() == 64 and not model._forward_pre_hooks
+
+
+def tag_of(*seeds: int) -> int:
+    model = nn.Linear(3, 1)
+    counter = StepTokens(model)
+    for seed in seeds:
+        model(torch.randn(3, 5, generator=torch.Generator().manual_seed(seed)).T)
+    return counter.batches_tag
+
+
+def test_only_the_same_batches_have_the_same_tag_and_a_constant_input_has_none() -> None:
+    assert tag_of(1, 2, 3, 4) == tag_of(1, 2, 3, 4, 5) != tag_of(1, 2, 3, 5) != 0
+    assert tag_of(1, 1, 1, 1) == 0

@@ -88,12 +88,10 @@ def test_another_model_is_refused_by_the_name_of_a_tensor(message: str) -> None:
         MatchedState(model, SPEC, layout)
 
 
-def test_a_member_may_freeze_what_the_run_trains_and_is_told_of_the_reverse() -> None:
+def test_a_member_may_freeze_what_the_run_trains() -> None:
     model = Model().requires_grad_(False)
     state = MatchedState(model, SPEC, describe(Model())[0])
-    assert state.unfrozen() is None
-    model.base.bias.requires_grad_(True)
-    assert state.unfrozen() == "base.bias"
+    assert state.fixed == describe(Model())[0].names("fixed") and "base.bias" in state.fixed
 
 
 def test_small_fixed_tensors_come_from_the_owners_file(tmp_path: Path) -> None:

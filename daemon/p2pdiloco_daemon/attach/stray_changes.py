@@ -1,0 +1,89 @@
+"""Notices trained weights that change outside the steps that `attach` sees.
+
+It watches a few parameters in the backward pass. Unlike a module's hooks, a tensor's are neither
+pickled nor copied with the model.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+
+from torch import Tensor
+
+from p2pdiloco.models.fragment_tensors import is_sharded
+from p2pdiloco_daemon.attach.samples import sample_of
+
+PASSES_MIN = 32
+"""A step may have this many backward passes on changing weights, as in a line search."""
+
+JUMP_SHARE = 0.1
+"""Clipping, or swapping an average in and out, moves a tensor by less than this of its norm."""
+
+
+@dataclass(slots=True)
+class _Probe:
+    parameter: Tensor
+    sample: Tensor
+    version: int
+    num_passes: int = 0
+    """Since the last step."""
+    look_at: int = PASSES_MIN
+    """After so many passes. Looking waits for the device, so it outgrows any accumulation."""
+    is_retouched: bool = False
+    """Whether it was written to after the step before too."""
+
+
+class StrayChanges:
+    """Calls `on_updates` once if weights are trained without any step, and `on_jump` once if they
+    are replaced between two steps."""
+
+    def __init__(
+        self, tensors: Iterable[Tensor], on_updates: Callable[[], None], on_jump: Callable[[], None]
+    ) -> None:
+        trained = [each for each in tensors if each.requires_grad and not is_sharded(each)]
+        trained = [each for each in trained if each.ndim > 1] or trained
+        places = sorted({0, len(trained) // 2, len(trained) - 1}) if trained else []
+        chosen = [trained[place] for place in places]
+        self._probes = [_Probe(each, sample_of(each), each._version) for each in chosen]
+        self._unsaid = {"updates": on_updates, "jump": on_jump}
+        self._hooks = [
+            probe.parameter.register_post_accumulate_grad_hook(partial(self._after_pass, probe))
+            for probe in self._probes
+        ]
+
+    def note_step(self) -> None:
+        """The weights have just changed in a way that is known."""
+        for probe in self._probes:
+            probe.version, probe.num_passes = probe.parameter._version, 0
+
+    def note_weights(self) -> None:
+        for probe in self._probes:
+            probe.sample = sample_of(probe.parameter)
+
+    def stop(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _after_pass(self, probe: _Probe, parameter: Tensor) -> None:
+        probe.num_passes += 1
+        if probe.num_passes == 1:
+            is_written = parameter._version != probe.version
+            if is_written and not probe.is_retouched and _moved(probe) > JUMP_SHARE:
+                self._report("jump")
+            probe.is_retouched = is_written
+        elif probe.num_passes == probe.look_at:
+            probe.sample = sample_of(parameter)
+        elif probe.num_passes == probe.look_at + 2:
+            probe.look_at *= 2
+            if _moved(probe) > 0:
+                self._report("updates")
+
+    def _report(self, kind: str) -> None:
+        if call := self._unsaid.pop(kind, None):
+            call()
+
+
+def _moved(probe: _Probe) -> float:
+    """The distance from the sample, as a share of its norm."""
+    before, now = probe.sample.cpu().float(), sample_of(probe.parameter).cpu().float()
+    return float((now - before).norm() / before.norm()) if now.shape == before.shape else 1.0

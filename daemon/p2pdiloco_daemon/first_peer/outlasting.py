@@ -1,0 +1,40 @@
+"""Keeps a first peer that a script has started until the run's last member has gone.
+
+Otherwise what they learn after the owner's script has ended would never reach the owner.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from p2pdiloco.protocol.state import CoreState
+
+STAYING = "this peer stays until the last member has left"
+"""The script reads this line."""
+
+ABSENT_S = 120.0
+"""A member that falls silent without a goodbye is waited for this long."""
+LOOK_S = 0.2
+
+
+async def outlast(
+    supervisor_fd: int, node: CoreState | None, say: Callable[[str], None], stop: Callable[[], None]
+) -> None:
+    """Stops when the supervisor and all members are gone. Without a `node` it knows of none."""
+    loop, is_gone = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(supervisor_fd, is_gone.set)
+    try:
+        await is_gone.wait()
+    finally:
+        loop.remove_reader(supervisor_fd)
+    await asyncio.sleep(LOOK_S)  # the goodbye of the script's node may be in the inbox
+    if node and _has_members(node):
+        with suppress(OSError):
+            say(STAYING)
+    while node and _has_members(node):  # noqa: ASYNC110 (the core has no event for it)
+        await asyncio.sleep(LOOK_S)
+    stop()
+
+
+def _has_members(node: CoreState) -> bool:
+    return any(each.alive(node.now - ABSENT_S) for each in node.membership.members.values())
