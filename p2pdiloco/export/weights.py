@@ -12,6 +12,7 @@ from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import add_older_keys, editing
 from p2pdiloco.export.tensor_names import TensorNames
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.four_bit import unpacked
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
@@ -68,7 +69,8 @@ def _write_new(model: PreTrainedModel, folder: Path) -> None:
 def _write_shards(model: PreTrainedModel, origin: Origin, folder: Path, dtype: torch.dtype) -> None:
     names, stored = TensorNames(model, origin.tensors), origin.tensors
     values, last_file = names.values(), max(each.file for each in stored.values())
-    places = {n: stored[n].file if n in stored else last_file for n in [*values, *names.unused]}
+    carried = unpacked({name: _carried(origin, name) for name in names.unused})
+    places = {n: stored[n].file if n in stored else last_file for n in [*values, *carried]}
     floats = Counter(_FLOATS[each.dtype] for each in stored.values() if each.dtype in _FLOATS)
     usual, num_bytes = max(floats, key=floats.__getitem__, default=dtype), 0
     for file in sorted(set(places.values())):
@@ -77,7 +79,7 @@ def _write_shards(model: PreTrainedModel, origin: Origin, folder: Path, dtype: t
             came_as = _FLOATS.get(stored[name].dtype) if name in stored else None
             if came_as is usual and usual.itemsize > dtype.itemsize:
                 came_as = None  # the export is meant to be smaller
-            value = _newest(values.get(name), origin.tensor(name))
+            value = carried[name] if name in carried else _newest(values[name], origin.tensor(name))
             shard[name] = _as_stored(value, came_as, dtype)
         save_file(_unshared(shard), folder / file, {"format": "pt"})
         num_bytes += sum(tensor.nbytes for tensor in shard.values())
@@ -89,11 +91,14 @@ def _write_shards(model: PreTrainedModel, origin: Origin, folder: Path, dtype: t
         index["weight_map"] = places
 
 
-def _newest(value: Tensor | None, original: Tensor | None) -> Tensor:
+def _carried(origin: Origin, name: str) -> Tensor:
+    tensor = origin.tensor(name)
+    assert tensor is not None, "a run carries what its model does not load"
+    return tensor
+
+
+def _newest(value: Tensor, original: Tensor | None) -> Tensor:
     """The original if nothing but loading has changed it."""
-    if value is None:
-        assert original is not None, "a run carries what its model does not load"
-        return original
     is_same = original is not None and torch.equal(original.to(value.dtype), value)
     return original if original is not None and is_same else value
 

@@ -8,8 +8,11 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
+from torch import Tensor
 from transformers import BitsAndBytesConfig, PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
+
+_STATE = ".quant_state."
 
 
 def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
@@ -52,6 +55,18 @@ def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
         model.set_submodule(name, layer)
     model.is_loaded_in_4bit = False
     model.requires_grad_()
+
+
+def unpacked(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Tensors of a checkpoint, with each packed weight and its scales as one plain weight."""
+    plain = dict(tensors)
+    for name in [n.partition(_STATE)[0] for n in tensors if _STATE in n]:
+        from bitsandbytes.functional import QuantState, dequantize_4bit  # an optional package
+
+        scales = {n: plain.pop(n) for n in tensors if n.startswith(f"{name}.")}
+        state = QuantState.from_dict(scales, torch.device("cpu"))
+        plain[name] = dequantize_4bit(plain[name], state)
+    return plain
 
 
 def _packed_layers(model: PreTrainedModel) -> dict[str, Any]:

@@ -175,9 +175,7 @@ def write_in_4_bits(model: PreTrainedModel) -> torch.Tensor:
     return probe_logits(load_checkpoint(str(BASE), "4bit"))
 
 
-@pytest.mark.parametrize(
-    "kind", quick(dict.fromkeys(["llama", "gpt2", "mistral3"]), "llama", "gpt2")
-)
+@pytest.mark.parametrize("kind", ["llama", "gpt2", "mistral3"])
 def test_a_base_in_4_bits_is_the_same_model_in_every_precision(kind: str) -> None:
     logits = write_in_4_bits(model_with_tower(kind) if kind in WITH_TOWERS else tiny_model(kind))
     task, _ = start(LORA)
