@@ -50,7 +50,8 @@ def ollama() -> Iterator[tuple[Ask, Callable[[str, Path], object]]]:
 
 def llama_cpp_version() -> str:
     told = subprocess.run(["llama-server", "--version"], capture_output=True, text=True).stderr
-    return next(line for line in told.splitlines() if line.startswith("version")).split()[1]
+    line = next(line for line in told.splitlines() if line.startswith("version"))
+    return line.split()[-1].strip("()")  # the commit, since packagers leave the number at 1
 
 
 @contextmanager
