@@ -69,7 +69,7 @@ def new_tokenizer(kind: str) -> PreTrainedTokenizerFast:
         level = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=not split)
         inner.pre_tokenizer = pre_tokenizers.Sequence([*split, level])
         inner.decoder = decoders.ByteLevel()
-    trainer = trainers.BpeTrainer(  # type: ignore[no-untyped-call]
+    trainer = trainers.BpeTrainer(
         vocab_size=100 if is_pieces else 320,
         special_tokens=["<bos>", "<end>", "<turn>"],
         initial_alphabet=[] if is_pieces else pre_tokenizers.ByteLevel.alphabet(),

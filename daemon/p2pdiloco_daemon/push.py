@@ -5,7 +5,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from huggingface_hub import HfApi, get_token
-from huggingface_hub.errors import HfHubHTTPError, HFValidationError, HTTPError
+from huggingface_hub.errors import (  # type: ignore[attr-defined]
+    HfHubHTTPError,
+    HFValidationError,
+    HTTPError,
+)
 from huggingface_hub.utils import validate_repo_id  # type: ignore[attr-defined]
 
 from p2pdiloco.errors import UserError, one_line
@@ -19,8 +23,10 @@ _ADVICE = {
     413: "a file is larger than the hub takes; --dtype bf16 and --gguf q8_0 make smaller ones",
     429: "too many requests were made; wait some minutes",
 }
-_SUPERSEDED = ("model*.safetensors", "model.safetensors.index.json", "config.json")
-_SUPERSEDED += ("adapter_config.json", "adapter_model.safetensors")
+_SUPERSEDED = (
+    *("model*.safetensors", "model.safetensors.index.json", "config.json"),
+    *("adapter_config.json", "adapter_model.safetensors"),
+)
 """Of an earlier export in the repository. Readers would take them for a part of the new one."""
 
 
@@ -59,11 +65,12 @@ def _refusals(aftermath: str) -> Iterator[None]:
         raise UserError(f"{_cause(error)}; {aftermath}") from error
 
 
-def _cause(error: BaseException) -> str:
+def _cause(error: Exception) -> str:
     """The client wraps the errors of uploads, and of a card that the hub finds invalid."""
     answer = error if isinstance(error, HfHubHTTPError) else error.__cause__
     if not isinstance(answer, HfHubHTTPError):
-        return f"the hub was not reached ({one_line(error.__cause__ or error)}); check the network"
+        cause = answer if isinstance(answer, Exception) else error
+        return f"the hub was not reached ({one_line(cause)}); check the network"
     status = answer.response.status_code
     said = " ".join((answer.server_message or str(error)).split())[:300]
     advice = "try again later" if status >= 500 else _ADVICE.get(status, "correct that")

@@ -45,7 +45,7 @@ def write_card(
     inherited = _metadata_of(base_card) if base_card.lstrip().startswith("---") else {}
     if base_card:
         (folder / BASE_CARD_FILE).write_text(base_card, encoding="utf-8", newline="")
-    metadata = {key: inherited[key] for key in _INHERITED if key in inherited}
+    metadata = {key: inherited[key] for key in _INHERITED if inherited.get(key)}
     library = next((_LIBRARIES[n] for n in _LIBRARIES if any(folder.glob(n))), "pytorch")
     if origin.repository:
         relation = "adapter" if library == "peft" else "finetune"
@@ -122,6 +122,6 @@ def _code(text: str) -> str:
 
 def _metadata_of(card: str) -> dict[str, Any]:
     try:
-        return dict(ModelCard(card, ignore_metadata_errors=True).data.to_dict())
+        return dict(vars(ModelCard(card, ignore_metadata_errors=True).data))
     except (YAMLError, ValueError, TypeError):
         return {}  # it is kept beside ours all the same

@@ -201,7 +201,7 @@ def _converted(
         yield f"{name}.weight", tensor
     elif kind == gguf.MODEL_ARCH.LLAMA and (".q_proj." in name or ".k_proj." in name):
         # llama.cpp rotates neighbours in a head, where transformers rotates its two halves
-        halves = tensor.unflatten(0, (-1, 2, _head_size(config) // 2))
+        halves = torch.unflatten(tensor, 0, (-1, 2, _head_size(config) // 2))
         yield name, halves.transpose(1, 2).flatten(0, 2)
     elif kind == gguf.MODEL_ARCH.GEMMA3 and name.endswith("norm.weight"):
         yield name, tensor + 1

@@ -33,6 +33,7 @@ def add_vocabulary(
 ) -> None:
     """`size` is the number of embeddings. Raises UserError."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
+    parts: dict[str, Any]
     parts = json.loads(backend.to_str()) if backend else {"model": {"type": "not a fast one"}}
     if (model := parts["model"])["type"] != "BPE":
         raise UserError(f"its tokenizer is {model['type']}, and --gguf writes only BPE")
