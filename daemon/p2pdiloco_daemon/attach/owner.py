@@ -144,12 +144,12 @@ class FirstPeer:
             self.daemon.ask_to_leave()
         if self.daemon:
             pid = self.daemon.let_go()
-            follows = pid and f"stays until the last has left (`kill {pid}` stops it sooner)"
+            follows = f"stays until the last has left (`kill {pid}` stops it)" if pid else ""
         else:
             known = read_members(self._directory)
             members = known.members if known and known.versions and not known.is_finished else ()
             has_others = any(each.is_alive and each.peer != own_node for each in members)
-            follows = has_others and "follows their merges"
+            follows = "follows their merges" if has_others else ""
         if not follows:
             return None
         return (

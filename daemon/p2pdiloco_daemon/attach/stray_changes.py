@@ -47,7 +47,7 @@ class StrayChanges:
         self._probes = [_Probe(each, sample_of(each), each._version) for each in chosen]
         self._unsaid = {"updates": on_updates, "jump": on_jump}
         self._hooks = [
-            probe.parameter.register_post_accumulate_grad_hook(partial(self._after_pass, probe))
+            probe.parameter.register_post_accumulate_grad_hook(partial(self._after_pass, probe))  # type: ignore[no-untyped-call]
             for probe in self._probes
         ]
 
