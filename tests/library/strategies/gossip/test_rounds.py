@@ -200,7 +200,7 @@ def test_a_partner_without_a_last_word_is_given_up_after_a_while() -> None:
     done: list[actions.Action] = []
     for _ in range(int(PATIENCE_S) + 2):
         script.beat(B, heads=heads(3), local_steps=(H, H))
-        done += script.wait(1.0)
+        done += [*script.wait(1.0), *script.do(steps(1))]
     assert FinishRound(0, 3, 4, Row(1.0, {}), None) in done
 
 
