@@ -61,6 +61,7 @@ def test_the_owner_gets_what_a_member_learns_after_it(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    monkeypatch.setattr("sys.ps1", "In : ", raising=False)  # as IPython does
     earlier = Script(start="run.toml")
     earlier.train_for_merges(earlier.step)
     owner = Script(start="run.toml")  # the cell again

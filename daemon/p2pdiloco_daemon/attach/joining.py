@@ -1,5 +1,6 @@
 """Takes a script from its call of `attach` to the run's weights. Only here does it wait."""
 
+import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -47,11 +48,13 @@ class Request:
     say: Callable[[str], None]
 
     def repeats(self, earlier: "Request") -> bool:
-        """Whether it asks for the same node, as a notebook's cell that is run again does."""
+        """Whether it asks for the same node, as a notebook's cell that is run again does. In a
+        script, a further model is a further member."""
         if self.directory or earlier.directory:
             return self.directory == earlier.directory
         is_same_run = (self.invite, self.start) == (earlier.invite, earlier.start)
-        return is_same_run and self.join_options == earlier.join_options
+        is_interactive = hasattr(sys, "ps1")  # IPython sets it too
+        return is_interactive and is_same_run and self.join_options == earlier.join_options
 
 
 class Membership:
