@@ -32,7 +32,9 @@ def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[st
     changes = {"batch_size": num_machines * rung.batch_size, "schedule": "constant"}
     spec = spec.model_copy(update={"inner": spec.inner.model_copy(update=changes)})
     model = job.workload.model(spec)
-    trainer = job.workload.trainer(model, with_layout_of(model, spec), _names(num_machines))
+    # Each learner has a quarter of the images, and a rung needs all of them, as the swarm has.
+    names = LEARNERS if spec.data_format == "images" else _names(num_machines)
+    trainer = job.workload.trainer(model, with_layout_of(model, spec), names)
     steps = job.tokens // (rung.batch_size * job.example_tokens)
     for step in range(steps):
         trainer.set_peaks(*(peak * rung.rate_factor * decay_at(step, steps) for peak in peaks))
