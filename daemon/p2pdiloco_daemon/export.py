@@ -27,7 +27,7 @@ from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.genesis import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
-from p2pdiloco_daemon.storage.files import require_free_directory
+from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica, Vector, replica_of
 from p2pdiloco_daemon.storage.store import Store
@@ -181,9 +181,7 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
     parent = directory if directory.exists() else directory.parent
     try:
         parent.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(prefix="unfinished-export-", dir=parent) as scratch:
-            unfinished = Path(scratch) / "model"  # unlike `scratch`, it has the usual permissions
-            unfinished.mkdir()
+        with unfinished_export(parent) as unfinished:
             yield unfinished
             for weights in unfinished.rglob("*.safetensors"):  # written for their owner alone
                 with suppress(PermissionError):  # FAT and exFAT have no modes

@@ -1,5 +1,6 @@
 """`export --gguf`. That llama.cpp and Ollama compute the same is for the benchmarks to show."""
 
+import shutil
 from pathlib import Path
 
 import gguf
@@ -16,6 +17,7 @@ from p2pdiloco.export.modelfile import Frame, frame_of, write_modelfile
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.storage.files import remove_killed_exports, unfinished_export
 
 
 def member_of(root: Path) -> Member:
@@ -111,3 +113,17 @@ def test_what_a_modelfile_lacks_of_a_template_is_told(
     tokenizer = AutoTokenizer.from_pretrained(write_checkpoint(tmp_path))
     tokenizer.chat_template = template
     assert words in write_modelfile(tmp_path / "a.gguf", tokenizer, GenerationConfig())[0]
+
+
+@pytest.mark.parametrize("place", [".", "out"])
+def test_what_a_killed_export_left_is_removed_but_not_the_work_of_a_running_one(
+    tmp_path: Path, place: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_checkpoint(tmp_path / "base")
+    node, out, parent = member_of(tmp_path).directory, tmp_path / "out", tmp_path / place
+    parent.mkdir(exist_ok=True)
+    with unfinished_export(parent) as running:
+        assert not remove_killed_exports(out) and running.exists()
+        left = shutil.copytree(running.parent, parent / "unfinished-export-killed")
+    assert main(["export", str(out), "--from", str(node), "--gguf"]) == 0
+    assert f"removed {left}" in capsys.readouterr().out and not left.exists()

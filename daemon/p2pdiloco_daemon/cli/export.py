@@ -18,7 +18,7 @@ from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.status.figures import UNITS
-from p2pdiloco_daemon.storage.files import require_free_directory
+from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 
 WEIGHT_MIN = 0.5
@@ -86,6 +86,8 @@ def run(arguments: argparse.Namespace) -> int:
     node: Path = arguments.node or _default_source(arguments.best)
     if not node.is_dir():
         raise UserError(f"there is no node in {node}; name its directory with --from")
+    for folder in remove_killed_exports(arguments.directory):
+        print(f"removed {folder}, which an interrupted export had left")
     require_free_directory(arguments.directory)
     _require_model(node, arguments.best)
     if arguments.gguf and arguments.dtype != "float32":

@@ -10,12 +10,14 @@ import fcntl
 import hashlib
 import logging
 import os
+import shutil
 import struct
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from errno import EDQUOT, EINVAL, ENOLCK, ENOSPC, ENOSYS, ENOTSUP
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import BinaryIO
 
 import numpy as np
@@ -37,6 +39,7 @@ snapshot the state digest). A blake2b-256 over header and record follows, then t
 body.
 """
 _CHECKSUM_BYTES = 32
+_UNFINISHED = "unfinished-export-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,33 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
         ) from error
     file.truncate(0)
     file.write(f"{os.getpid()}\n".encode())
+
+
+@contextmanager
+def unfinished_export(parent: Path) -> Iterator[Path]:
+    """An empty folder in a temporary one, which is locked for as long as this process uses it."""
+    with (
+        TemporaryDirectory(prefix=_UNFINISHED, dir=parent) as scratch,
+        Path(scratch, "lock").open("wb") as lock,
+    ):
+        with suppress(OSError):  # without locks, nobody can take it to remove the folder either
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        folder = Path(scratch, "model")  # unlike `scratch`, it has the usual permissions
+        folder.mkdir()
+        yield folder
+
+
+def remove_killed_exports(directory: Path) -> list[Path]:
+    """Removes and returns what they left where an export to `directory` works."""
+    removed = []
+    parent = directory if directory.exists() else directory.parent
+    for folder in list(parent.glob(f"{_UNFINISHED}*/model")):
+        with suppress(OSError):  # it is in use, or another person's
+            with (folder.parent / "lock").open("r+b") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(folder.parent)
+            removed.append(folder.parent)
+    return removed
 
 
 def require_free_directory(directory: Path) -> None:
