@@ -25,7 +25,7 @@ def member_of(root: Path) -> Member:
     return Member(fine_tuning("tuned", "base", data, AdapterSpec(), 128), root)
 
 
-@pytest.mark.parametrize(("flags", "kind"), [((), "F16"), (("q8_0",), "Q8_0")])
+@pytest.mark.parametrize(("flags", "kind"), [((), "F16"), (("Q8_0",), "Q8_0")])
 def test_the_file_has_the_model_its_settings_and_its_template(
     tmp_path: Path, flags: tuple[str, ...], kind: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -127,3 +127,11 @@ def test_what_a_killed_export_left_is_removed_but_not_the_work_of_a_running_one(
         left = shutil.copytree(running.parent, parent / "unfinished-export-killed")
     assert main(["export", str(out), "--from", str(node), "--gguf"]) == 0
     assert f"removed {left}" in capsys.readouterr().out and not left.exists()
+
+
+def test_a_directory_in_the_place_of_the_type_is_told_where_it_goes(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["export", "--gguf", "my-dir"])
+    assert "not 'my-dir'. If that is DIR, put it before --gguf" in capsys.readouterr().err

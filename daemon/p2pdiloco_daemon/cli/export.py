@@ -21,6 +21,8 @@ from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 
+GGUF_TYPES = ("f16", "q8_0")
+
 WEIGHT_MIN = 0.5
 """A node has an average with less weight until it has followed about 7 % of the run."""
 
@@ -59,7 +61,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--gguf",
         nargs="?",
         const="f16",
-        choices=("f16", "q8_0"),
+        type=_gguf_type,
+        choices=GGUF_TYPES,
         help="write one GGUF file for llama.cpp, and a Modelfile for Ollama (default type: f16)",
     )
     form.add_argument(
@@ -131,6 +134,16 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
     return 0
+
+
+def _gguf_type(word: str) -> str:
+    """llama.cpp spells the types in capitals."""
+    if word.lower() not in GGUF_TYPES:
+        raise argparse.ArgumentTypeError(
+            f"takes {' or '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
+            "for fewer bits, give the f16 file to llama-quantize"
+        )
+    return word.lower()
 
 
 def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:
