@@ -155,8 +155,9 @@ def _export_gguf(task: Task, anchors: Sequence[Vector], folder: Path, kind: str)
 
     with TemporaryDirectory(dir=folder.parent) as scratch:
         source = Path(scratch)
-        task.export(anchors, source)
-        warnings = write_gguf(source, folder, task.spec.name, kind)
+        of_source = task.export(anchors, source)
+        warnings = [f"the GGUF file is made from an export where {each}" for each in of_source]
+        warnings += write_gguf(source, folder, task.spec.name, kind)
         for path in source.iterdir():
             if path.is_file() and matches(path.name, LICENCE_FILES):
                 path.rename(folder / path.name)

@@ -277,3 +277,11 @@ def test_an_attached_model_without_an_adapter_exports_none() -> None:
         export_checkpoint(member.directory, Path("out"), adapter_only=True)
     export_checkpoint(member.directory, Path("out"))
     assert sorted(path.name for path in Path("out").iterdir()) == ["README.md", "model.safetensors"]
+
+
+def test_a_gguf_file_is_said_to_lack_what_was_trained_outside_the_adapter() -> None:
+    write_checkpoint(BASE)
+    model = get_peft_model(loaded(), LoraConfig(target_modules=["q_proj"]))
+    model.get_base_model().model.norm.requires_grad_(True)
+    exported = export_checkpoint(attached(model).directory, Path("out"), gguf="f16")
+    assert "1 tensors outside the adapter" in exported.warnings[0]
