@@ -85,7 +85,7 @@ class Origin:
         """Writes the files beside the weights as they came, `but` those with these patterns."""
         if self._has_archive:
             with ZipFile(self._archive) as archive:
-                names = [name for name in archive.namelist() if not matches(name, (".*", *but))]
+                names = [n for n in archive.namelist() if _is_kept(n) and not matches(n, but)]
                 archive.extractall(folder, names)
         elif self._has_base and not matches("config.json", but):
             shutil.copyfile(self._files.base / "config.json", folder / "config.json")
@@ -178,8 +178,8 @@ def _read(path: Path, name: str) -> Tensor:
 
 
 def _is_kept(name: str) -> bool:
-    is_in_reach = name.rpartition("/")[0] in ("", TEMPLATES_FOLDER)
-    return is_in_reach and not matches(name, (*_STALE, *_PRIVATE))
+    own = name.removeprefix(f"{TEMPLATES_FOLDER}/")
+    return "/" not in own and not matches(own, (*_STALE, *_PRIVATE))
 
 
 def _small_files(folder: Path) -> dict[str, Path]:

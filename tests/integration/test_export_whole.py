@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 import torch
@@ -285,3 +286,11 @@ def test_a_gguf_file_is_said_to_lack_what_was_trained_outside_the_adapter() -> N
     model.get_base_model().model.norm.requires_grad_(True)
     exported = export_checkpoint(attached(model).directory, Path("out"), gguf="f16")
     assert "1 tensors outside the adapter" in exported.warnings[0]
+
+
+def test_a_member_unpacks_only_the_files_that_an_owner_would_have_packed() -> None:
+    before, member = small_files(write_checkpoint(BASE)), member_of(LORA)
+    with ZipFile(member.task.files.model / "origin.zip", "a") as archive:
+        for name in ("/.git/config", "/.env", "sub/notes.txt", "pytorch_model.bin"):
+            archive.writestr(name, "foreign")
+    assert small_files(member.export()).keys() == before.keys()
