@@ -135,3 +135,13 @@ def test_a_directory_in_the_place_of_the_type_is_told_where_it_goes(
     with pytest.raises(SystemExit):
         main(["export", "--gguf", "my-dir"])
     assert "not 'my-dir'. If that is DIR, put it before --gguf" in capsys.readouterr().err
+
+
+def test_a_terminal_is_told_what_it_waits_for(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_checkpoint(tmp_path / "base")
+    node = member_of(tmp_path).directory
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    assert main(["export", str(tmp_path / "out"), "--from", str(node)]) == 0
+    assert "a large one takes minutes" in capsys.readouterr().err

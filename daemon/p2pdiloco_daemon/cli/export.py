@@ -93,12 +93,9 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"removed {folder}, which an interrupted export had left")
     require_free_directory(arguments.directory)
     _require_model(node, arguments.best)
-    if arguments.gguf and arguments.dtype != "float32":
-        raise UserError("--gguf names the type of its own file; leave out --dtype")
-    if arguments.push is not None:
-        from p2pdiloco_daemon.push import require_account
-
-        require_account(arguments.push)
+    _require_usable_flags(arguments)
+    if sys.stderr.isatty():
+        print("writing the model and scoring it; a large one takes minutes ...", file=sys.stderr)
     # imported late: torch takes seconds, and a wrong argument should be told at once
     from p2pdiloco_daemon.export import export_checkpoint
 
@@ -134,6 +131,15 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
     return 0
+
+
+def _require_usable_flags(arguments: argparse.Namespace) -> None:
+    if arguments.gguf and arguments.dtype != "float32":
+        raise UserError("--gguf names the type of its own file; leave out --dtype")
+    if arguments.push is not None:
+        from p2pdiloco_daemon.push import require_account
+
+        require_account(arguments.push)
 
 
 def _gguf_type(word: str) -> str:
