@@ -10,6 +10,7 @@ from pathlib import Path
 import gguf
 import torch
 from gguf import GGMLQuantizationType, GGUFWriter
+from safetensors.torch import load_file
 from torch import Tensor
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
@@ -18,7 +19,7 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary
 from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, write_modelfile
-from p2pdiloco.export.settings import has_tokenizer
+from p2pdiloco.export.settings import editing, has_tokenizer
 from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_checkpoint, loading
 
 ARCHITECTURES = {
@@ -87,12 +88,26 @@ def _load(source: Path) -> PreTrainedModel:
         )
     if not (source / "adapter_config.json").exists():
         return load_checkpoint(str(source))
-    from peft import AutoPeftModelForCausalLM  # takes a second that other exports need not wait
+    return _with_adapter_merged(source)
 
+
+def _with_adapter_merged(source: Path) -> PreTrainedModel:
+    import peft  # takes a second that other exports need not wait
+
+    with editing(source / "adapter_config.json") as config:
+        if is_guessed := not config.get("task_type"):  # scripts often leave it out
+            config["task_type"] = "CAUSAL_LM"
     with loading(str(source)):
-        return AutoPeftModelForCausalLM.from_pretrained(
+        model = peft.AutoPeftModelForCausalLM.from_pretrained(
             source, dtype=torch.float32, use_safetensors=True, **BUILT_IN_CODE
-        ).merge_and_unload()
+        )
+    if is_guessed:
+        stored = load_file(source / "adapter_model.safetensors").keys()
+        if stored.isdisjoint(peft.get_peft_model_state_dict(model, save_embedding_layers=False)):
+            raise UserError(
+                "this run's adapter is not for a model that generates; leave out --gguf"
+            )
+    return model.merge_and_unload()
 
 
 def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:

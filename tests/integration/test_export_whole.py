@@ -294,3 +294,11 @@ def test_a_member_unpacks_only_the_files_that_an_owner_would_have_packed() -> No
         for name in ("/.git/config", "/.env", "sub/notes.txt", "pytorch_model.bin"):
             archive.writestr(name, "foreign")
     assert small_files(member.export()).keys() == before.keys()
+
+
+@pytest.mark.filterwarnings("ignore:Found missing adapter keys")
+def test_an_adapter_of_a_model_without_a_head_is_refused_as_gguf() -> None:
+    model = transformers.AutoModel.from_pretrained(write_checkpoint(BASE))
+    member = attached(get_peft_model(model, LoraConfig(target_modules=["q_proj"])))
+    with pytest.raises(UserError, match="not for a model that generates"):
+        export_checkpoint(member.directory, Path("out"), gguf="f16")
