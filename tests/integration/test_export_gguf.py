@@ -1,5 +1,6 @@
 """`export --gguf`. That llama.cpp and Ollama compute the same is for the benchmarks to show."""
 
+import shutil
 from pathlib import Path
 
 import gguf
@@ -16,6 +17,7 @@ from p2pdiloco.export.modelfile import Frame, frame_of, write_modelfile
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.storage.files import remove_killed_exports, unfinished_export
 
 
 def member_of(root: Path) -> Member:
@@ -23,7 +25,7 @@ def member_of(root: Path) -> Member:
     return Member(fine_tuning("tuned", "base", data, AdapterSpec(), 128), root)
 
 
-@pytest.mark.parametrize(("flags", "kind"), [((), "F16"), (("q8_0",), "Q8_0")])
+@pytest.mark.parametrize(("flags", "kind"), [((), "F16"), (("Q8_0",), "Q8_0")])
 def test_the_file_has_the_model_its_settings_and_its_template(
     tmp_path: Path, flags: tuple[str, ...], kind: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -111,3 +113,35 @@ def test_what_a_modelfile_lacks_of_a_template_is_told(
     tokenizer = AutoTokenizer.from_pretrained(write_checkpoint(tmp_path))
     tokenizer.chat_template = template
     assert words in write_modelfile(tmp_path / "a.gguf", tokenizer, GenerationConfig())[0]
+
+
+@pytest.mark.parametrize("place", [".", "out"])
+def test_what_a_killed_export_left_is_removed_but_not_the_work_of_a_running_one(
+    tmp_path: Path, place: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_checkpoint(tmp_path / "base")
+    node, out, parent = member_of(tmp_path).directory, tmp_path / "out", tmp_path / place
+    parent.mkdir(exist_ok=True)
+    with unfinished_export(parent) as running:
+        assert not remove_killed_exports(out) and running.exists()
+        left = shutil.copytree(running.parent, parent / "unfinished-export-killed")
+    assert main(["export", str(out), "--from", str(node), "--gguf"]) == 0
+    assert f"removed {left}" in capsys.readouterr().out and not left.exists()
+
+
+def test_a_directory_in_the_place_of_the_type_is_told_where_it_goes(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["export", "--gguf", "my-dir"])
+    assert "not 'my-dir'. If that is DIR, put it before --gguf" in capsys.readouterr().err
+
+
+def test_a_terminal_is_told_what_it_waits_for(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_checkpoint(tmp_path / "base")
+    node = member_of(tmp_path).directory
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    assert main(["export", str(tmp_path / "out"), "--from", str(node)]) == 0
+    assert "a large one takes minutes" in capsys.readouterr().err

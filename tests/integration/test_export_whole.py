@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 import torch
@@ -277,3 +278,27 @@ def test_an_attached_model_without_an_adapter_exports_none() -> None:
         export_checkpoint(member.directory, Path("out"), adapter_only=True)
     export_checkpoint(member.directory, Path("out"))
     assert sorted(path.name for path in Path("out").iterdir()) == ["README.md", "model.safetensors"]
+
+
+def test_a_gguf_file_is_said_to_lack_what_was_trained_outside_the_adapter() -> None:
+    write_checkpoint(BASE)
+    model = get_peft_model(loaded(), LoraConfig(target_modules=["q_proj"]))
+    model.get_base_model().model.norm.requires_grad_(True)
+    exported = export_checkpoint(attached(model).directory, Path("out"), gguf="f16")
+    assert "1 tensors outside the adapter" in exported.warnings[0]
+
+
+def test_a_member_unpacks_only_the_files_that_an_owner_would_have_packed() -> None:
+    before, member = small_files(write_checkpoint(BASE)), member_of(LORA)
+    with ZipFile(member.task.files.model / "origin.zip", "a") as archive:
+        for name in ("/.git/config", "/.env", "sub/notes.txt", "pytorch_model.bin"):
+            archive.writestr(name, "foreign")
+    assert small_files(member.export()).keys() == before.keys()
+
+
+@pytest.mark.filterwarnings("ignore:Found missing adapter keys")
+def test_an_adapter_of_a_model_without_a_head_is_refused_as_gguf() -> None:
+    model = transformers.AutoModel.from_pretrained(write_checkpoint(BASE))
+    member = attached(get_peft_model(model, LoraConfig(target_modules=["q_proj"])))
+    with pytest.raises(UserError, match="not for a model that generates"):
+        export_checkpoint(member.directory, Path("out"), gguf="f16")

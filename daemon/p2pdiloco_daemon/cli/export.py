@@ -18,8 +18,10 @@ from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.status.figures import UNITS
-from p2pdiloco_daemon.storage.files import require_free_directory
+from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
+
+GGUF_TYPES = ("f16", "q8_0")
 
 WEIGHT_MIN = 0.5
 """A node has an average with less weight until it has followed about 7 % of the run."""
@@ -59,7 +61,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--gguf",
         nargs="?",
         const="f16",
-        choices=("f16", "q8_0"),
+        type=_gguf_type,
+        choices=GGUF_TYPES,
         help="write one GGUF file for llama.cpp, and a Modelfile for Ollama (default type: f16)",
     )
     form.add_argument(
@@ -86,14 +89,13 @@ def run(arguments: argparse.Namespace) -> int:
     node: Path = arguments.node or _default_source(arguments.best)
     if not node.is_dir():
         raise UserError(f"there is no node in {node}; name its directory with --from")
+    for folder in remove_killed_exports(arguments.directory):
+        print(f"removed {folder}, which an interrupted export had left")
     require_free_directory(arguments.directory)
     _require_model(node, arguments.best)
-    if arguments.gguf and arguments.dtype != "float32":
-        raise UserError("--gguf names the type of its own file; leave out --dtype")
-    if arguments.push is not None:
-        from p2pdiloco_daemon.push import require_account
-
-        require_account(arguments.push)
+    _require_usable_flags(arguments)
+    if sys.stderr.isatty():
+        print("writing the model and scoring it; a large one takes minutes ...", file=sys.stderr)
     # imported late: torch takes seconds, and a wrong argument should be told at once
     from p2pdiloco_daemon.export import export_checkpoint
 
@@ -129,6 +131,25 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
     return 0
+
+
+def _require_usable_flags(arguments: argparse.Namespace) -> None:
+    if arguments.gguf and arguments.dtype != "float32":
+        raise UserError("--gguf names the type of its own file; leave out --dtype")
+    if arguments.push is not None:
+        from p2pdiloco_daemon.push import require_account
+
+        require_account(arguments.push)
+
+
+def _gguf_type(word: str) -> str:
+    """llama.cpp spells the types in capitals."""
+    if word.lower() not in GGUF_TYPES:
+        raise argparse.ArgumentTypeError(
+            f"takes {' or '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
+            "for fewer bits, give the f16 file to llama-quantize"
+        )
+    return word.lower()
 
 
 def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:
