@@ -218,8 +218,10 @@ def test_bootstrap_names_a_mistake_in_the_spec(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     (tmp_path / "run.toml").write_text('name = "a"\n[sync]\ninner_steps = -5\n')
-    words = complaint(capsys, "bootstrap", str(tmp_path / "run.toml"))
-    assert words.endswith("sync.inner_steps: expected greater than or equal to 1, got -5")
+    assert main(["bootstrap", str(tmp_path / "run.toml")]) == 2
+    *_, cause, line = capsys.readouterr().err.splitlines()
+    assert cause.endswith("sync.inner_steps: expected greater than or equal to 1, got -5")
+    assert line == "  line 3: inner_steps = -5"
 
 
 def test_status_says_when_there_is_no_node(capsys: pytest.CaptureFixture[str]) -> None:

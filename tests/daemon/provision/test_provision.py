@@ -51,7 +51,13 @@ SPEC = specs.RunSpec(
                 specs.RunFile(name=name, num_bytes=len(CONTENT[name]), sha256=digest)
                 for name, digest in DIGESTS.items()
             ),
-            footprint=specs.Footprint(**dict.fromkeys(specs.Footprint.model_fields, 1)),
+            footprint=specs.Footprint(
+                **{
+                    name: 1
+                    for name, field in specs.Footprint.model_fields.items()
+                    if field.annotation is int
+                }
+            ),
             hub=specs.HubSource(repository="some/model", revision="main"),
             versions={},
         ),

@@ -95,6 +95,7 @@ def test_the_unmerged_blocks_of_a_leaver_are_shared_out_by_speed(how: str) -> No
     for second in range(round(GONE_S) + 10 if how == "silent" else 1):
         assert how != "silent" or second > GONE_S or table.hand[0] != (400, 500)
         table.beat(A, tokens_per_s=300.0, reading=reading([(0, 1)]))
+        table.do(events.StepsDone(1, 10, 0.1))  # a learner that stands still takes no share
         table.wait(1)
     assert table.hand[0] == (400, 500)
 
