@@ -93,13 +93,16 @@ def attach(
     if optimizers := optimizers_in(optimizer):
         require_own_parameters(model, optimizers)
     _close_earlier(model, request)
-    return Swarm(model, optimizers, request)
+    return Swarm(model, optimizer, request)
 
 
 class Swarm:
     """A script's place in a run, as `attach` returns it. It is closed when the script exits."""
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> None:
+    def __init__(
+        self, model: nn.Module, optimizer: Optimizer | Sequence[Optimizer] | None, request: Request
+    ) -> None:
+        optimizers = optimizers_in(optimizer)
         self.finished = False
         """Whether the run has ended. The model gets the final weights in the step that sets it."""
         self._model: nn.Module = model
