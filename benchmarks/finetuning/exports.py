@@ -107,7 +107,7 @@ def answers_of_others(work: Path, old: Path) -> Iterator[tuple[str, str, list[st
     version, answers = json.loads(output.splitlines()[-1])
     yield f"transformers {version}", "checkpoint", answers
     for kind in ("f16", "q8_0"):
-        with llama_cpp(next((work / kind).glob("*.gguf"))) as ask:
+        with llama_cpp(next((work / kind).glob("*.gguf"))) as (ask, _):
             body = {"temperature": 0, "max_tokens": ANSWER_TOKENS}
             replies = [ask("v1/chat/completions", body | {"messages": chat}) for chat in CHATS]
         answers = [reply["choices"][0]["message"]["content"] for reply in replies]

@@ -117,7 +117,7 @@ def main() -> int:
             folder, name = Path(scratch, str(index)), f"case{index}"
             expected = write_case(folder, model_type, kind, options)
             body = {"messages": CHAT, "logprobs": True, "stream": False}
-            with llama_cpp(folder / "model-f16.gguf") as ask:
+            with llama_cpp(folder / "model-f16.gguf") as (ask, _):
                 reply = ask("v1/chat/completions", body | {"temperature": 0, "max_tokens": 1})
             firsts = [reply["choices"][0]["logprobs"]["content"][0]]
             create(name, folder / "Modelfile")

@@ -14,7 +14,8 @@ from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
 START_S = 120.0
-ANSWER_S = 600.0
+ANSWER_S = 900.0
+CHAT_OPTIONS = "-c 512 -np 1 --jinja --no-warmup"
 OLLAMA_OPTIONS = {"temperature": 0, "num_thread": 1, "num_ctx": 512}
 
 Ask = Callable[..., Any]
@@ -22,13 +23,14 @@ Ask = Callable[..., Any]
 
 
 @contextmanager
-def llama_cpp(weights: Path) -> Iterator[Ask]:
+def llama_cpp(
+    weights: Path, options: str = CHAT_OPTIONS, program: str = "llama-server"
+) -> Iterator[tuple[Ask, int]]:
+    """Also gives the id of its process."""
     port = _free_port()
-    options = f"--host 127.0.0.1 --port {port} -t 1 -c 512 -np 1 --jinja --no-warmup"
-    with _serving(
-        ["llama-server", "-m", str(weights), *options.split()], {}, port, "health"
-    ) as ask:
-        yield ask
+    arguments = f"--host 127.0.0.1 --port {port} -t 1 {options}".split()
+    with _serving([program, "-m", str(weights), *arguments], {}, port, "health") as served:
+        yield served
 
 
 @contextmanager
@@ -44,7 +46,7 @@ def ollama() -> Iterator[tuple[Ask, Callable[[str, Path], object]]]:
             done = subprocess.run(command, env=os.environ | settings, capture_output=True)
             assert done.returncode == 0, done.stderr[-500:]
 
-        with _serving(["ollama", "serve"], settings, port, "api/version") as ask:
+        with _serving(["ollama", "serve"], settings, port, "api/version") as (ask, _):
             yield ask, create
 
 
@@ -57,7 +59,7 @@ def llama_cpp_version() -> str:
 @contextmanager
 def _serving(
     command: Sequence[str], settings: dict[str, str], port: int, health: str
-) -> Iterator[Ask]:
+) -> Iterator[tuple[Ask, int]]:
     with TemporaryDirectory() as scratch, (log := Path(scratch, "log")).open("w") as output:
         server = subprocess.Popen(command, env=os.environ | settings, stdout=output, stderr=output)
         try:
@@ -67,7 +69,7 @@ def _serving(
                     -2000:
                 ]
                 time.sleep(0.1)
-            yield partial(_ask, port)
+            yield partial(_ask, port), server.pid
         except OSError as error:
             error.add_note(log.read_text(errors="replace")[-2000:])
             raise

@@ -10,7 +10,6 @@ fast but decoded at less than a third of the speed.
 
 import json
 import random
-import socket
 import subprocess
 import sys
 import time
@@ -20,14 +19,12 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
-from urllib.request import ProxyHandler, build_opener
-from urllib.request import Request as HttpRequest
 
 import psutil
 import torch
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
+from benchmarks.harness.model_servers import Ask, llama_cpp
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.rollouts.review import MODEL, load, source_text
 from p2pdiloco.rollout.engine import Engine, Limits
@@ -38,8 +35,6 @@ OUTPUT = RESULTS / "rollout_llama_server"
 LOADS = ((1, 2049), (1, 65), (8, 65))
 """Sequences at once, and the tokens of each prompt: whole blocks of the prefix cache, and one."""
 ANSWER_TOKENS = 32
-START_S = 120.0
-ANSWER_S = 900.0
 
 Prompts = Sequence[Sequence[int]]
 Generate = Callable[[Prompts, int], tuple[list[list[int]], float]]
@@ -79,41 +74,14 @@ def write_gguf(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, path:
 
 @contextmanager
 def serving(program: str, weights: Path, num_rows: int, length: int) -> Iterator[Generate]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    options = f"--host 127.0.0.1 --port {port} -t 1 -tb 1 -ctk f32 -ctv f32 -fa off --cache-ram 0"
+    options = "-tb 1 -ctk f32 -ctv f32 -fa off --cache-ram 0"
     sizes = f"-np {num_rows} -c {num_rows * (length + 256)}"
-    command = [program, "-m", str(weights), *options.split(), *sizes.split()]
-    log = weights.with_suffix(".log")
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as server:
-        try:
-            deadline = time.monotonic() + START_S
-            while not _is_healthy(port):
-                assert server.poll() is None and time.monotonic() < deadline, log.read_text()
-                time.sleep(0.5)
-            yield partial(_from_server, port, psutil.Process(server.pid))
-        finally:
-            server.kill()
-
-
-def _ask(port: int, route: str, body: object = None) -> Any:
-    data = None if body is None else json.dumps(body).encode()
-    request = HttpRequest(
-        f"http://127.0.0.1:{port}/{route}", data, {"Content-Type": "application/json"}
-    )
-    with build_opener(ProxyHandler({})).open(request, timeout=ANSWER_S) as response:
-        return json.load(response)
-
-
-def _is_healthy(port: int) -> bool:
-    try:
-        return bool(_ask(port, "health"))
-    except OSError:
-        return False
+    with llama_cpp(weights, f"{options} {sizes}", program) as (ask, pid):
+        yield partial(_from_server, ask, psutil.Process(pid))
 
 
 def _from_server(
-    port: int, server: psutil.Process, prompts: Prompts, num_tokens: int
+    ask: Ask, server: psutil.Process, prompts: Prompts, num_tokens: int
 ) -> tuple[list[list[int]], float]:
     started = sum(server.cpu_times()[:2])
     body = {
@@ -122,7 +90,7 @@ def _from_server(
         "temperature": 0,
         "samplers": ["temperature"],
     }
-    answers = _ask(port, "completion", body | {"ignore_eos": True, "return_tokens": True})
+    answers = ask("completion", body | {"ignore_eos": True, "return_tokens": True})
     tokens = [answer["tokens"] for answer in (answers if isinstance(answers, list) else [answers])]
     return tokens, sum(server.cpu_times()[:2]) - started
 
