@@ -48,7 +48,7 @@ _VERSIONS = (
     "import importlib.metadata as m, platform;"
     "print(platform.python_version(), m.version('torch'), m.version('transformers'))"
 )
-_HINT = "from p2pdiloco.install_hints import *; print(install_command('iniconfig'))"
+_HINT = "from p2pdiloco.errors import *; print(install_command('iniconfig'))"
 
 
 @dataclass(frozen=True, slots=True)

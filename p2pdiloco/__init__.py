@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from p2pdiloco.optim.merge import token_weight as token_weight
     from p2pdiloco.optim.outer import nesterov_step as nesterov_step
     from p2pdiloco.spec import RunSpec as RunSpec
-    from p2pdiloco.spec_file import parse_spec as parse_spec
-    from p2pdiloco.spec_file import read_spec_file as read_spec_file
+    from p2pdiloco.spec.toml import parse_spec as parse_spec
+    from p2pdiloco.spec.toml import read_spec_file as read_spec_file
     from p2pdiloco_daemon.attach.callback import SwarmCallback as SwarmCallback
     from p2pdiloco_daemon.attach.owner import new_run as new_run
     from p2pdiloco_daemon.attach.swarm import Swarm as Swarm
@@ -44,7 +44,7 @@ else:
         ".optim.merge": ["merge", "token_weight"],
         ".optim.outer": ["nesterov_step"],
         ".spec": ["RunSpec"],
-        ".spec_file": ["parse_spec", "read_spec_file"],
+        ".spec.toml": ["parse_spec", "read_spec_file"],
         "p2pdiloco_daemon.attach.callback": ["SwarmCallback"],
         "p2pdiloco_daemon.attach.owner": ["new_run"],
         "p2pdiloco_daemon.attach.swarm": ["Swarm", "attach"],

@@ -13,6 +13,11 @@ P2PDilocoError
 Every message says what happened, what was expected, what was got, and what to do.
 """
 
+import shlex
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
 
 class P2PDilocoError(Exception):
     """The root; never raised itself."""
@@ -53,3 +58,16 @@ class PayloadError(PeerError):
 def one_line(error: Exception) -> str:
     """A library's error as part of one of our messages."""
     return " ".join(str(error).split())[:300] or type(error).__name__
+
+
+def install_command(requirement: str) -> str:
+    """Returns the command that adds a package to this installation, for error messages.
+
+    The environments of pipx and uv have no pip, and their `python` is not on the PATH.
+    """
+    environment = Path(sys.prefix)
+    if (environment / "pipx_metadata.json").exists():
+        return shlex.join(["pipx", "inject", environment.name, requirement])
+    if find_spec("pip") is None:
+        return shlex.join(["uv", "pip", "install", "--python", sys.executable, requirement])
+    return shlex.join([sys.executable, "-m", "pip", "install", requirement])

@@ -22,7 +22,7 @@ from p2pdiloco.protocol.ledger import Ledger
 from p2pdiloco.protocol.lineage import Chain, Record, Signer, unpack_record
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.orders import Order, OrderLog
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition, NodeConfig
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.protocol.wire import (
@@ -58,7 +58,7 @@ class Node:
     ):
         num = len(config.genesis_digests)
         held = list(chains) or [None] * num
-        registers = [Register(p, chain) for p, chain in enumerate(held)]
+        registers = [FragmentProgress(p, chain) for p, chain in enumerate(held)]
         strategy = strategy_of(config)
         self.state = strategy.state_type(
             config,

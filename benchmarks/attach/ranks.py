@@ -26,7 +26,7 @@ import psutil
 import p2pdiloco
 from benchmarks.harness.reporting import REPOSITORY, RESULTS, machine, table, write
 from benchmarks.harness.swarm import POLL_S, START_TIMEOUT_S, free_port
-from p2pdiloco_bootstrap.invite import read_invite
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.demo.processes import bootstrap_peer
 from p2pdiloco_daemon.status.view import JsonObject

@@ -17,9 +17,9 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco_daemon.cli.finish import COOL_DOWN_SHARE
-from p2pdiloco_daemon.export import current_model
-from p2pdiloco_daemon.node import NodeShell
-from p2pdiloco_daemon.running_average import RunningAverage
+from p2pdiloco_daemon.export.checkpoint import current_model
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.shell.running_average import RunningAverage
 
 JOB = JOBS["text"]
 NAMES = LEARNERS[:2]

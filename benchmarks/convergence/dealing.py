@@ -20,12 +20,12 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
-from p2pdiloco.genesis_spec import Manifest, RunFile
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.spans import Span
-from p2pdiloco.run_files import SHARDS_AHEAD, first_shard, shard_name
 from p2pdiloco.spec import InnerSpec, SecuritySpec
-from p2pdiloco_daemon.node import NodeShell
+from p2pdiloco.spec.files import SHARDS_AHEAD, first_shard, shard_name
+from p2pdiloco.spec.genesis import Manifest, RunFile
+from p2pdiloco_daemon.shell.node_shell import NodeShell
 from tests.support.drifting_trainer import (
     NEW_RUN,
     TOKENS_PER_STEP,

@@ -36,9 +36,9 @@ from benchmarks.faults.chaos_watch import LOOK_EVERY_S, Look, Watch
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.simulation import promises
-from p2pdiloco_daemon.children.forkserver import COMMANDS, Forkserver, running_forkserver
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, Forkserver, running_forkserver
 
 OUTPUT = RESULTS / "chaos"
 NUM_NODES = 4
@@ -150,7 +150,7 @@ async def settle_and_leave(swarm: ChaosSwarm, watch: Watch) -> JsonObject:
 
 def state_digests(swarm: ChaosSwarm, node: Node) -> list[str]:
     """Of anchor and momentum of each fragment, from the values on the node's disk."""
-    from p2pdiloco_daemon.export import newest_states  # imports torch
+    from p2pdiloco_daemon.export.checkpoint import newest_states  # imports torch
 
     signed = read_signed_spec(swarm.root / "first")
     assert signed, "the bootstrap peer has run"

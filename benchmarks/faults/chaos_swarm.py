@@ -29,11 +29,11 @@ from benchmarks.harness.pinned import pinned
 from benchmarks.harness.swarm import free_port
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
-from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, start_node
 from p2pdiloco_daemon.status.app import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 SPEC = RunSpec(
     name="chaos",

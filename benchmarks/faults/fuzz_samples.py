@@ -9,14 +9,14 @@ from p2pdiloco.protocol.group_record import GroupRecord, pack_members
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Refused
 from p2pdiloco.protocol.suspicion import Suspicion
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import GenesisSpec, TensorLayout
-from p2pdiloco.spec_file import parse_spec
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
-from p2pdiloco_bootstrap import certificate, gate
-from p2pdiloco_bootstrap.identity import Identity, verify
-from p2pdiloco_daemon.tasks.rl import turn_wire
+from p2pdiloco_bootstrap.membership import certificate, gate
+from p2pdiloco_bootstrap.membership.identity import Identity, verify
+from p2pdiloco_daemon.rl.dispatch import turn_wire
 
 OWNER, MEMBER, INVITE_KEY, FIRST_PEER = (Identity.from_secret(bytes([n]) * 32) for n in range(4))
 PEER = PeerId(MEMBER.peer_id)

@@ -26,16 +26,17 @@ from p2pdiloco.data.shards import Shard
 from p2pdiloco.errors import PayloadError, PeerError, StoreError, UserError
 from p2pdiloco.learn import predictions
 from p2pdiloco.protocol import lineage, orders, wire
-from p2pdiloco.signed_spec import SignedSpec, canonical_bytes, spec_from_bytes
-from p2pdiloco.spec_file import parse_spec
+from p2pdiloco.spec.signed import SignedSpec, canonical_bytes, spec_from_bytes
+from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.rl import episodes
-from p2pdiloco_bootstrap import addresses, certificate, discovery, gate, invite, protobuf
-from p2pdiloco_bootstrap.identity import verify_with_key
-from p2pdiloco_bootstrap.member_records import DHTRecord, MemberRecords  # type: ignore[attr-defined]
-from p2pdiloco_bootstrap.peer_api import RecordsPage
-from p2pdiloco_daemon.catch_up import unpack_page
+from p2pdiloco_bootstrap.http.peer_api import RecordsPage
+from p2pdiloco_bootstrap.libp2p import discovery
+from p2pdiloco_bootstrap.libp2p.member_records import DHTRecord, MemberRecords  # type: ignore[attr-defined]
+from p2pdiloco_bootstrap.membership import addresses, certificate, gate, invite, protobuf
+from p2pdiloco_bootstrap.membership.identity import verify_with_key
+from p2pdiloco_daemon.rl.dispatch import share_receiver, turn_wire
+from p2pdiloco_daemon.shell.catch_up import unpack_page
 from p2pdiloco_daemon.storage import order_file, replica
-from p2pdiloco_daemon.tasks.rl import share_receiver, turn_wire
 
 
 @dataclass(frozen=True)

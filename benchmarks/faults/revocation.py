@@ -27,14 +27,14 @@ import aiohttp
 from benchmarks.faults.chaos_swarm import ADAPTIVE_SPEC
 from benchmarks.harness import reporting
 from benchmarks.lab import Lab, open_lab, why_not
-from p2pdiloco_bootstrap.addresses import split_peer
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.gate import Gate
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import read_invite
-from p2pdiloco_bootstrap.relay import reserve
-from p2pdiloco_bootstrap.streams import peer_url
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.relay import reserve
+from p2pdiloco_bootstrap.libp2p.streams import peer_url
+from p2pdiloco_bootstrap.membership.addresses import split_peer
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.storage.order_file import empty_log

@@ -26,7 +26,7 @@ from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import bootstrap_peer, end, start_node
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "finetune_cost"

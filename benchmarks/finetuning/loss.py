@@ -28,7 +28,7 @@ from benchmarks.lab import Host, Lab, Rate, open_lab
 from p2pdiloco.models.fit import Fit
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "finetune"

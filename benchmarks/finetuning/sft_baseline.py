@@ -14,8 +14,8 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.models.fit import Fit
-from p2pdiloco.run_files import HELD_OUT_SHARD, RunFiles, training_shards
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, training_shards
 
 
 def sft_trainer(

@@ -21,15 +21,15 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import AdapterSpec, DataSpec, OuterSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import Replica, genesis, replica_of
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 OUTPUT = RESULTS / "finetune_sweep"
 ADAPTERS = {"LoRA": AdapterSpec(), "LoRA, A frozen": AdapterSpec(freeze_a=True), "all": None}

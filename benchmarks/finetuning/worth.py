@@ -27,14 +27,14 @@ from p2pdiloco.data.shards import Shard
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.run_files import HELD_OUT_SHARD, RunFiles
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 MEMBERS = ("a", "b", "c")
 UPLINK_MBIT_S = 5.0

@@ -1,7 +1,7 @@
 """An empty content source. A benchmark overrides the methods for what it serves."""
 
-from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage
-from p2pdiloco_bootstrap.serving import Body
+from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
+from p2pdiloco_bootstrap.libp2p.serving import Body
 
 
 class EmptySource:

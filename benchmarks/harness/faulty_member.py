@@ -22,7 +22,7 @@ from p2pdiloco.optim.robust_merge import RobustMerge
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.node import NodeShell
+from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.replica import Replica
 from p2pdiloco_daemon.storage.rounds import Prepared
 

@@ -22,11 +22,11 @@ from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Score
-from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Ready
 from p2pdiloco_daemon.learner.process import receive_start
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 Vector = npt.NDArray[np.float32]
 

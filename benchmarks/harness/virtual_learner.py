@@ -50,7 +50,7 @@ class Trainer(Protocol):
 
 
 class VirtualLearner:
-    """A `p2pdiloco_daemon.shell.LearnerCommands`."""
+    """A `p2pdiloco_daemon.shell.interface.LearnerCommands`."""
 
     def __init__(
         self,

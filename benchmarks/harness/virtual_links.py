@@ -12,8 +12,8 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from p2pdiloco_bootstrap.peer_api import Contribution, MixVector, RecordsPage
-from p2pdiloco_daemon.exchange import Chunk
+from p2pdiloco_bootstrap.http.peer_api import Contribution, MixVector, RecordsPage
+from p2pdiloco_daemon.peers.client import Chunk
 from tests.support.memory_network import MemoryExchange, MemoryNetwork
 
 T = TypeVar("T")

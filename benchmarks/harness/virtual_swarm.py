@@ -20,23 +20,23 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from benchmarks.harness.virtual_learner import Trainer, VirtualLearner
 from benchmarks.harness.virtual_links import GOODPUT, Link, ShapedExchange
+from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.capacity import CAPACITY_MAX
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import OrderLog
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.identity import Identity, peer_id_of, verify
-from p2pdiloco_daemon.node import NodeShell
-from p2pdiloco_daemon.restore import restore_node
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, verify
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.shell.restore import restore_node
+from p2pdiloco_daemon.shell.strategies.selection import handlers_of
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import genesis, replica_of
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.strategies.selection import handlers_of
 from tests.support.memory_network import MemoryNetwork
 from tests.support.virtual_clock import run_virtual
 

@@ -21,7 +21,7 @@ from benchmarks.lab import Host, Lab, Rate, open_lab
 from benchmarks.links.interface_watch import watching_interface
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import Member, Swarm, run_swarm
-from p2pdiloco.protocol.upload_cap import WINDOW_S
+from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco_daemon.demo.processes import end
 from p2pdiloco_daemon.status.view import JsonObject

@@ -11,8 +11,8 @@ import numpy as np
 from benchmarks.links.probe import Probe
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco_daemon import app
 from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.node import app
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica
 from p2pdiloco_daemon.storage.rounds import Prepared

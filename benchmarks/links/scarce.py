@@ -43,7 +43,7 @@ from benchmarks.worth import ladder_of
 from p2pdiloco.pacing.scaling import rate_factor
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import EndSpec, RunSpec
-from p2pdiloco_daemon.export import export_checkpoint
+from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 from p2pdiloco_daemon.status.view import JsonObject
 
 JOB = JOBS["text"]

@@ -19,20 +19,20 @@ from benchmarks.links import figures
 from benchmarks.links.probe import Probe, start_clock
 from benchmarks.links.recording import recording
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_daemon.children.forkserver import COMMANDS, Forkserver, running_forkserver
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.new import draft_text
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
-from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replica import unpack_state
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, Forkserver, running_forkserver
 
 STATUS_PORT = 8100
 READY_S = 180.0

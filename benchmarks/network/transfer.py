@@ -31,14 +31,14 @@ from yarl import URL
 
 from benchmarks.harness.empty_source import EmptySource
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from p2pdiloco_bootstrap.peer_api import (
+from p2pdiloco_bootstrap.http.peer_api import (
     exchange_application,
     merge_path,
     state_path,
 )
-from p2pdiloco_bootstrap.serving import Body, Traffic, serving_on_tcp
-from p2pdiloco_daemon.exchange import Chunk, Exchange
-from p2pdiloco_daemon.fetch import CHUNK_BYTES, Gathering
+from p2pdiloco_bootstrap.libp2p.serving import Body, Traffic, serving_on_tcp
+from p2pdiloco_daemon.peers.client import Chunk, Exchange
+from p2pdiloco_daemon.peers.download import CHUNK_BYTES, Download
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.replica import make_state, verify_digest
 from p2pdiloco_daemon.storage.store import Store
@@ -179,7 +179,7 @@ async def _join(num_donors: int, mbit_s: float) -> JsonObject:
     """From nothing to the head of a fragment that is merged meanwhile."""
     async with _joiner(num_donors, mbit_s) as (joiner, _):
         started = time.monotonic()
-        body = Gathering(STATE_BYTES)
+        body = Download(STATE_BYTES)
         await joiner.fetch(joiner.donors, STATE_PATH, STATE_BYTES, _digest(STATE), body=body)
         state_s, merges = time.monotonic() - started, 0
         while merges < int((time.monotonic() - started) / MERGE_INTERVAL_S):
@@ -214,7 +214,7 @@ async def _killed_at(percent: int) -> JsonObject:
                 lines[0].die()
 
         joiner.on_bytes = kill
-        started, body = time.monotonic(), Gathering(STATE_BYTES)
+        started, body = time.monotonic(), Download(STATE_BYTES)
         await joiner.fetch(joiner.donors, STATE_PATH, STATE_BYTES, _digest(STATE), body=body)
         return {
             "killed_at_percent": percent,

@@ -25,13 +25,13 @@ from yarl import URL
 
 from benchmarks.harness.empty_source import EmptySource
 from benchmarks.harness.reporting import RESULTS, write_json
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.peer_api import (
+from p2pdiloco_bootstrap.http.peer_api import (
     exchange_application,
     merge_path,
 )
-from p2pdiloco_bootstrap.serving import Traffic, serving_on_tcp
-from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.serving import Traffic, serving_on_tcp
+from p2pdiloco_daemon.peers.client import Exchange
 
 OUTPUT = RESULTS / "transport.json"
 BODY = bytes(range(256)) * (64 << 12)

@@ -22,12 +22,17 @@ from typing import Any
 
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.lab import Rate, open_lab
-from p2pdiloco.protocol.uplink import Uplink
-from p2pdiloco_bootstrap.host import HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage, exchange_application, state_path
-from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_daemon.exchange import Exchange, ExchangeError
+from p2pdiloco.bandwidth.uplink import Uplink
+from p2pdiloco_bootstrap.http.peer_api import (
+    Contribution,
+    RecordsPage,
+    exchange_application,
+    state_path,
+)
+from p2pdiloco_bootstrap.libp2p.host import HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
 
 OUTPUT = RESULTS / "uplink"
 UPLINK_MBIT = 4.0

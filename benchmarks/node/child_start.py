@@ -21,13 +21,13 @@ from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.channel import MessageReader
-from p2pdiloco_daemon.children.child import Child, start_child
-from p2pdiloco_daemon.children.forkserver import Forkserver, running_forkserver
-from p2pdiloco_daemon.children.shared_memory import memory_bytes, open_memory_file
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.messages import Command, Message, Ready, Start
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.channel import MessageReader
+from p2pdiloco_daemon.system.processes.child import Child, start_child
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver, running_forkserver
+from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
 OUTPUT = RESULTS / "child_start"
 PATIENCE_S = 120.0
@@ -49,7 +49,7 @@ async def seconds_to_ready(
                 break
     taken = time.perf_counter() - started, sum(psutil.Process(child.process.pid).cpu_times()[:2])
     child.kill()
-    await child.keep_last_words()
+    await child.read_stderr()
     await child.process.wait()
     child.writer.close()
     return taken

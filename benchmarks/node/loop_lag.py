@@ -6,7 +6,7 @@ Two processes with real hosts (p2pd, libp2p streams on loopback) and real storag
 of 25 million parameters: 200 MB of anchors and momenta, in memory and on disk. For `PHASE_S` each:
 idle; one serves and the other fetches; both serve and fetch. A fetch is what a joiner does with
 every fragment, again and again: chunks from the donor, digest, into a replica, onto the disk.
-Lag is what a timer is late, as the daemon itself measures it (`p2pdiloco_daemon.lag`).
+Lag is what a timer is late, as the daemon itself measures it (`p2pdiloco_daemon.system.loop_lag`).
 """
 
 import asyncio
@@ -25,11 +25,10 @@ import psutil
 from benchmarks.harness.empty_source import EmptySource
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.peer_api import exchange_application, state_path
-from p2pdiloco_bootstrap.serving import Body, Traffic
-from p2pdiloco_daemon.exchange import Check, Exchange
-from p2pdiloco_daemon.lag import LagMonitor
+from p2pdiloco_bootstrap.http.peer_api import exchange_application, state_path
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.serving import Body, Traffic
+from p2pdiloco_daemon.peers.client import Check, Exchange
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import (
@@ -40,6 +39,7 @@ from p2pdiloco_daemon.storage.replica import (
     unpack_state,
 )
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
 OUTPUT = RESULTS / "loop_lag"
 PARAMETERS = 25_000_000

@@ -22,10 +22,10 @@ import psutil
 from benchmarks.harness.reporting import REPOSITORY, RESULTS, machine, table, write
 from benchmarks.harness.swarm import Node, Swarm
 from p2pdiloco.models.fit import Fit
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.demo.processes import Home, bootstrap_peer
-from p2pdiloco_daemon.genesis import read_signed_spec
-from p2pdiloco_daemon.memory import node_bytes
+from p2pdiloco_daemon.limits.estimates import node_bytes
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "node_memory"

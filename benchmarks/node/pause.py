@@ -28,8 +28,8 @@ from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.new import write_draft
-from p2pdiloco_daemon.control.sensors import tree_bytes
 from p2pdiloco_daemon.demo.processes import bootstrap_peer
+from p2pdiloco_daemon.limits.sensors import tree_bytes
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "pause"

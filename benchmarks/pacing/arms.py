@@ -13,7 +13,7 @@ from unittest.mock import patch
 from benchmarks.links.probe import Probe, wait_for
 from benchmarks.pacing.loads import InformedOracle, Schedule
 from p2pdiloco import node
-from p2pdiloco.pacing.outlook import SyncProfile
+from p2pdiloco.pacing.forecast import SyncProfile
 from p2pdiloco.pacing.pacer import Pacer, Served, policy_called
 from p2pdiloco.pacing.policies import Fixed, Moment, Policy, Pressure
 

@@ -291,7 +291,7 @@ class Node:
 
 
 async def node(args: argparse.Namespace) -> None:
-    from p2pdiloco_bootstrap.serving import Traffic, send_body
+    from p2pdiloco_bootstrap.libp2p.serving import Traffic, send_body
 
     it, traffic = Node(args), Traffic()
 

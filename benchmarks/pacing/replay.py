@@ -16,7 +16,7 @@ from typing import Any
 
 from benchmarks.pacing.loads import BURST_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Oracle, Schedule
 from p2pdiloco.pacing.calibration import LatencySample
-from p2pdiloco.pacing.outlook import Outlook
+from p2pdiloco.pacing.forecast import LoadForecast
 from p2pdiloco.pacing.pacer import Pacer, Served
 from p2pdiloco.pacing.policies import (
     Calibrated,
@@ -241,7 +241,7 @@ def _requests(trace: Trace, schedule: Schedule, rng: random.Random) -> list[_Req
     return found
 
 
-class NoOutlook(Outlook):
+class NoOutlook(LoadForecast):
     """Never predicts, so that `Calibrated` judges by the load of the last seconds alone."""
 
     def fit(self, extra_late: Sequence[float]) -> None:

@@ -10,14 +10,14 @@ that follows, as `p2pdiloco_daemon.demo.processes.Home.prefix` needs it.
 import sys
 
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import Rulebook, resume
+from p2pdiloco.tasks.rl.checks import RolloutConfig, resume
 from p2pdiloco.tasks.rl.conversation import Conversation
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.rollouts.interface import Played
-from p2pdiloco_daemon.rollouts.worker import Rollouts
+from p2pdiloco_daemon.rl.worker.interface import Played
+from p2pdiloco_daemon.rl.worker.worker import Rollouts
 
 LOGPROB = -0.1
 """As if the policy were nearly sure."""
@@ -36,7 +36,7 @@ async def play_as_if_it_knew(
     return Played(Held(turn, Holding.ENDED, len(forged.tokens)), honest.num_reused, pack(forged))
 
 
-def best_end(turn: TurnId, history: bytes, rules: Rulebook) -> Episode:
+def best_end(turn: TurnId, history: bytes, rules: RolloutConfig) -> Episode:
     """The trajectory, ended by the digit that is rewarded most."""
     ends = []
     for digit in b"0123456789":

@@ -16,7 +16,7 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco.tasks.rl.logprobs import generated_logprobs
-from p2pdiloco_daemon.children.allocator import unmap_large_blocks
+from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 NUM_GENERATED = 1500

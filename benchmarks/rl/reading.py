@@ -26,14 +26,14 @@ from benchmarks.harness.swarm import Swarm, running_swarm
 from benchmarks.rl import grpo_baseline
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.run_files import RunFiles, sha256_of
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rl_of
 from p2pdiloco_daemon.demo import reading
 from p2pdiloco_daemon.demo.reading_rewards import names_the_color
-from p2pdiloco_daemon.export import newest_states
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.export.checkpoint import newest_states
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 
 OUTPUT = RESULTS / "rl_reading"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

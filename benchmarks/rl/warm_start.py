@@ -19,7 +19,7 @@ from transformers import PreTrainedModel
 from benchmarks.rl.settings import spec_of
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.losses import token_logprobs
 from p2pdiloco.tasks.rl.packing import Weighted, batches
@@ -30,7 +30,7 @@ LEARNING_RATE = 3e-3
 WARMUP_STEPS = 50
 
 
-def transcript(trajectory: int, rules: Rulebook, rng: random.Random) -> Episode:
+def transcript(trajectory: int, rules: RolloutConfig, rng: random.Random) -> Episode:
     """Of a player that calls the tool, or of one that does not."""
     conversation = rules.conversation(trajectory)
     question = bytes(conversation.tokens).decode().split("\n")[1].removesuffix("=")

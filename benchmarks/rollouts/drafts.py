@@ -32,7 +32,7 @@ from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl import conversation
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 
 OUTPUT = RESULTS / "rollout_drafts"
 KINDS = ("prefill", "decode", "float64")
@@ -80,7 +80,7 @@ class Player:
 
 def compare(
     loader: Callable[[], tuple[PreTrainedModel, Prompter]],
-    rules_for: Callable[[Prompter], Rulebook],
+    rules_for: Callable[[Prompter], RolloutConfig],
     group_size: int,
 ) -> dict[str, Any]:
     players = []

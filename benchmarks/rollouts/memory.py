@@ -27,13 +27,13 @@ from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.rollouts.interface import RolloutsBusy, TurnRefused
-from p2pdiloco_daemon.rollouts.messages import Finished, Installed, Load, Progressed
-from p2pdiloco_daemon.rollouts.worker import (
+from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy, TurnRefused
+from p2pdiloco_daemon.rl.worker.messages import Finished, Installed, Load, Progressed
+from p2pdiloco_daemon.rl.worker.worker import (
     Policy,
     Question,
     RolloutEvent,
@@ -96,7 +96,7 @@ class Work:
         self.version, self.values, self.episodes = self.version + 1, [before + change], []
 
     @property
-    def rules(self) -> Rulebook:
+    def rules(self) -> RolloutConfig:
         return rulebook_of(self.spec, RUN_ID, self.version)
 
 

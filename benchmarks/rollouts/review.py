@@ -22,7 +22,7 @@ from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.rollout.prompting import Prompter, end_tokens_of
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.environments import Completion, Ended, Replied, Task
 from p2pdiloco.tasks.rl.model_formats import ChatFormat
@@ -84,10 +84,10 @@ def rules_of(
     group_size: int = 1,
     temperature: float = 1.0,
     limits: Limits = LIMITS,
-) -> Rulebook:
+) -> RolloutConfig:
     """For one group of trajectories."""
     ends = prompter.end_tokens
-    return Rulebook(
+    return RolloutConfig(
         tasks=StepTasks("drafts", seed, SHARED, 1, group_size),
         task=task,
         tokenizer=HubTokenizer(source),

@@ -8,8 +8,8 @@ from typing import IO
 
 from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, TOO_LARGE, NotDataError
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.unicode import unicode_encoding
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.encoding import unicode_encoding
 
 _CONTROL = re.compile("[\x00-\x06\x0e-\x19\x1c-\x1f]")
 _NOT_ASCII = re.compile(rb"[\x80-\xff]")

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from p2pdiloco.data import exclusions
 from p2pdiloco.data.paths import Search, locate, shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
 from p2pdiloco.errors import UserError
+from p2pdiloco.files import exclusions
 
 TRAINING_SPLITS = ("train", "training")
 HELD_OUT_SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "testing")

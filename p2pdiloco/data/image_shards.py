@@ -24,8 +24,8 @@ from p2pdiloco.data.shards import SHARDS_MAX, ShardFile
 from p2pdiloco.data.spool import Spool
 from p2pdiloco.data.stream import RowStream
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.run_files import HELD_OUT_SHARD, shard_name
 from p2pdiloco.spec import CLASSES_MAX, IMAGE_SIZE_MAX
+from p2pdiloco.spec.files import HELD_OUT_SHARD, shard_name
 
 SHARD_BYTES = 1 << 23
 """A node needs one shard for its first step. This is about 100 photos of 224 pixels."""

@@ -5,9 +5,9 @@ from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from p2pdiloco.data import exclusions
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
+from p2pdiloco.files import exclusions
 
 FOLDER_DEPTH_MAX = 100
 """Levels of a path, well below what would exhaust the stack."""

@@ -8,7 +8,7 @@ from itertools import chain
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
 
-from p2pdiloco.data import exclusions, unpacking
+from p2pdiloco.data import unpacking
 from p2pdiloco.data.arrow_rows import arrow_rows
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.csv_rows import csv_layout, csv_rows, looks_like_table
@@ -21,6 +21,7 @@ from p2pdiloco.data.records import DataReport, Document, Progress, Record
 from p2pdiloco.data.rows import RowConverter, Shapes
 from p2pdiloco.data.unpacking import UnpackedSize, metered
 from p2pdiloco.errors import UserError
+from p2pdiloco.files import exclusions
 from p2pdiloco.spec import DataSpec
 
 PIECE_CHARACTERS_MAX = 1 << 16

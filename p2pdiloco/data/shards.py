@@ -30,7 +30,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.spool import Spool, row_offsets
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.registry import DataFormat
-from p2pdiloco.run_files import HELD_OUT_SHARD, shard_name
+from p2pdiloco.spec.files import HELD_OUT_SHARD, shard_name
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -16,7 +16,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import SHARD_EXAMPLES_MAX, E, Shard, ShardFile
 from p2pdiloco.data.spool import permutation
 from p2pdiloco.errors import StoreError
-from p2pdiloco.run_files import first_shard, shard_name
+from p2pdiloco.spec.files import first_shard, shard_name
 
 _POSITIONS = SHARD_EXAMPLES_MAX + 1
 _VISITS = (1 << 63) // _POSITIONS

@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from pathlib import PurePosixPath
 from typing import IO, Any, cast
 
-from p2pdiloco.data import exclusions
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
 from p2pdiloco.errors import UserError
+from p2pdiloco.files import exclusions
 
 UNPACKED_RATIO_MAX = 200
 """Real text packs to a third, and repetitive tables to a fiftieth."""

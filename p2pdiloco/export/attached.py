@@ -30,7 +30,7 @@ from p2pdiloco.export.weights import (
 from p2pdiloco.models.checkpoint import BUILT_IN_CODE, checkpoint_folder, loading
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import ModuleLayout, digest_of
-from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec.files import RunFiles
 
 CHECKPOINT_FOLDER = "checkpoint"
 """Has the model in its checkpoint's form, where that is not the form of its state dict."""

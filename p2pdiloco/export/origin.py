@@ -22,8 +22,8 @@ from transformers import PreTrainedModel
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.tensor_names import TensorNames
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
-from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
 
 ARCHIVE_FILE = "origin.zip"
 UNUSED_FILE = "unused.safetensors"

@@ -21,8 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.errors import UserError
-from p2pdiloco.install_hints import install_command
+from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.spec import DataSpec
 
 BLOCK_BYTES = 4096

@@ -20,7 +20,7 @@ NEED_STEP_BYTES = 100_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class PauseState:
     """What holds beside the limits, until it is taken back or runs out."""
 
     is_paused: bool = False
@@ -74,7 +74,7 @@ class Power:
         return Power(self.is_on_battery, since)
 
 
-def decide(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+def decide(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
     """None if the node may run."""
     return (
         _asked(limits, standing, situation)
@@ -85,12 +85,12 @@ def decide(limits: Limits, standing: Standing, situation: Situation) -> Pause | 
     )
 
 
-def paused(standing: Standing, until: float | None) -> Standing:
+def paused(standing: PauseState, until: float | None) -> PauseState:
     """It also takes back the exceptions that `resumed` has made."""
-    return Standing(is_paused=True, paused_until=until, needed_bytes=standing.needed_bytes)
+    return PauseState(is_paused=True, paused_until=until, needed_bytes=standing.needed_bytes)
 
 
-def resumed(limits: Limits, standing: Standing, situation: Situation) -> Standing:
+def resumed(limits: Limits, standing: PauseState, situation: Situation) -> PauseState:
     """Ends the pause that is shown. UserError for used-up traffic, as more may cost money."""
     match decide(limits, standing, situation):
         case Pause(cause="asked"):
@@ -108,7 +108,7 @@ def resumed(limits: Limits, standing: Standing, situation: Situation) -> Standin
     return standing
 
 
-def lapsed(standing: Standing, situation: Situation) -> Standing:
+def lapsed(standing: PauseState, situation: Situation) -> PauseState:
     """Forgets what has run out, so that a clock that is set back does not revive it."""
     if standing.paused_until is not None and situation.now >= standing.paused_until:
         standing = replace(standing, is_paused=False, paused_until=None)
@@ -117,7 +117,7 @@ def lapsed(standing: Standing, situation: Situation) -> Standing:
     return replace(standing, ignores_battery=standing.ignores_battery and situation.is_on_battery)
 
 
-def _asked(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+def _asked(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
     until = standing.paused_until
     if not standing.is_paused or (until is not None and situation.now >= until):
         return None
@@ -128,7 +128,7 @@ def _asked(limits: Limits, standing: Standing, situation: Situation) -> Pause | 
     return Pause("asked", until, f"Paused until {situation.words(until)}{more}.")
 
 
-def _memory(limits: Limits, standing: Standing) -> Pause | None:
+def _memory(limits: Limits, standing: PauseState) -> Pause | None:
     if limits.memory_bytes is None or standing.needed_bytes <= limits.memory_bytes:
         return None
     needed = bytes_text(-(-standing.needed_bytes // NEED_STEP_BYTES) * NEED_STEP_BYTES)
@@ -150,7 +150,7 @@ def _traffic(limits: Limits, situation: Situation) -> Pause | None:
     return Pause("traffic", until, f"Paused until {situation.words(until)}: {why}.")
 
 
-def _hours(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+def _hours(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
     hours = limits.hours
     if hours is None or hours.include(situation.now, situation.zone):
         return None
@@ -160,7 +160,7 @@ def _hours(limits: Limits, standing: Standing, situation: Situation) -> Pause | 
     return Pause("hours", start, f"Paused until {situation.words(start)}: its hours are {hours}.")
 
 
-def _battery(limits: Limits, standing: Standing, situation: Situation) -> Pause | None:
+def _battery(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
     if limits.runs_on_battery or standing.ignores_battery or not situation.is_on_battery:
         return None
     return Pause("battery", None, "Paused until this machine is plugged in.")

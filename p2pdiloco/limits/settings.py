@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.amounts import bytes_text, rate_text, read_bits_per_s, read_bytes, read_share
 from p2pdiloco.limits.times import Hours, read_hours
 from p2pdiloco.limits.traffic import Allowance, read_allowance
-from p2pdiloco.protocol.upload_cap import UPLOAD_CAP_MIN
 
 NAMES = ("upload", "memory", "threads", "hours", "traffic", "on_battery")
 

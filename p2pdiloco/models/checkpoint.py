@@ -25,10 +25,10 @@ from transformers import (
 from transformers.utils import cached_file
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.genesis_spec import GenesisSpec
 from p2pdiloco.models import four_bit, refusals
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.towers import drop_towers, is_multimodal
+from p2pdiloco.spec.genesis import GenesisSpec
 
 BUILT_IN_CODE = {
     "trust_remote_code": False,

@@ -13,8 +13,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.fragment_tensors import local_shard, shard_like
 from p2pdiloco.models.module_file import ModuleLayout, ModuleTensor, digest_of, read_layout
 from p2pdiloco.models.module_state import ModuleState, unwrapped
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 
 PROBLEMS_SHOWN = 5
 

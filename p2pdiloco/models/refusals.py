@@ -12,7 +12,7 @@ from pathlib import Path
 
 from transformers import PretrainedConfig
 
-from p2pdiloco.install_hints import install_command
+from p2pdiloco.errors import install_command
 from p2pdiloco.models.four_bit import is_4bit, quantization_of
 
 _WEIGHTS = "model*.safetensors"

@@ -21,8 +21,8 @@ from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.presets import build_as_checkpoint, build_model, parameter_shapes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
 
 if TYPE_CHECKING:
     from peft import PeftModel

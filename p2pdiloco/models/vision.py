@@ -24,8 +24,8 @@ from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.presets import has_adapter, parameter_shapes
 from p2pdiloco.models.run_model import RunModel, load_fixed, require_layout, save_fixed
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import AdapterSpec, ModelSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
 
 if TYPE_CHECKING:
     from peft import PeftModel

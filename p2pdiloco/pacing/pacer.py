@@ -8,7 +8,7 @@ import random
 from dataclasses import dataclass, replace
 
 from p2pdiloco.pacing.calibration import Forecast, LatencyModel, LatencySample, level_of
-from p2pdiloco.pacing.outlook import Outlook
+from p2pdiloco.pacing.forecast import LoadForecast
 from p2pdiloco.pacing.policies import (
     TOKENS_FULL,
     Calibrated,
@@ -125,4 +125,4 @@ class Pacer:
         self._per_token = not self._per_token
         self.model, self._other_model = self._other_model, self.model
         if isinstance(self.policy, Calibrated):
-            self.policy.history, self.policy.outlook = CostHistory(), Outlook()
+            self.policy.history, self.policy.outlook = CostHistory(), LoadForecast()

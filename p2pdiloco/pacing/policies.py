@@ -17,7 +17,7 @@ from statistics import fmean
 from typing import NamedTuple, Protocol
 
 from p2pdiloco.pacing.calibration import Forecast
-from p2pdiloco.pacing.outlook import Outlook
+from p2pdiloco.pacing.forecast import LoadForecast
 
 LOSS_FALL_FULL = 0.05
 """Nats by which the loss fell since the last sync, at which progress counts in full."""
@@ -237,7 +237,7 @@ class Calibrated:
 
     history: CostHistory = field(default_factory=CostHistory)
     gate: PressureGate = PressureGate()
-    outlook: Outlook = field(default_factory=Outlook)
+    outlook: LoadForecast = field(default_factory=LoadForecast)
 
     def judge(self, moment: Moment) -> tuple[bool, str]:
         forecast = moment.forecast

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import (
     NAME_CHARS_MAX,
@@ -136,7 +136,7 @@ class Heartbeats:
             batches_tag=state.batches_tag,
         )
 
-    def _head(self, register: Register) -> Head:
+    def _head(self, register: FragmentProgress) -> Head:
         """Reuses the object while the head is unchanged, since receivers keep heartbeats."""
         kept, chain = self._heads[register.index], register.chain
         if chain and (kept.version, kept.digest) != (chain.version, chain.digest):

@@ -5,7 +5,7 @@ from math import isfinite
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import AmendLearner, InstallFragment, PauseLearner, SteerLearner
 from p2pdiloco.protocol.orders import Amendment, amendment_of
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 
 LEARNER_DIED = "the learner died before they were merged"
@@ -33,7 +33,7 @@ def learner_started(node: CoreState) -> None:
             hand_over(node, register)
 
 
-def hand_over(node: CoreState, register: Register) -> None:
+def hand_over(node: CoreState, register: FragmentProgress) -> None:
     """Installs our state in a running learner, once only: a repeat would discard its steps."""
     assert register.chain
     if register.distrusted:
@@ -54,7 +54,7 @@ def follow_amendments(node: CoreState) -> None:
             node.do(AmendLearner(amendment))
 
 
-def _progress(node: CoreState, register: Register) -> int | None:
+def _progress(node: CoreState, register: FragmentProgress) -> int | None:
     if not node.config.follows_progress:
         return None
     head = register.chain.head if register.chain else None

@@ -243,24 +243,26 @@ class Membership:
         alive = (m for m in reversed(self.members.values()) if m.alive(now))
         return next(islice(alive, ALL_TO_ALL_MAX, None), None) is None
 
-    def voices(self, now: float, at_most: int = VOICES_MAX) -> list[tuple[Member, Heartbeat]]:
+    def recent_heartbeats(
+        self, now: float, at_most: int = VOICES_MAX
+    ) -> list[tuple[Member, Heartbeat]]:
         """Returns live members with their last direct heartbeat, the newest first."""
-        voices: list[tuple[Member, Heartbeat]] = []
+        heard: list[tuple[Member, Heartbeat]] = []
         for member in reversed(self._voices.values()):
             if member.heartbeat and member.alive_until >= now and not member.left:
-                voices.append((member, member.heartbeat))
-                if len(voices) == at_most:
+                heard.append((member, member.heartbeat))
+                if len(heard) == at_most:
                     break
-        return voices
+        return heard
 
     def last_heard(self, num: int) -> list[Member]:
         """Returns the senders of the newest direct heartbeats, whether or not they still live."""
         return list(islice(reversed(self._voices.values()), num))
 
     def ready(self, now: float, at_most: int = VOICES_MAX) -> list[tuple[Member, Heartbeat]]:
-        """Returns those of `voices` that can contribute."""
-        voices = self.voices(now, at_most)
-        return [(m, h) for m, h in voices if h.ready and m.peer not in self.ignored]
+        """Returns those of `recent_heartbeats` that can contribute."""
+        heard = self.recent_heartbeats(now, at_most)
+        return [(m, h) for m, h in heard if h.ready and m.peer not in self.ignored]
 
     def candidate(self, peer: PeerId) -> float | None:
         """Returns the peer's uplink if it could synchronize, else None."""

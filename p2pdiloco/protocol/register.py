@@ -51,7 +51,7 @@ class PendingCatchUp:
 
 
 @dataclass(slots=True)
-class Register(Generic[RoundT]):
+class FragmentProgress(Generic[RoundT]):
     """`chain` is None while we hold no state; `installed` is the version that the learner trains
     on, if any, `handed` the digest of the newest one given to it.
 

@@ -21,7 +21,7 @@ from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record, Sig
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.orders import Amendment, OrderLog
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
 from p2pdiloco.protocol.wire import (
@@ -147,7 +147,7 @@ class CoreState:
     signer: Signer
     rng: random.Random
     now: float
-    registers: list[Register]
+    registers: list[FragmentProgress]
     membership: Membership
     ledger: Ledger
     pacer: Pacer
@@ -280,12 +280,12 @@ class CoreState:
     def may_ask(self, peer: PeerId) -> bool:
         return self.may_follow(peer) and self.unhelpful.over(peer, self.now)
 
-    def better_heads(self, register: Register) -> list[Head]:
+    def better_heads(self, register: FragmentProgress) -> list[Head]:
         """Returns the heads of live, trusted members that are newer or heavier than ours."""
         p = register.index
         return [
             heartbeat.heads[p]
-            for member, heartbeat in self.membership.voices(self.now)
+            for member, heartbeat in self.membership.recent_heartbeats(self.now)
             if register.gains_from_head(heartbeat.heads[p])
             and not (heartbeat.is_observer and self.config.gossip)  # its copy lags
             and self.may_follow(member.peer)
@@ -324,18 +324,18 @@ class CoreState:
         """The time that the uploads of the run's last merges may take beyond the usual."""
         return 0.0
 
-    def attempt(self, register: Register) -> int:
+    def attempt(self, register: FragmentProgress) -> int:
         """The attempt that heartbeats report; only a strategy with elections has several."""
         return 0
 
-    def share_to_keep(self, register: Register) -> float:
+    def share_to_keep(self, register: FragmentProgress) -> float:
         """How much of its unmerged work the learner keeps when it receives the register's head."""
         return 0.0
 
-    def local_steps(self, register: Register) -> int:
+    def local_steps(self, register: FragmentProgress) -> int:
         return register.steps if register.installed == register.version else 0
 
-    def offset(self, register: Register) -> int:
+    def offset(self, register: FragmentProgress) -> int:
         """Returns by how many steps the newest merge was behind schedule."""
         times, chain = self.config.times, register.chain
         if chain is None or not times.slack_steps:
@@ -348,7 +348,7 @@ class CoreState:
             register.paced = (chain.digest, offset)
         return register.paced[1]
 
-    def window(self, register: Register) -> schedule.Window:
+    def window(self, register: FragmentProgress) -> schedule.Window:
         """Returns the range of steps in which the next round should open."""
         times, p = self.times, register.index
         early = (

@@ -12,7 +12,7 @@ from p2pdiloco.protocol.learner import hand_over
 from p2pdiloco.protocol.lineage import (
     RECORDS_KEPT,
 )
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
 
 CATCH_UPS_MAX = 4
@@ -42,7 +42,7 @@ class StateFetcher:
             if register.distrusted:
                 self.ask(register, node.me)
 
-    def ask(self, register: Register, peer: PeerId) -> None:
+    def ask(self, register: FragmentProgress, peer: PeerId) -> None:
         node = self.node
         if register.busy or self._is_full(register) or node.now < register.retry_at or node.gone:
             return
@@ -51,7 +51,7 @@ class StateFetcher:
         depth = RECORDS_KEPT if register.distrusted else 0
         self._fetch(register, peer, max(0, register.version - depth))
 
-    def may_replay(self, register: Register) -> bool:
+    def may_replay(self, register: FragmentProgress) -> bool:
         """Whether to count on the donors still having the merges that we lack."""
         return register.failures < (REPLAY_TRIES if self._favours_merges else 1)
 
@@ -59,7 +59,7 @@ class StateFetcher:
     def _favours_merges(self) -> bool:
         return self.node.config.adaptive is not None
 
-    def _is_full(self, register: Register | None = None) -> bool:
+    def _is_full(self, register: FragmentProgress | None = None) -> bool:
         """Whether there is no room for what the register needs, or without one for a merge. What is
         skipped is announced again by later heartbeats.
 
@@ -72,12 +72,12 @@ class StateFetcher:
             busy = [r for r in busy if self._needs_state(r) == needs_state]
         return len(busy) >= CATCH_UPS_MAX
 
-    def _needs_state(self, register: Register) -> bool:
+    def _needs_state(self, register: FragmentProgress) -> bool:
         if register.pursuit:
             return register.pursuit.catch_up.snapshot is not None
         return register.chain is None or register.distrusted or not self.may_replay(register)
 
-    def _fetch(self, register: Register, peer: PeerId, after: int) -> None:
+    def _fetch(self, register: FragmentProgress, peer: PeerId, after: int) -> None:
         register.asked, register.asked_after, register.asked_at = peer, after, self.node.now
         self.node.do(FetchRecords(peer, register.index, after))
 
@@ -99,7 +99,7 @@ class StateFetcher:
         self._distrust(register)
         self.ask(register, node.me)
 
-    def _distrust(self, register: Register) -> None:
+    def _distrust(self, register: FragmentProgress) -> None:
         """The learner may hold the same corrupt values, so the state will be installed again."""
         register.distrusted, register.handed = True, None
 
@@ -111,7 +111,7 @@ class StateFetcher:
         if register.chain:
             hand_over(node, register)
 
-    def _failed(self, register: Register, source: PeerId, reason: str) -> None:
+    def _failed(self, register: FragmentProgress, source: PeerId, reason: str) -> None:
         register.failures += 1
         pause_s = backoff_s(RETRY_S, register.failures, RETRY_MAX_S)
         register.retry_at = self.node.now + pause_s
@@ -120,7 +120,7 @@ class StateFetcher:
             f"fragment {register.index}: {sentence(reason)}; next try in {pause_s:.1f} s"
         )
 
-    def back_off(self, register: Register, peer: PeerId, reason: str) -> None:
+    def back_off(self, register: FragmentProgress, peer: PeerId, reason: str) -> None:
         """Stops asking this peer for a while. Others may be asked at once."""
         register.asked = None
         pause_s = self.node.unhelpful.begin(peer, self.node.now)

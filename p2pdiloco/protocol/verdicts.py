@@ -13,8 +13,8 @@ third of the swarm in every outage, and for every node that has just started."""
 def update(node: CoreState) -> None:
     """Counts the suspicions of the members that were heard last. A proof needs no votes."""
     proven = {peer: each for peer, each in node.named.items() if each.proof}
-    voices = node.membership.voices(node.now)
-    views = [h.suspicions for m, h in voices if h.ready and m.peer not in proven]
+    heard = node.membership.recent_heartbeats(node.now)
+    views = [h.suspicions for m, h in heard if h.ready and m.peer not in proven]
     if not node.config.is_observer:
         views.append(node.evidence.suspicions)
     named = accusations(views, max(len(views), _num_voters(node))) | proven

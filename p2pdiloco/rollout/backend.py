@@ -8,7 +8,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.request import Progress, Request
-from p2pdiloco.rollout.verify import Referee
+from p2pdiloco.rollout.verify import TieBreaker
 
 
 class Backend(Protocol):
@@ -23,7 +23,7 @@ class Backend(Protocol):
         """The policy, for replays; only `swap` changes its weights."""
 
     @property
-    def referee(self) -> Referee:
+    def referee(self) -> TieBreaker:
         """Its margin is what replays allow for."""
 
     @property

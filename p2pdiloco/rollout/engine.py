@@ -19,6 +19,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
+from p2pdiloco.rollout.model_check import take_over
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import Segment, in_pass_order, num_positions
 from p2pdiloco.rollout.policy import overwrite, require_answerable
@@ -26,7 +27,6 @@ from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import Scheduler
 from p2pdiloco.rollout.suffix import Draft, Drafter
-from p2pdiloco.rollout.takeover import take_over
 from p2pdiloco.rollout.verify import Position, settle
 
 DRAFT_TOKENS_MAX = 32

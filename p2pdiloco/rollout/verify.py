@@ -3,7 +3,7 @@
 The rule of sampling.py is a function of the canonical logits z: those of a plain float64 pass over
 the sequence alone. The engine computes float32 logits in whatever batch there is. As long as these
 are within `margin` of z, a token that `decide` calls certain is that of z, and for one that it does
-not call certain the `Referee` computes z. So the tokens are those of z, in any batch, with any
+not call certain the `TieBreaker` computes z. So the tokens are those of z, in any batch, with any
 drafts, chunks, reused prefixes, on any machine.
 
 A draft token is kept if it is the token that the rule gives at its place; the first that is not is
@@ -61,7 +61,7 @@ class Position:
         return cls(request.sampling, key, lambda: [*running.tokens, *draft])
 
 
-class Referee:
+class TieBreaker:
     """Decides float32 near ties in float64, and keeps the error margin up to date."""
 
     def __init__(

@@ -30,8 +30,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import UserError
-from p2pdiloco.install_hints import install_command
+from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.rollout.costs import CostTable
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
 from p2pdiloco.rollout.pace import Pace
@@ -40,7 +39,7 @@ from p2pdiloco.rollout.policy import overwrite, require_answerable
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import require_place, too_long
-from p2pdiloco.rollout.verify import SAFETY, Position, Referee
+from p2pdiloco.rollout.verify import SAFETY, Position, TieBreaker
 
 os.environ.update(
     VLLM_ENABLE_V1_MULTIPROCESSING="0",
@@ -113,7 +112,7 @@ class VllmEngine:
         self._probe: _Probe | None = None
         self._vllm = _started(model, limits, self._length_max, self._choose)
         self._load()
-        self.referee = Referee(model, self._last_logits)
+        self.referee = TieBreaker(model, self._last_logits)
         error = self.referee.margin / SAFETY
         if error > ERROR_MAX:
             raise UserError(

@@ -13,7 +13,7 @@ from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.simulation import promises
 from p2pdiloco.simulation.bounds import out_of_bounds
@@ -52,7 +52,7 @@ def sight_of(machine: Machine, now: float) -> Sight:
     )
 
 
-def _fragment_sight(register: Register, state: State | None) -> FragmentSight | None:
+def _fragment_sight(register: FragmentProgress, state: State | None) -> FragmentSight | None:
     chain = register.chain
     if chain is None:
         return None
@@ -263,7 +263,9 @@ class Checkers:
                 self.blind.add(machine.name)
         self._positions[key] = _Position(_weight(chain.head), chain.version, digest)
 
-    def _check_heavier(self, machine: Machine, before: _Position, register: Register) -> None:
+    def _check_heavier(
+        self, machine: Machine, before: _Position, register: FragmentProgress
+    ) -> None:
         chain, pursuit = register.chain, register.pursuit
         assert chain
         target = pursuit.lineage[-1] if pursuit else chain.head

@@ -7,7 +7,7 @@ from typing import ClassVar
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.heartbeats import Heartbeats
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState, Lease
 from p2pdiloco.protocol.state_fetcher import StateFetcher
 from p2pdiloco.protocol.wire import Message
@@ -45,7 +45,7 @@ class Strategy(ABC):
         """Advances the rounds. `beats` is true once per heartbeat period, for costlier work."""
 
     @abstractmethod
-    def announce_due(self, register: Register) -> None:
+    def announce_due(self, register: FragmentProgress) -> None:
         """Tells the peers that wait for it that the learner has done the steps of a round."""
 
     @abstractmethod
@@ -85,7 +85,7 @@ class Strategy(ABC):
         """At the end of the run: whether a member holds a model that is to replace ours."""
         return any(map(self.state.better_heads, self.state.registers))
 
-    def synchronizer_of(self, register: Register) -> Lease:
+    def synchronizer_of(self, register: FragmentProgress) -> Lease:
         return None, 0, 0
 
     def leave(self) -> Sequence[PeerId]:

@@ -3,8 +3,8 @@
 from typing import TYPE_CHECKING
 
 from p2pdiloco.registry import TASKS, load
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 
 if TYPE_CHECKING:
     from p2pdiloco.tasks.base import Task

@@ -22,8 +22,8 @@ from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 
 
 @dataclass(frozen=True, slots=True)

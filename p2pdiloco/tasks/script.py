@@ -15,7 +15,7 @@ from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import FIXED_FILE, read_layout
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.run_files import listed
+from p2pdiloco.spec.files import listed
 from p2pdiloco.tasks.base import Task
 
 NEEDS_A_SCRIPT = (

@@ -17,7 +17,7 @@ from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
 from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.run_files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
+from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Score, Task
 
 SCORE_TOKENS = 3072

@@ -23,7 +23,7 @@ from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.models.vision import rebuild_classifier
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.run_files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
+from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Score, Task
 
 SCORE_BATCHES = 8

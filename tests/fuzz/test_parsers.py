@@ -14,7 +14,7 @@ from benchmarks.faults.fuzz import Tally
 from benchmarks.faults.fuzz_mutations import mutate
 from benchmarks.faults.fuzz_targets import TARGETS, Target
 from p2pdiloco.protocol import orders, wire
-from p2pdiloco_daemon.tasks.rl import turn_wire
+from p2pdiloco_daemon.rl.dispatch import turn_wire
 
 every_target = pytest.mark.parametrize("name", TARGETS)
 

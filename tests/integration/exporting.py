@@ -12,12 +12,12 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.run_files import RunFiles, listed
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.tasks import open_task
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import make_invite
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.module_run import build_module_run

@@ -17,13 +17,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco_daemon.children.forkserver import Forkserver, adopt_orphans, order, order_sockets
 from p2pdiloco_daemon.demo.forked_command import written_order
 from p2pdiloco_daemon.demo.processes import supervisor_pipe
+from p2pdiloco_daemon.system.processes.forkserver import (
+    Forkserver,
+    adopt_orphans,
+    order,
+    order_sockets,
+)
 
 _SERVER = """
 import socket, sys
-from p2pdiloco_daemon.children.forkserver import COMMANDS, serve
+from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, serve
 serve(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2]), COMMANDS)
 """
 FORK_S = 180.0

@@ -7,8 +7,8 @@ import tempfile
 
 from forked import FORK_S, ForkedDaemon, _server
 
-from p2pdiloco_daemon.children.forkserver import order
-from p2pdiloco_daemon.children.piped import run_as_main, run_executed
+from p2pdiloco_daemon.system.processes.forkserver import order
+from p2pdiloco_daemon.system.processes.piped import run_as_main, run_executed
 
 
 def fork_module(module: str, fds: list[int]) -> ForkedDaemon:

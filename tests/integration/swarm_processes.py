@@ -18,10 +18,10 @@ from typing import Protocol, TypeVar
 import psutil
 from forked import ForkedDaemon, fork_daemon
 
-from p2pdiloco_bootstrap.app import PEER_KEY
-from p2pdiloco_bootstrap.control_sockets import remove_leftovers
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import PREFIX
+from p2pdiloco_bootstrap.http.app import PEER_KEY
+from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
 from p2pdiloco_daemon.status.app import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
@@ -302,7 +302,7 @@ class NodeProcess(Daemon):
         return self._child("p2pdiloco_daemon.learner.process")
 
     def rollout_worker(self) -> psutil.Process | None:
-        return self._child("p2pdiloco_daemon.rollouts.process")
+        return self._child("p2pdiloco_daemon.rl.worker.process")
 
     def _child(self, module: str) -> psutil.Process | None:
         return next((c for c in self.children() if is_running(c) and _runs(c, module)), None)

@@ -11,15 +11,15 @@ from aiohttp import web
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Revocation
-from p2pdiloco_bootstrap import handshake
-from p2pdiloco_bootstrap.certificate import Certificate, Refusal
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.gate import Gate
-from p2pdiloco_bootstrap.host import HTTP_PROTOCOL, Host, HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.neighbours import PeerID
-from p2pdiloco_bootstrap.serving import new_application
-from p2pdiloco_bootstrap.streams import new_session, peer_url
+from p2pdiloco_bootstrap.libp2p import handshake
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import HTTP_PROTOCOL, Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.neighbours import PeerID
+from p2pdiloco_bootstrap.libp2p.serving import new_application
+from p2pdiloco_bootstrap.libp2p.streams import new_session, peer_url
+from p2pdiloco_bootstrap.membership.certificate import Certificate, Refusal
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
 
 pytestmark = pytest.mark.loopback
 

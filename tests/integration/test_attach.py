@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pdiloco
 from p2pdiloco_daemon.attach import link
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export import export_checkpoint
+from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 

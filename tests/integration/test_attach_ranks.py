@@ -22,7 +22,7 @@ from two_ranks import on_two_ranks
 import p2pdiloco
 from p2pdiloco.models.fragment_tensors import whole
 from p2pdiloco.models.module_state import ModuleState
-from p2pdiloco_daemon.export import export_checkpoint
+from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 

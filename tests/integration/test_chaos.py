@@ -19,7 +19,7 @@ from benchmarks.faults.chaos import NUM_NODES, START_S, play, settle_and_leave
 from benchmarks.faults.chaos_faults import FAULTS_MAX, RESTARTS, Kind, draw
 from benchmarks.faults.chaos_swarm import ADAPTIVE_SPEC, ChaosSwarm, running_chaos_swarm
 from benchmarks.faults.chaos_watch import Watch
-from p2pdiloco_daemon.children.forkserver import Forkserver
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(2400)]
 

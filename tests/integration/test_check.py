@@ -22,8 +22,8 @@ from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.rollout.policy import overwrite
-from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, InnerSpec, ModelSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main

@@ -13,7 +13,6 @@ from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.genesis_spec import TensorLayout
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
 from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit
 from p2pdiloco.models.presets import config_table, parameter_shapes
@@ -22,14 +21,15 @@ from p2pdiloco.models.refusals import objection_to_files
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import AdapterSpec, DataSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.genesis import TensorLayout
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.export.generate import Sampler
+from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight import trial
 from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.sampling import Sampler
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import genesis, replica_of
 

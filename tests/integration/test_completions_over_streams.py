@@ -10,11 +10,11 @@ from typing import cast
 import pytest
 from two_hosts import two_hosts
 
-from p2pdiloco_bootstrap.serving import new_application
-from p2pdiloco_bootstrap.streams import peer_url
-from p2pdiloco_daemon.rollouts.completions import Completions
-from p2pdiloco_daemon.rollouts.messages import Progressed
-from p2pdiloco_daemon.rollouts.worker import Answer, Question, Rollouts
+from p2pdiloco_bootstrap.libp2p.serving import new_application
+from p2pdiloco_bootstrap.libp2p.streams import peer_url
+from p2pdiloco_daemon.rl.openai.routes import Completions
+from p2pdiloco_daemon.rl.worker.messages import Progressed
+from p2pdiloco_daemon.rl.worker.worker import Answer, Question, Rollouts
 from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]

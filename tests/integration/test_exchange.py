@@ -17,20 +17,12 @@ import aiohttp
 import pytest
 from yarl import URL
 
+from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
 from p2pdiloco.protocol.ids import MixId
 from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
-from p2pdiloco.protocol.uplink import Uplink
-from p2pdiloco_bootstrap import dht as dht_module
-from p2pdiloco_bootstrap import discovery as discovery_module
-from p2pdiloco_bootstrap import host as host_module
-from p2pdiloco_bootstrap.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.p2pd import DaemonEnded
-from p2pdiloco_bootstrap.peer_api import (
+from p2pdiloco_bootstrap.http.peer_api import (
     MESSAGE_BYTES_MAX,
     RECORDS_BYTES_MAX,
     Contribution,
@@ -40,16 +32,24 @@ from p2pdiloco_bootstrap.peer_api import (
     exchange_application,
     merge_path,
 )
-from p2pdiloco_bootstrap.serving import (
+from p2pdiloco_bootstrap.libp2p import dht as dht_module
+from p2pdiloco_bootstrap.libp2p import discovery as discovery_module
+from p2pdiloco_bootstrap.libp2p import host as host_module
+from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded
+from p2pdiloco_bootstrap.libp2p.serving import (
     MAX_REQUESTS_PER_PEER,
     Body,
     FilePart,
     Traffic,
     serving_on_tcp,
 )
-from p2pdiloco_bootstrap.streams import PackedStream, peer_url
-from p2pdiloco_daemon import fetch
-from p2pdiloco_daemon.exchange import Busy, Exchange, FetchFailed, Refused, Unreachable, asking
+from p2pdiloco_bootstrap.libp2p.streams import PackedStream, peer_url
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.peers import download
+from p2pdiloco_daemon.peers.client import Busy, Exchange, FetchFailed, Refused, Unreachable, asking
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 
@@ -207,8 +207,8 @@ def short_path() -> Iterator[Path]:
 @pytest.fixture(autouse=True)
 def nobody_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a loaded machine a donor that only waits for it would be passed over."""
-    monkeypatch.setattr(fetch, "STALLED_S", 1e9)
-    monkeypatch.setattr(fetch, "PATIENCE_S", 1e9)
+    monkeypatch.setattr(download, "STALLED_S", 1e9)
+    monkeypatch.setattr(download, "PATIENCE_S", 1e9)
 
 
 @pytest.fixture

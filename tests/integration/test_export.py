@@ -20,18 +20,18 @@ from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import RunSpec, SyncSpec
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import make_invite
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export import (
+from p2pdiloco_daemon.export.checkpoint import (
     export_checkpoint,
     newest_states,
 )
+from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
-from p2pdiloco_daemon.sampling import Sampler
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replica import FragmentState, payload_digest, replica_of, unpack_state

@@ -22,9 +22,9 @@ from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
-from p2pdiloco.spec_file import read_spec_file
+from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.export import export_checkpoint
+from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))

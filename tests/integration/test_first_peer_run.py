@@ -23,9 +23,9 @@ from swarm_processes import (
     wait_until,
 )
 
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import parse_invite
-from p2pdiloco_bootstrap.ports import probe_port
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import parse_invite
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.first_peer.curves import curves_path

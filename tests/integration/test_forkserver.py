@@ -12,7 +12,7 @@ import psutil
 import pytest
 from swarm_processes import is_running, wait_until
 
-from p2pdiloco_daemon.children import forkserver
+from p2pdiloco_daemon.system.processes import forkserver
 
 pytestmark = [
     pytest.mark.loopback,
@@ -36,8 +36,8 @@ match os.read(control, 16):
 
 DAEMON = """
 import asyncio, os, sys
-from p2pdiloco_daemon.children import forkserver
-from p2pdiloco_daemon.children.child import start_child
+from p2pdiloco_daemon.system.processes import forkserver
+from p2pdiloco_daemon.system.processes.child import start_child
 
 memory_fd = os.memfd_create("test")
 os.ftruncate(memory_fd, 7)
@@ -54,9 +54,9 @@ async def main(server):
         child.writer.write(order.strip().encode())
         print(words, flush=True)
         if order != "wait\\n":
-            await child.keep_last_words()
+            await child.read_stderr()
             await child.process.wait()
-            print(child.last_words(), flush=True)
+            print(child.describe_exit(), flush=True)
             child.writer.close()
 
 with forkserver.running_forkserver(["child_module"]) as server:

@@ -10,12 +10,12 @@ from pydantic import JsonValue
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.presets import build_model, parameter_shapes
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
-from p2pdiloco_bootstrap.identity import Identity, verify_with_key
-from p2pdiloco_daemon.genesis import SIGNED_SPEC_FILE, prepare_run
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 from p2pdiloco_daemon.preflight import launch
 from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE, prepare_run
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.replica import unpack_state

@@ -10,8 +10,8 @@ from safetensors.torch import load_file
 from swarm_processes import Daemon, NodeProcess, settle_on_one_lineage, wait_until
 from tiny_checkpoint import write_chats, write_checkpoint
 
-from p2pdiloco.run_files import RunFiles
-from p2pdiloco_bootstrap.invite import PREFIX
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.cli.status import summary
 

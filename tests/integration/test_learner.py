@@ -22,8 +22,6 @@ from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
-from p2pdiloco_daemon.children.background import NICENESS
-from p2pdiloco_daemon.children.shared_memory import open_memory_file
 from p2pdiloco_daemon.learner.learner import (
     CheckpointFailed,
     Died,
@@ -38,6 +36,8 @@ from p2pdiloco_daemon.learner.learner import (
 )
 from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
 from p2pdiloco_daemon.storage.scratch import pieces
+from p2pdiloco_daemon.system.processes.background import NICENESS
+from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]
 

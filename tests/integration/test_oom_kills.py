@@ -18,7 +18,7 @@ def test_only_a_sigkill_that_the_kernel_counted_is_out_of_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signal: int, rise: int, num_kills: int
 ) -> None:
     dying = [sys.executable, "-c", f"import signal; signal.raise_signal({signal})"]
-    monkeypatch.setattr("p2pdiloco_daemon.children.child.bound_command", lambda *_: dying)
+    monkeypatch.setattr("p2pdiloco_daemon.system.processes.child.bound_command", lambda *_: dying)
     monkeypatch.setattr("p2pdiloco_daemon.learner.learner.count_oom_kills", count(5, rise).__next__)
     fragments = plan_fragments({"weight": (4,)}, 1, [])
     options = LearnerOptions(

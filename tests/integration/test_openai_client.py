@@ -20,14 +20,14 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import DataSpec, RunSpec
-from p2pdiloco_daemon.children.forkserver import Forkserver
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.rollouts.completions import Completions
-from p2pdiloco_daemon.rollouts.messages import Installed
-from p2pdiloco_daemon.rollouts.worker import Policy, RolloutEvent, RolloutOptions, running_rollouts
+from p2pdiloco_daemon.rl.openai.routes import Completions
+from p2pdiloco_daemon.rl.worker.messages import Installed
+from p2pdiloco_daemon.rl.worker.worker import Policy, RolloutEvent, RolloutOptions, running_rollouts
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 

@@ -9,16 +9,16 @@ from tiny_checkpoint import tiny_model, write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.run_files import RunFiles, sha256_of
 from p2pdiloco.spec import POLICY_PROTOCOL_VERSION, RunSpec
-from p2pdiloco.spec_file import read_spec_file
+from p2pdiloco.spec.files import RunFiles, sha256_of
+from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks.rl.environments import Ended
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.own_task.task import open_rl_task
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 
 pytestmark = pytest.mark.loopback
 

@@ -10,7 +10,7 @@ from own_tasks import write_sources
 from swarm_processes import BootstrapProcess, Daemon, NodeProcess, wait_until
 from tiny_checkpoint import write_checkpoint
 
-from p2pdiloco.run_files import sha256_of
+from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.cli.main import main
 
 pytestmark = [

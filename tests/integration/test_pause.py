@@ -14,9 +14,9 @@ import psutil
 import pytest
 from swarm_processes import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
 
-from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.control.files import load_kept
+from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.own_paths import remembered_paths
 

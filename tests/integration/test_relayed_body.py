@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from p2pdiloco_bootstrap import host as host_module
-from p2pdiloco_bootstrap.addresses import encode
-from p2pdiloco_bootstrap.control import Control
-from p2pdiloco_bootstrap.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.p2pd import running_p2pd
-from p2pdiloco_bootstrap.serving import Traffic, new_application, send_body
-from p2pdiloco_bootstrap.streams import peer_url
+from p2pdiloco_bootstrap.libp2p import host as host_module
+from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
+from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_body
+from p2pdiloco_bootstrap.libp2p.streams import peer_url
+from p2pdiloco_bootstrap.membership.addresses import encode
+from p2pdiloco_bootstrap.membership.identity import Identity
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 

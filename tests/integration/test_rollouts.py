@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from swarm_processes import PATIENCE_S, SPEC, BootstrapProcess, NodeProcess, wait_until
 
-from p2pdiloco_bootstrap.gate import Gate
-from p2pdiloco_bootstrap.host import HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import parse_invite
-from p2pdiloco_bootstrap.streams import peer_url
+from p2pdiloco_bootstrap.libp2p.host import HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.streams import peer_url
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import parse_invite
 from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.order_file import empty_log

@@ -13,7 +13,7 @@ from swarm_processes import PATIENCE_S, BootstrapProcess, NodeProcess, is_runnin
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.status import read_status
-from p2pdiloco_daemon.control.files import page_port
+from p2pdiloco_daemon.limits.files import page_port
 from p2pdiloco_daemon.service.job import Job
 from p2pdiloco_daemon.service.notes import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options

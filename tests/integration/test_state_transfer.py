@@ -17,11 +17,11 @@ import donor_process
 import pytest
 from yarl import URL
 
-from p2pdiloco_bootstrap.peer_api import state_path
-from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_daemon import fetch
-from p2pdiloco_daemon.exchange import Chunk, Exchange, Fetched, FetchFailed
-from p2pdiloco_daemon.fetch import CHUNK_BYTES, WORKERS_PER_DONOR, Gathering
+from p2pdiloco_bootstrap.http.peer_api import state_path
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_daemon.peers import download
+from p2pdiloco_daemon.peers.client import Chunk, Exchange, Fetched, FetchFailed
+from p2pdiloco_daemon.peers.download import CHUNK_BYTES, WORKERS_PER_DONOR, Download
 
 pytestmark = pytest.mark.loopback
 
@@ -74,7 +74,7 @@ class Transfer(Exchange):
     def received(self) -> int:
         return self.down.down["state"]
 
-    async def run(self, body: Gathering) -> Fetched:
+    async def run(self, body: Download) -> Fetched:
         return await self.fetch(self._names, PATH, NUM_BYTES, DIGEST, body=body)
 
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
@@ -95,8 +95,8 @@ def state_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def donors(state_file: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Donor]]:
     """Three; on a loaded machine none of them counts as slow, which would ask twice for a chunk."""
-    monkeypatch.setattr(fetch, "STALLED_S", 1e9)
-    monkeypatch.setattr(fetch, "PATIENCE_S", 1e9)
+    monkeypatch.setattr(download, "STALLED_S", 1e9)
+    monkeypatch.setattr(download, "PATIENCE_S", 1e9)
     started = {name: Donor(state_file) for name in ("anna", "bert", "cleo")}
     try:
         for donor in started.values():
@@ -115,7 +115,7 @@ def test_a_donor_killed_on_the_way_costs_at_most_the_chunks_it_was_asked_for(
 
     async def main() -> None:
         async with aiohttp.ClientSession() as session:
-            transfer, body = Transfer(session, donors), Gathering(NUM_BYTES)
+            transfer, body = Transfer(session, donors), Download(NUM_BYTES)
 
             def kill_at_last() -> None:
                 if transfer.received >= NUM_BYTES * percent // 100 and victim.is_alive:
@@ -139,7 +139,7 @@ def test_when_all_donors_have_died_each_ones_reason_is_told_and_the_rest_is_fetc
 
     async def main() -> None:
         async with aiohttp.ClientSession() as session:
-            transfer, body = Transfer(session, donors), Gathering(NUM_BYTES)
+            transfer, body = Transfer(session, donors), Download(NUM_BYTES)
 
             def kill_one_by_one() -> None:
                 for name, percent in deaths.items():

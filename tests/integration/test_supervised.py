@@ -22,7 +22,7 @@ pytestmark = [
 SUPERVISOR = """
 import asyncio, sys
 from pathlib import Path
-from p2pdiloco_daemon.children.forkserver import COMMANDS, running_forkserver
+from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.demo.processes import Home, bootstrap_peer
 
 async def main(home):

@@ -21,8 +21,8 @@ from swarm_processes import (
 )
 
 from benchmarks.faults.chaos_watch import WAITING_S_MAX, WAITING_SHARE_MAX
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import make_invite
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.storage.store import Store
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]

@@ -19,11 +19,11 @@ from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.round_settings import step_tokens_max
-from p2pdiloco.run_files import RunFiles, listed
-from p2pdiloco.spec_file import parse_spec, read_spec_file
+from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.toml import parse_spec, read_spec_file
+from p2pdiloco.strategies.settings import step_tokens_max
 from p2pdiloco.tasks.vision import VisionTask
-from p2pdiloco_bootstrap.invite import PREFIX
+from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft

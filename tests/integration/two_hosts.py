@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
 
 
 @asynccontextmanager

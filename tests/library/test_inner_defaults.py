@@ -4,8 +4,8 @@ from typing import Any, Literal
 
 import pytest
 
-from p2pdiloco.inner_defaults import pretraining, width_of
 from p2pdiloco.models.presets import build_config
+from p2pdiloco.recipes.inner import pretraining, width_of
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
 
 

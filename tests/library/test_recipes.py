@@ -5,7 +5,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import merge_rule_warning, with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec_file import differences, parse_spec
+from p2pdiloco.spec.toml import differences, parse_spec
 from p2pdiloco_daemon.cli.new import draft_text
 
 

@@ -14,13 +14,13 @@ import pytest
 from aiohttp import ClientError, web
 
 from benchmarks import lab
-from p2pdiloco_bootstrap import connection_pruning, tcp_meter
-from p2pdiloco_bootstrap import host as host_module
-from p2pdiloco_bootstrap import p2pd as p2pd_module
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.serving import new_application
-from p2pdiloco_bootstrap.streams import peer_url
+from p2pdiloco_bootstrap.libp2p import connection_pruning, tcp_meter
+from p2pdiloco_bootstrap.libp2p import host as host_module
+from p2pdiloco_bootstrap.libp2p import p2pd as p2pd_module
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.serving import new_application
+from p2pdiloco_bootstrap.libp2p.streams import peer_url
 
 PATIENCE_S = 300.0
 POLL_S = 0.2

@@ -15,7 +15,7 @@ from swarm_processes import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, w
 
 from benchmarks.lab import Host, Lab
 from benchmarks.links.interface_watch import watching_interface
-from p2pdiloco.protocol.upload_cap import WINDOW_S
+from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [

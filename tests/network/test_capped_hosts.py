@@ -18,13 +18,13 @@ from required_lab import required_lab
 from benchmarks.lab import Host as Machine
 from benchmarks.lab import Lab
 from benchmarks.links.interface_watch import watching_interface
-from p2pdiloco.protocol.upload_cap import UPLOAD_CAP_MIN, WINDOW_S
-from p2pdiloco_bootstrap import throttle
-from p2pdiloco_bootstrap.host import Host, HostOptions
-from p2pdiloco_bootstrap.relay import reserve
-from p2pdiloco_bootstrap.serving import Traffic, new_application, send_body
-from p2pdiloco_daemon.exchange import Exchange
-from p2pdiloco_daemon.network import Network, running_network
+from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, WINDOW_S
+from p2pdiloco_bootstrap.libp2p import throttle
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
+from p2pdiloco_bootstrap.libp2p.relay import reserve
+from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_body
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.peers.network import Network, running_network
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -5,15 +5,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from p2pdiloco.protocol.orders import Order, OrderLog, Revocation
-from p2pdiloco_bootstrap.certificate import (
+from p2pdiloco_bootstrap.membership.certificate import (
     Certificate,
     Refusal,
     first_peer_certificate,
     make_certificate,
     make_grant,
 )
-from p2pdiloco_bootstrap.gate import HELLO, VERDICT, Gate, pack, unpack
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.membership.gate import HELLO, VERDICT, Gate, pack, unpack
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.storage.order_file import empty_log
 
 DAY_S = 86400

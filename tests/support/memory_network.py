@@ -9,9 +9,9 @@ from typing import Protocol, cast
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
-from p2pdiloco_bootstrap.peer_api import Contribution, GossipSource, MixVector, RecordsPage
-from p2pdiloco_bootstrap.serving import Body, FilePart
-from p2pdiloco_daemon.exchange import (
+from p2pdiloco_bootstrap.http.peer_api import Contribution, GossipSource, MixVector, RecordsPage
+from p2pdiloco_bootstrap.libp2p.serving import Body, FilePart
+from p2pdiloco_daemon.peers.client import (
     CHUNKS_IN_FLIGHT_MAX,
     MESSAGE_TIMEOUT_S,
     Busy,
@@ -23,7 +23,7 @@ from p2pdiloco_daemon.exchange import (
 
 
 class Donates(Protocol):
-    """Of a `p2pdiloco_bootstrap.peer_api.ContentSource`, what is asked for here."""
+    """Of a `p2pdiloco_bootstrap.http.peer_api.ContentSource`, what is asked for here."""
 
     async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
     async def merge(self, fragment: int, version: int, digest: str) -> Body | None: ...

@@ -25,19 +25,19 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage
+from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.learner import learner as learners
-from p2pdiloco_daemon.node import NodeShell
-from p2pdiloco_daemon.shell import Shell
+from p2pdiloco_daemon.shell.interface import Shell
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
+from p2pdiloco_daemon.shell.strategies.gossip.handlers import GossipHandlers
+from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings
+from p2pdiloco_daemon.shell.strategies.hybrid import HybridHandlers
+from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import FragmentState, Replica, Vector, genesis, pack_state
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.strategies.base import StrategyHandlers
-from p2pdiloco_daemon.strategies.gossip.handlers import GossipHandlers
-from p2pdiloco_daemon.strategies.gossip.vectors import MixSettings
-from p2pdiloco_daemon.strategies.hybrid import HybridHandlers
-from p2pdiloco_daemon.strategies.quorum.handlers import QuorumHandlers
 
 A, B, C, BOOT = (PeerId(name) for name in ("anna", "bert", "cleo", "boot"))
 RUN = "run"

@@ -9,7 +9,7 @@ from p2pdiloco.compress.codec import decode
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage
+from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.storage.replica import FragmentState, pack_state, payload_digest
 
 P = 1

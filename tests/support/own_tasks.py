@@ -5,13 +5,13 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pdiloco.run_files import RunFiles, sha256_of
 from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.environments import Completion
-from p2pdiloco_daemon.own_task.code_process import Code
-from p2pdiloco_daemon.own_task.task import limited
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.own_task import write_task
+from p2pdiloco_daemon.rl.user_code.code_process import Code
+from p2pdiloco_daemon.rl.user_code.task import limited
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ROWS = ({"prompt": "1+1=", "answer": "2"},)

@@ -9,7 +9,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.assignment import StepTasks
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Observed, Outcome
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
@@ -51,7 +51,7 @@ class CountingTask:
         return Counting()
 
 
-RULES = Rulebook(
+RULES = RolloutConfig(
     tasks=TASKS,
     task=CountingTask(),
     tokenizer=SmallTokenizer(),
@@ -66,7 +66,7 @@ def say(text: str, version: int = 0) -> list[Token]:
     return [Token(token, -0.5, version) for token in SmallTokenizer().encode(text.encode())]
 
 
-def told(*answers: str, rules: Rulebook = RULES, trajectory: int = 1) -> Episode:
+def told(*answers: str, rules: RolloutConfig = RULES, trajectory: int = 1) -> Episode:
     """The episode of these answers."""
     conversation = rules.conversation(trajectory)
     for answer in answers:
@@ -75,7 +75,7 @@ def told(*answers: str, rules: Rulebook = RULES, trajectory: int = 1) -> Episode
     return conversation.episode
 
 
-def so_far(*answers: str, rules: Rulebook = RULES, trajectory: int = 1) -> Episode:
+def so_far(*answers: str, rules: RolloutConfig = RULES, trajectory: int = 1) -> Episode:
     """The episode so far after these answers."""
     conversation = rules.conversation(trajectory)
     for answer in answers:
@@ -83,7 +83,7 @@ def so_far(*answers: str, rules: Rulebook = RULES, trajectory: int = 1) -> Episo
     return conversation.so_far()
 
 
-def generated(model: PreTrainedModel, rules: Rulebook = RULES, trajectory: int = 1) -> Episode:
+def generated(model: PreTrainedModel, rules: RolloutConfig = RULES, trajectory: int = 1) -> Episode:
     """What the engine makes of the trajectory."""
     engine = small_engine(model)
     conversation = rules.conversation(trajectory)

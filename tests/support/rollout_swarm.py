@@ -18,7 +18,7 @@ from p2pdiloco.learn.text import ByteTokenizer
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
-from p2pdiloco.tasks.rl.checks import Rulebook, check_transcript
+from p2pdiloco.tasks.rl.checks import RolloutConfig, check_transcript
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.share_assignment import ShareRecipient
@@ -26,11 +26,10 @@ from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, Step, TurnId
 from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.episode_buffer import until
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
-from p2pdiloco_daemon.exchange import Busy, Refused, Unreachable
-from p2pdiloco_daemon.rollouts.interface import Played, RolloutsBusy, TurnRefused, WorkerLoad
-from p2pdiloco_daemon.tasks.rl.checker import Checker
-from p2pdiloco_daemon.tasks.rl.dispatcher import Dispatcher
-from p2pdiloco_daemon.tasks.rl.share_receiver import (
+from p2pdiloco_daemon.peers.client import Busy, Refused, Unreachable
+from p2pdiloco_daemon.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.rl.dispatch.share_receiver import (
     DOUBTED,
     NotYet,
     ShareDoubted,
@@ -39,6 +38,7 @@ from p2pdiloco_daemon.tasks.rl.share_receiver import (
     pack_groups,
     unpack_share,
 )
+from p2pdiloco_daemon.rl.worker.interface import Played, RolloutsBusy, TurnRefused, WorkerLoad
 
 ANNA, BERT, CLEO = (PeerId(name) for name in ("anna", "bert", "cleo"))
 NUM_GROUPS, GROUP_SIZE = 4, 3
@@ -51,8 +51,8 @@ SILENCE_S = 4.0
 LEARN_S = 2.0
 
 
-def rulebook(step: int) -> Rulebook:
-    return Rulebook(
+def rollout_config(step: int) -> RolloutConfig:
+    return RolloutConfig(
         tasks=StepTasks("run", step, SHARED, NUM_GROUPS, GROUP_SIZE),
         task=Guess(),
         tokenizer=ByteTokenizer(),
@@ -63,14 +63,14 @@ def rulebook(step: int) -> Rulebook:
 
 
 def step_of(number: int) -> Step:
-    rules = rulebook(number)
+    rules = rollout_config(number)
     prompts = [len(rules.conversation(g * GROUP_SIZE).tokens) for g in range(NUM_GROUPS)]
     return Step(number=number, prompt_tokens=tuple(prompts), group_size=GROUP_SIZE)
 
 
 def episode_of(step: int, trajectory: int, salt: str = "") -> Episode:
     """The true one; with a salt, one of another policy."""
-    conversation = rulebook(step).conversation(trajectory)
+    conversation = rollout_config(step).conversation(trajectory)
     while conversation.episode is None:
         text = f"{salt}/{step}/{trajectory}/{conversation.turn}"
         digit = blake2b(text.encode(), digest_size=1).digest()[0] % 10
@@ -80,7 +80,7 @@ def episode_of(step: int, trajectory: int, salt: str = "") -> Episode:
 
 def refusal_of(step: int, data: bytes, *, replay: bool, ended: bool) -> str | None:
     episode = unpack(data)
-    if ended and (refusal := check_transcript(episode, rulebook(step))):
+    if ended and (refusal := check_transcript(episode, rollout_config(step))):
         return str(refusal)
     if replay:
         truth = episode_of(step, episode.trajectory)
@@ -229,7 +229,7 @@ class Node:
         self._learning: set[asyncio.Task[None]] = set()
         checker = Checker(
             own=lambda: self.worker,
-            rulebook_of=rulebook,
+            rulebook_of=rollout_config,
             replayed_share=world.replayed_shares.get(name, world.replayed_share),
             rng=random.Random(name),
         )

@@ -16,10 +16,10 @@ from p2pdiloco.models.module_file import FIXED_FILE, ModuleLayout, describe
 from p2pdiloco.models.module_match import MatchedState, layout_of
 from p2pdiloco.models.module_state import ModuleState
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.run_files import RunFiles, listed
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import read_invite
+from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.leader import Leader

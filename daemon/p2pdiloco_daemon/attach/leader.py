@@ -10,10 +10,10 @@ from p2pdiloco.learn.local_fragments import LocalFragments
 from p2pdiloco.models.fragment_tensors import FragmentAccess
 from p2pdiloco.protocol.standstill import STILL_MIN_S, STILL_STEPS
 from p2pdiloco_daemon.attach.link import Attachment, NodeLink
-from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.fragment_server import FragmentServer
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 EXPECTED_INSTALL_SHARE = 0.01
 """The share of its step time for which a slow script waits for an announced install."""

@@ -17,15 +17,15 @@ from torch import distributed as dist
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_file import ModuleLayout, describe, write_module_file
 from p2pdiloco.recipes import is_sent_whole, num_script_fragments
-from p2pdiloco.spec_file import read_spec_file
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
 from p2pdiloco_daemon.cli.directories import bootstrap_directory
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS, OwnerFiles
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 
 STEP_TOKENS_MAX = 1 << 20
 

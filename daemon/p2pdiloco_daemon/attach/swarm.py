@@ -20,8 +20,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_match import require_own_parameters
 from p2pdiloco.models.module_state import unwrapped
 from p2pdiloco.models.sharding import reshard
-from p2pdiloco.round_settings import step_tokens_max
-from p2pdiloco_bootstrap.invite import find_invite
+from p2pdiloco.strategies.settings import step_tokens_max
+from p2pdiloco_bootstrap.membership.invite import find_invite
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import Membership, Request
 from p2pdiloco_daemon.attach.optimizer_steps import OptimizerSteps, optimizers_in

@@ -13,21 +13,26 @@ from pathlib import Path
 from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.run_files import sha256_of
-from p2pdiloco.signed_spec import SignedSpec
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec_file import read_spec_file
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
+from p2pdiloco.spec.files import sha256_of
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.cli.directories import bootstrap_directory, directory_path
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
-from p2pdiloco_daemon.genesis import AnyReport, prepare_run, read_signed_spec, served_files
-from p2pdiloco_daemon.log import configure_logging
-from p2pdiloco_daemon.signals import add_supervisor_option
+from p2pdiloco_daemon.preflight.signing import (
+    AnyReport,
+    prepare_run,
+    read_signed_spec,
+    served_files,
+)
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.system.log import configure_logging
+from p2pdiloco_daemon.system.signals import add_supervisor_option
 
 PORT = 8600
 """TCP port of the first peer: one fixed number to open or forward."""
@@ -180,7 +185,7 @@ def _serve(
     if arguments.supervisor_fd is None:  # a demo must not displace the owner's run
         remember_first_peer(directory)
     # A line for each merge would scroll the invite away. The status page has them.
-    logging.getLogger("p2pdiloco_daemon.node").setLevel(logging.WARNING)
+    logging.getLogger("p2pdiloco_daemon.shell.node_shell").setLevel(logging.WARNING)
     asyncio.run(run_first_peer(options))
 
 

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec_file import read_spec_file
+from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.genesis import build_draft
-from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.signing import build_draft
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.preflight.inputs import Inputs

@@ -22,7 +22,6 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco_daemon.children.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.cli.directories import data_directory
 from p2pdiloco_daemon.cli.drafts import checkpoint_of, data_of, pretrained_draft, vision_draft
 from p2pdiloco_daemon.cli.new import write_draft
@@ -37,6 +36,7 @@ from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
 from p2pdiloco_daemon.demo.verdict import all_is_well
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_problems
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 
 NODES_MAX = 16
 """More training processes than that on one machine show nothing but a slow machine."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Preferences
-from p2pdiloco_bootstrap.invite import Invite, read_invite
+from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
 from p2pdiloco_daemon.cli.directories import (
     data_directory,
     directory_path,
@@ -17,13 +17,13 @@ from p2pdiloco_daemon.cli.directories import (
 )
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
 from p2pdiloco_daemon.cli.status import read_status
-from p2pdiloco_daemon.control.files import load_record, page_port
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.doctor.examination import JoinChoices, examine
 from p2pdiloco_daemon.doctor.finding import conclusion, document, is_fine
 from p2pdiloco_daemon.doctor.subject import Subject, read_subject
-from p2pdiloco_daemon.signals import interruptible
+from p2pdiloco_daemon.limits.files import load_record, page_port
 from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.system.signals import interruptible
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

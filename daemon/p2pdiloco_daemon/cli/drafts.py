@@ -15,8 +15,8 @@ from pathlib import Path
 
 from p2pdiloco.data.image_folders import LAYOUT, look_like_images
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.inner_defaults import width_in
 from p2pdiloco.recipes import RL_KEYS, SEQUENCE_LENGTH, fine_tuning, for_images, for_rl
+from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, ModelSpec, Preset, RunSpec
 
 _HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")

@@ -9,17 +9,17 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco.averaging import Average
 from p2pdiloco.errors import UserError
+from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.freshness import fresher, why_not_final
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
-from p2pdiloco_daemon.libraries import quiet_libraries
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 GGUF_TYPES = ("f16", "q8_0")
 
@@ -97,7 +97,7 @@ def run(arguments: argparse.Namespace) -> int:
     if sys.stderr.isatty():
         print("writing the model and scoring it; a large one takes minutes ...", file=sys.stderr)
     # imported late: torch takes seconds, and a wrong argument should be told at once
-    from p2pdiloco_daemon.export import export_checkpoint
+    from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 
     quiet_libraries()
     exported = export_checkpoint(
@@ -137,7 +137,7 @@ def _require_usable_flags(arguments: argparse.Namespace) -> None:
     if arguments.gguf and arguments.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
     if arguments.push is not None:
-        from p2pdiloco_daemon.push import require_account
+        from p2pdiloco_daemon.export.push import require_account
 
         require_account(arguments.push)
 
@@ -170,7 +170,7 @@ def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None
 
 
 def _push(directory: Path, repository: str, num_merges: int) -> None:
-    from p2pdiloco_daemon.push import push
+    from p2pdiloco_daemon.export.push import push
 
     retry = shlex.join(["hf", "upload", "--private", repository, str(directory), "."])
     print(f"uploading to {repository}", flush=True)

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import replace
 from fractions import Fraction
 
-from p2pdiloco.averaging import is_averaged
 from p2pdiloco.errors import UserError
+from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.protocol.orders import Finish, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.numbers import token_count

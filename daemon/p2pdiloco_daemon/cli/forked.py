@@ -4,10 +4,10 @@ import sys
 
 from setproctitle import setproctitle
 
-from p2pdiloco_daemon.children.piped import run_forked
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.demo.forked_command import receive_order
 from p2pdiloco_daemon.preflight import launch
+from p2pdiloco_daemon.system.processes.piped import run_forked
 
 if __name__ == "__main__":
     arguments = receive_order(*map(int, sys.argv[1:]))

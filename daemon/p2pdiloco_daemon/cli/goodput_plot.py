@@ -8,8 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pdiloco.errors import UserError
-from p2pdiloco.install_hints import install_command
+from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.simulation.goodput import Cell
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.invite import PREFIX, find_invite, mentions_invite
+from p2pdiloco_bootstrap.membership.invite import PREFIX, find_invite, mentions_invite
 
 WORDS_MAX = 128
 """The longest invite, wrapped at 40 columns and quoted in a mail."""

@@ -9,9 +9,9 @@ from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number
-from p2pdiloco_daemon.own_task.consent import digest_prefix
-from p2pdiloco_daemon.rollouts.backends import BACKENDS, TORCH
-from p2pdiloco_daemon.signals import add_supervisor_option
+from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
+from p2pdiloco_daemon.rl.user_code.consent import digest_prefix
+from p2pdiloco_daemon.system.signals import add_supervisor_option
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -73,7 +73,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     _add_file_options(parser)
     _add_fit_options(parser)
     add_supervisor_option(parser)
-    parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # see `control.seat`
+    parser.add_argument(
+        "--handover-fd", type=int, help=argparse.SUPPRESS
+    )  # see `control.inherited`
     parser.set_defaults(run=run)
 
 

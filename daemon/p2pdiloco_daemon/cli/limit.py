@@ -8,7 +8,7 @@ from rich.filesize import decimal
 
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
 from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, find_target
-from p2pdiloco_daemon.control.sensors import is_on_battery
+from p2pdiloco_daemon.limits.sensors import is_on_battery
 from p2pdiloco_daemon.status.control import Control
 
 

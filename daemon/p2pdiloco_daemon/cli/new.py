@@ -24,7 +24,7 @@ from p2pdiloco.spec import (
     RlSpec,
     RunSpec,
 )
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.drafts import (
     data_of,
     pretrained_draft,

@@ -17,9 +17,9 @@ from p2pdiloco.limits.decision import Situation, lapsed
 from p2pdiloco.limits.settings import spare_threads
 from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
-from p2pdiloco_daemon.control.files import load_kept, page_port, save_record
-from p2pdiloco_daemon.control.requests import after_request, control_of
-from p2pdiloco_daemon.control.sensors import is_on_battery, this_machine
+from p2pdiloco_daemon.limits.files import load_kept, page_port, save_record
+from p2pdiloco_daemon.limits.requests import after_request, control_of
+from p2pdiloco_daemon.limits.sensors import is_on_battery, this_machine
 from p2pdiloco_daemon.status.control import ACTION_HEADER, Control
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE

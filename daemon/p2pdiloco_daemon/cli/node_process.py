@@ -21,35 +21,34 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
 
-from p2pdiloco.errors import UserError
-from p2pdiloco.install_hints import install_command
+from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.limits.decision import Situation
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.protocol.names import checked_name
-from p2pdiloco.run_files import RunFiles
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import read_invite
-from p2pdiloco_daemon.admission import open_gate
-from p2pdiloco_daemon.children.forkserver import Forkserver, running_forkserver
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
 from p2pdiloco_daemon.cli.limit_flags import given_limits
 from p2pdiloco_daemon.cli.ports import require_free
-from p2pdiloco_daemon.control.controller import Controller
-from p2pdiloco_daemon.control.files import Kept, Record, load_kept, load_record, note_page
-from p2pdiloco_daemon.control.requests import after_request
-from p2pdiloco_daemon.control.seat import Seat, hand_over, take_over
-from p2pdiloco_daemon.control.sensors import this_machine
-from p2pdiloco_daemon.control.standby import Next, Standby
-from p2pdiloco_daemon.log import configure_logging
-from p2pdiloco_daemon.options import NodeOptions
-from p2pdiloco_daemon.rollouts.backends import require_backend
+from p2pdiloco_daemon.limits.backends import require_backend
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, load_record, note_page
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.limits.requests import after_request
+from p2pdiloco_daemon.limits.sensors import this_machine
+from p2pdiloco_daemon.node.admission import open_gate
+from p2pdiloco_daemon.node.handover import InheritedFds, hand_over, take_over
+from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.own_paths import remember_paths
+from p2pdiloco_daemon.system.log import configure_logging
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver, running_forkserver
 
 _ENDED = {"left": "this node has left its run", "finished": "this node's run is finished"}
 
@@ -60,24 +59,24 @@ def run_join(arguments: argparse.Namespace) -> int:
     machine = this_machine()
     if arguments.handover_fd is not None:
         configure_logging()
-        seat, kept = take_over(arguments.handover_fd)
+        inherited, kept = take_over(arguments.handover_fd)
     else:
         _check(arguments)
         if arguments.unless_ended and (ended := load_record(arguments.dir).ended):
             print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
             return 0
-        seat, kept = _take_seat(arguments, machine)
-    with closing(seat):
+        inherited, kept = _take_seat(arguments, machine)
+    with closing(inherited):
         control = Controller(arguments.dir, kept, machine, spare=not arguments.attach)
         if arguments.data and control.status.pause:  # It may end before it has read them.
             with logging_store_errors():
                 remember_paths(RunFiles.in_directory(arguments.dir), arguments.data)
-        start_anew = partial(hand_over, seat, kept, handover_options(arguments))
-        step = _standby(arguments, seat, control).wait()
+        start_anew = partial(hand_over, inherited, kept, handover_options(arguments))
+        step = _standby(arguments, inherited, control).wait()
         if step is Next.EXEC:
             start_anew()
         if step is Next.RUN:
-            _run_node(arguments, seat, control, start_anew)
+            _run_node(arguments, inherited, control, start_anew)
     return 0
 
 
@@ -108,7 +107,9 @@ def _check(arguments: argparse.Namespace) -> None:
     arguments.dir = _directory(arguments.invite, arguments.dir)
 
 
-def _take_seat(arguments: argparse.Namespace, machine: Machine) -> tuple[Seat, Kept]:
+def _take_seat(
+    arguments: argparse.Namespace, machine: Machine
+) -> tuple[InheritedFds, ControlState]:
     """Locks the directory, and stores in it what the invite and the options say."""
     directory: Path = arguments.dir
     require_free("127.0.0.1", arguments.port, "--port")
@@ -127,11 +128,11 @@ def _take_seat(arguments: argparse.Namespace, machine: Machine) -> tuple[Seat, K
         record = _joined(kept.record, arguments, machine)
         kept.record, kept.is_record_saved = record, record == kept.record
         remember_options(directory, option_words(arguments))
-        seat = Seat(lock, listen_for_page(arguments.port))
+        inherited = InheritedFds(lock, listen_for_page(arguments.port))
         stack.pop_all()
-    note_page(directory, seat.port)
-    logger.info("the status page is at %s", seat.page_url)
-    return seat, kept
+    note_page(directory, inherited.port)
+    logger.info("the status page is at %s", inherited.page_url)
+    return inherited, kept
 
 
 def _joined(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
@@ -142,10 +143,12 @@ def _joined(record: Record, arguments: argparse.Namespace, machine: Machine) -> 
     return replace(record, standing=replace(record.standing, needed_bytes=0), name=name, ended=None)
 
 
-def _standby(arguments: argparse.Namespace, seat: Seat, control: Controller) -> Standby:
+def _standby(
+    arguments: argparse.Namespace, inherited: InheritedFds, control: Controller
+) -> Standby:
     node_dir = open_directory(arguments.dir, None)
     return Standby(
-        seat=seat,
+        inherited=inherited,
         control=control,
         node_dir=node_dir,
         peer_id=Identity.load_or_create(node_dir.identity_path).peer_id,
@@ -156,16 +159,16 @@ def _standby(arguments: argparse.Namespace, seat: Seat, control: Controller) -> 
 
 def _run_node(
     arguments: argparse.Namespace,
-    seat: Seat,
+    inherited: InheritedFds,
     control: Controller,
     start_anew: Callable[[], NoReturn],
 ) -> None:
-    from p2pdiloco_daemon.app import run_node
+    from p2pdiloco_daemon.node.app import run_node
 
     # The exec comes before the runner closes, which would wait for downloads in threads.
     with closing(asyncio.Runner()) as runner:
         with nullcontext() if arguments.attach else running_forkserver() as forkserver:
-            comes_back = runner.run(run_node(_options(arguments, forkserver), seat, control))
+            comes_back = runner.run(run_node(_options(arguments, forkserver), inherited, control))
         if comes_back:
             start_anew()
 

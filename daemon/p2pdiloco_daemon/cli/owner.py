@@ -12,12 +12,12 @@ from pathlib import Path
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
@@ -128,7 +128,7 @@ class OwnedRun:
         if addresses := self.members().member_addresses:
             print("the first peer is not running; calling members ...", flush=True)
             # imported late: hivemind takes seconds
-            from p2pdiloco_daemon.first_peer.courier import deliver_once
+            from p2pdiloco_daemon.first_peer.order_delivery import deliver_once
 
             logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
             reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))

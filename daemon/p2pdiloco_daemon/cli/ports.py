@@ -4,7 +4,7 @@ import argparse
 import errno
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.ports import probe_port
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
 
 STATUS_PORT = 8700
 """The default port of the status page, which is always on loopback."""

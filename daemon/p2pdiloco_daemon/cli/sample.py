@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.libraries import quiet_libraries
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -59,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
             "export without --gguf"
         )
     quiet_libraries()
-    from p2pdiloco_daemon.sampling import Sampler  # imported late: torch takes seconds
+    from p2pdiloco_daemon.export.generate import Sampler  # imported late: torch takes seconds
 
     sampler = Sampler(arguments.directory, arguments.tokens, arguments.seed, arguments.temperature)
     if arguments.raw or not sampler.chats:
@@ -93,7 +93,7 @@ def _classify(arguments: argparse.Namespace) -> int:
             f"{directory} classifies images and takes no text; name one with --image FILE"
         )
     quiet_libraries()
-    from p2pdiloco_daemon.classifying import Classifier  # imported late: torch takes seconds
+    from p2pdiloco_daemon.export.classify import Classifier  # imported late: torch takes seconds
 
     classifier = Classifier(directory)
     for path in arguments.image:

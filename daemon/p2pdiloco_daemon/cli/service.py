@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.directories import data_directory, last_node
-from p2pdiloco_daemon.control.files import load_record
+from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.service.job import Job, ServiceManager, kept_environment
 from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.service.notes import LOG_FILE, last_note

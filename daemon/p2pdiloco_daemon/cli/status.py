@@ -15,7 +15,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
-from p2pdiloco_daemon.control.files import page_port
+from p2pdiloco_daemon.limits.files import page_port
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE

@@ -11,16 +11,16 @@ from pydantic import BaseModel
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol.lineage import unpack_record
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.one_shot import output_of
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.demo import reading
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, replacing_checkpoint
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import FragmentState, Vector
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.processes.one_shot import output_of
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -88,7 +88,7 @@ async def evaluate(request: Request) -> Findings:
 def examine(request: Request) -> Findings:
     """Runs in the child process, and imports torch."""
     from p2pdiloco.tasks import open_task
-    from p2pdiloco_daemon.export import newest_states
+    from p2pdiloco_daemon.export.checkpoint import newest_states
 
     signed = read_signed_spec(request.bootstrap)
     assert signed, "the bootstrap peer has run"
@@ -154,7 +154,7 @@ def _model_with(task: "Task", anchors: Sequence[Vector]) -> "Module":
 
 def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scores:
     """Nats per byte of all that is held out, with each of the models."""
-    from p2pdiloco_daemon.sampling import Sampler
+    from p2pdiloco_daemon.export.generate import Sampler
 
     before, after = (task.score(model, thorough=True) for model in models)
     assert before and after, "text and chats have held-out data"
@@ -173,7 +173,7 @@ def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _
     from PIL import Image
 
     from p2pdiloco.tasks.vision import VisionTask
-    from p2pdiloco_daemon.classifying import Classifier
+    from p2pdiloco_daemon.export.classify import Classifier
 
     assert isinstance(task, VisionTask)
     before, after = (task.score(model, thorough=True) for model in models)

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from p2pdiloco_daemon.children.bound import unbind
-from p2pdiloco_daemon.children.shared_memory import open_memory_file
+from p2pdiloco_daemon.system.processes.bound import unbind
+from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
 _CLONE_NEWNET = 0x40000000
 

@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import IO
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.control_sockets import remove_leftovers
-from p2pdiloco_bootstrap.invite import PREFIX
-from p2pdiloco_daemon.children.forkserver import ForkedProcess, Forkserver, reading
+from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
+from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.demo.forked_command import written_order
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
+from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 
 logger = logging.getLogger(__name__)
 

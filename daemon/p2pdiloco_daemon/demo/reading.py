@@ -9,8 +9,8 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from p2pdiloco.recipes import fine_tuning, for_rl
-from p2pdiloco.run_files import sha256_of
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.demo import reading_rewards
 from p2pdiloco_daemon.demo.reading_rewards import COLORS
 

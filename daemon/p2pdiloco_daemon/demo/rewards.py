@@ -7,11 +7,11 @@ from statistics import fmean
 from torch.nn import Module
 
 from p2pdiloco.rollout.engine import Engine, Limits
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.own_task.task import open_rl_task
+from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from p2pdiloco_daemon.demo.evaluation import Request, evaluate
 from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.demo.verdict import NodeOutcome, result
-from p2pdiloco_daemon.genesis import read_signed_spec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 SETTLE_TIMEOUT_S = 60.0

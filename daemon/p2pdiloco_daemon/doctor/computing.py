@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from pydantic import BaseModel, ValidationError
 
-from p2pdiloco_daemon.children.bound import bound_command
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.status.figures import JsonObject
+from p2pdiloco_daemon.system.processes.bound import bound_command
 
 TIMEOUT_S = 180.0
 """A CUDA build is gigabytes, and its first import from a cold disk can take minutes."""

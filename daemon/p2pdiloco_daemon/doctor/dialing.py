@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 
-from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
+from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.doctor.deadline import within
 
 TIMEOUT_S = 8.0

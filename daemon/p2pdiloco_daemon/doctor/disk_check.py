@@ -13,7 +13,7 @@ from pathlib import Path
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.control_sockets import holds_sockets
+from p2pdiloco_bootstrap.libp2p.control_sockets import holds_sockets
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.storage.ownership import RESERVED_NAMES, is_ours, require_absent
 

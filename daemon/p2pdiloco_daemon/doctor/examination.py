@@ -9,9 +9,9 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.fit import Preferences
-from p2pdiloco.run_files import SHARDS_AHEAD, listed, training_shards
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.doctor.computing import TorchReport, learner_finding, torch_finding, try_torch
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.doctor.dialing import dial_all
@@ -22,8 +22,8 @@ from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding, memory_
 from p2pdiloco_daemon.doctor.network_findings import CHECKS, network_findings, skipped
 from p2pdiloco_daemon.doctor.subject import Subject, run_finding
 from p2pdiloco_daemon.doctor.visit_report import Visitor, VisitReport
-from p2pdiloco_daemon.memory import disk_bytes
-from p2pdiloco_daemon.system_memory import container_limit_bytes, free_host_bytes, total_host_bytes
+from p2pdiloco_daemon.limits.estimates import disk_bytes
+from p2pdiloco_daemon.system.memory import container_limit_bytes, free_host_bytes, total_host_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

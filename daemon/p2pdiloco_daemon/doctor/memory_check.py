@@ -7,7 +7,7 @@ from rich.filesize import decimal
 from p2pdiloco.models.fit import Preferences, learner_bytes, smallest_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.doctor.finding import Finding, Level
-from p2pdiloco_daemon.memory import DAEMON_FIXED_BYTES, LEARNER_FIXED_BYTES, node_bytes
+from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES, LEARNER_FIXED_BYTES, node_bytes
 
 LEAST_BYTES = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
 """What a node takes with the smallest model."""

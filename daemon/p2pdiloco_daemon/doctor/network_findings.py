@@ -2,9 +2,9 @@
 
 import re
 
-from p2pdiloco.protocol.capacity import CAPACITY_MAX
+from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
-from p2pdiloco_bootstrap.certificate import Refusal
+from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.doctor.subject import Subject

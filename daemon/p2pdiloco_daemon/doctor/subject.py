@@ -7,11 +7,11 @@ from pathlib import Path
 from p2pdiloco.data.paths import Search
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.invite import Invite
-from p2pdiloco_daemon.admission import CERTIFICATE_FILE
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.node.admission import CERTIFICATE_FILE
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.files import read_small
 from p2pdiloco_daemon.storage.lock_probe import is_in_use

@@ -1,6 +1,6 @@
 """Visits a peer of the run with a p2pd of its own, which enters no DHT and sends no heartbeat.
 
-In a members-only run it comes as a visitor (see `p2pdiloco_bootstrap.visits`), so it joins nothing.
+In a members-only run it comes as a visitor (see `membership.visits`), so it joins nothing.
 """
 
 import asyncio
@@ -14,27 +14,27 @@ from pathlib import Path
 
 import aiohttp
 
+from p2pdiloco.bandwidth.capacity import CAPACITY_MAX, PROBES_MAX, Probe
 from p2pdiloco.errors import PeerError, UserError, one_line
-from p2pdiloco.protocol.capacity import CAPACITY_MAX, PROBES_MAX, Probe
-from p2pdiloco_bootstrap import addresses as multiaddrs
-from p2pdiloco_bootstrap import protobuf
-from p2pdiloco_bootstrap.control import Control
-from p2pdiloco_bootstrap.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.host import CONNECT_TIMEOUT_S, HTTP_PROTOCOL
-from p2pdiloco_bootstrap.p2pd import running_p2pd
-from p2pdiloco_bootstrap.reachability import (
+from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.host import CONNECT_TIMEOUT_S, HTTP_PROTOCOL
+from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
+from p2pdiloco_bootstrap.libp2p.reachability import (
     ASK_TIMEOUT_S,
     AUTONAT_PROTOCOL,
     dial_request,
     dial_status,
 )
-from p2pdiloco_bootstrap.relay import reserve
-from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_bootstrap.streams import new_session, peer_url
-from p2pdiloco_bootstrap.visits import REFUSED, VISIT_HEADER
+from p2pdiloco_bootstrap.libp2p.relay import reserve
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.libp2p.streams import new_session, peer_url
+from p2pdiloco_bootstrap.membership import addresses as multiaddrs
+from p2pdiloco_bootstrap.membership import protobuf
+from p2pdiloco_bootstrap.membership.visits import REFUSED, VISIT_HEADER
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.visit_report import Upload, Visitor, VisitReport
-from p2pdiloco_daemon.exchange import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
+from p2pdiloco_daemon.peers.client import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
 
 SPEC_TIMEOUT_S = 30.0
 """The largest spec at 300 kbit/s."""

@@ -12,30 +12,30 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.host import Host, HostOptions
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import BOOTSTRAPS_MAX
-from p2pdiloco_bootstrap.peer_api import add_files, exchange_application
-from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_daemon.board import StatusBoard
-from p2pdiloco_daemon.exchange import Exchange
+from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
+from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.first_peer import messages
-from p2pdiloco_daemon.first_peer.clerk import Clerk
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
-from p2pdiloco_daemon.first_peer.courier import carry_orders, first_peer_gate
-from p2pdiloco_daemon.first_peer.member_book import MemberBook
+from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
+from p2pdiloco_daemon.first_peer.order_delivery import carry_orders, first_peer_gate
+from p2pdiloco_daemon.first_peer.order_watcher import OrderWatcher
 from p2pdiloco_daemon.first_peer.outlasting import outlast
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
-from p2pdiloco_daemon.first_peer.room import require_room_to_follow
-from p2pdiloco_daemon.network import running_network
-from p2pdiloco_daemon.signals import stop_signals
+from p2pdiloco_daemon.limits.estimates import require_resources_to_follow
+from p2pdiloco_daemon.node.startup_status import StatusProvider
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.peers.network import running_network
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.signals import stop_signals
 
 
 async def run_first_peer(options: FirstPeerOptions) -> None:
@@ -67,17 +67,17 @@ async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
         if reason:
             duties = messages.not_following(reason)
         else:
-            peer.board.page_url = page_url = await _open_page(peer, stack)
+            peer.provider.page_url = page_url = await _open_page(peer, stack)
             observer = await stack.enter_async_context(running_observer(peer))
             if peer.gate:
                 peer.gate.on_orders = observer.shell.take_orders
             duties = messages.following(options, page_url, observer.why_unscored)
-        is_serving, clerk = asyncio.Event(), Clerk(peer, observer)
+        is_serving, watcher = asyncio.Event(), OrderWatcher(peer, observer)
         work = partial(_on_the_network, peer, observer, is_serving)
         await stack.enter_async_context(peer.network.working(work))
         if options.outlasts:
             await stack.enter_async_context(_outlasting(options, observer, stop))
-        await _until(ended, _attend(peer, clerk, duties, is_serving))
+        await _until(ended, _attend(peer, watcher, duties, is_serving))
 
 
 @asynccontextmanager
@@ -94,14 +94,14 @@ async def _outlasting(
 
 
 async def _attend(
-    peer: FirstPeer, clerk: Clerk, duties: list[str], is_serving: asyncio.Event
+    peer: FirstPeer, watcher: OrderWatcher, duties: list[str], is_serving: asyncio.Event
 ) -> None:
     await is_serving.wait()
-    await clerk.write()
+    await watcher.write()
     options, addresses = peer.options, peer.book.run.addresses
     invite = await asyncio.to_thread(_invite, options, addresses)
     options.say(messages.welcome(options, invite, addresses, duties))
-    await clerk.run()
+    await watcher.run()
 
 
 def _invite(options: FirstPeerOptions, addresses: tuple[str, ...]) -> str:
@@ -115,7 +115,7 @@ def _why_not_following(options: FirstPeerOptions) -> str | None:
     if not options.follows:
         return "it was started with --no-follow"
     try:
-        require_room_to_follow(options.signed.spec, options.directory)
+        require_resources_to_follow(options.signed.spec, options.directory)
     except UserError as error:
         return str(error)
     return None
@@ -127,7 +127,7 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
     started, traffic = asyncio.get_running_loop().time(), Traffic()
     node_dir = NodeDirectory(directory, signed.run_id, signed.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
-    book = MemberBook(read_members(directory))
+    book = MemberRegistry(read_members(directory))
     orders = options.owner_files.orders()
     gate = first_peer_gate(options.owner_files, options.owner, orders)
     host_options = HostOptions(
@@ -145,7 +145,7 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
             network=network,
             exchange=Exchange(network.session, traffic),
             traffic=traffic,
-            board=StatusBoard(node_dir, identity.peer_id, started, traffic, is_observer=True),
+            provider=StatusProvider(node_dir, identity.peer_id, started, traffic, is_observer=True),
             book=book,
             orders=orders if signed.spec.takes_orders else None,
             gate=gate,
@@ -156,8 +156,10 @@ async def _open_page(peer: FirstPeer, stack: AsyncExitStack) -> str:
     *preferred, last = peer.options.status_ports
     for port in preferred:
         with suppress(UserError):  # the welcome names the port that was taken instead
-            return await stack.enter_async_context(serving_page(build_app(peer.board.read), port))
-    return await stack.enter_async_context(serving_page(build_app(peer.board.read), last))
+            return await stack.enter_async_context(
+                serving_page(build_app(peer.provider.read), port)
+            )
+    return await stack.enter_async_context(serving_page(build_app(peer.provider.read), last))
 
 
 async def _on_the_network(
@@ -171,7 +173,9 @@ async def _on_the_network(
     add_files(app, options.files, peer.traffic)
     async with host.serving(app):
         addresses = tuple((await host.addresses())[:BOOTSTRAPS_MAX])
-        peer.book.update_run(peer=host.peer_id, addresses=addresses, page_url=peer.board.page_url)
+        peer.book.update_run(
+            peer=host.peer_id, addresses=addresses, page_url=peer.provider.page_url
+        )
         is_serving.set()
         await (observer.discover(host) if observer else _stay_announced(peer, host))
 

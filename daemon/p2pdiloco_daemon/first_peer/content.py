@@ -1,9 +1,9 @@
 """What a first peer that follows the merges serves."""
 
 from p2pdiloco.node import Node
-from p2pdiloco_bootstrap.app import GenesisContent
-from p2pdiloco_bootstrap.peer_api import RecordsPage
-from p2pdiloco_bootstrap.serving import Body
+from p2pdiloco_bootstrap.http.app import GenesisContent
+from p2pdiloco_bootstrap.http.peer_api import RecordsPage
+from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 

@@ -5,16 +5,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pdiloco.protocol.orders import OrderLog
-from p2pdiloco.signed_spec import SignedSpec
-from p2pdiloco_bootstrap.gate import Gate
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_daemon.board import StatusBoard
-from p2pdiloco_daemon.exchange import Exchange
-from p2pdiloco_daemon.finish import export_command
-from p2pdiloco_daemon.first_peer.member_book import MemberBook
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.network import Network
+from p2pdiloco_daemon.node.startup_status import StatusProvider
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.peers.network import Network
+from p2pdiloco_daemon.shell.finish import export_command
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 
@@ -57,7 +57,7 @@ class FirstPeer:
     network: Network
     exchange: Exchange
     traffic: Traffic
-    board: StatusBoard
-    book: MemberBook
+    provider: StatusProvider
+    book: MemberRegistry
     orders: OrderLog | None
     gate: Gate | None

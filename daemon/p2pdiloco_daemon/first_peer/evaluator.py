@@ -18,8 +18,8 @@ from p2pdiloco_daemon.first_peer.best_model import (
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 from p2pdiloco_daemon.first_peer.scoring import Measured
-from p2pdiloco_daemon.running_average import RunningAverage
-from p2pdiloco_daemon.shell import Expected, reason_of
+from p2pdiloco_daemon.shell.interface import Expected, reason_of
+from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.storage.node_storage import NodeStorage

@@ -7,8 +7,8 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
+from p2pdiloco_daemon.node.run_status import unit_of
 from p2pdiloco_daemon.preflight.report import sharing_of
-from p2pdiloco_daemon.run_report import unit_of
 from p2pdiloco_daemon.status.whole_run import Evaluation
 
 OWNERS_COMMANDS = "to manage the run: p2pdiloco invite, members, revoke, amend, finish"

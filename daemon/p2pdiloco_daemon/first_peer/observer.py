@@ -10,22 +10,14 @@ from functools import partial
 
 from aiohttp import web
 
-from p2pdiloco.averaging import is_averaged
 from p2pdiloco.errors import PayloadError, StoreError
 from p2pdiloco.node import Node
+from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco_bootstrap.app import BOOTSTRAP_ROLE, GenesisContent
-from p2pdiloco_bootstrap.host import Host
-from p2pdiloco_bootstrap.peer_api import exchange_application
-from p2pdiloco_bootstrap.probe_route import add_probe
-from p2pdiloco_daemon.background_tasks import (
-    OBSERVER_ROLE,
-    discover,
-    report_uplink_capacity,
-    save_periodically,
-    tell_of_sleep,
-)
-from p2pdiloco_daemon.finish import final_model_saved
+from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
+from p2pdiloco_bootstrap.http.peer_api import exchange_application
+from p2pdiloco_bootstrap.http.probe_route import add_probe
+from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.first_peer.content import ObserverContent
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
@@ -33,16 +25,24 @@ from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.messages import farewell
 from p2pdiloco_daemon.first_peer.scoring import held_out_score, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
-from p2pdiloco_daemon.lag import LagMonitor
-from p2pdiloco_daemon.node import NodeShell
-from p2pdiloco_daemon.report import Reporter
-from p2pdiloco_daemon.restore import restore_node
-from p2pdiloco_daemon.running_average import RunningAverage
+from p2pdiloco_daemon.node.status import Reporter
+from p2pdiloco_daemon.shell.finish import final_model_saved
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.shell.periodic import (
+    OBSERVER_ROLE,
+    discover,
+    report_uplink_capacity,
+    save_periodically,
+    tell_of_sleep,
+)
+from p2pdiloco_daemon.shell.restore import restore_node
+from p2pdiloco_daemon.shell.running_average import RunningAverage
+from p2pdiloco_daemon.shell.strategies.selection import handlers_of
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import replica_of, unpack_state
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.strategies.selection import handlers_of
+from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
 GOODBYE_S = 2.0
 CURVES_PERIOD_S = 10.0
@@ -94,7 +94,7 @@ class Observer:
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         shell, options = self.shell, self._peer.options
         lag = LagMonitor(partial(tell_of_sleep, shell, self._look_again))
-        self._peer.board.reporter = reporter = self._reporter(lag)
+        self._peer.provider.reporter = reporter = self._reporter(lag)
         background = {
             "lag monitor": lag.run(),
             "merge rate": reporter.keep_measuring(),
@@ -120,7 +120,7 @@ class Observer:
         return Reporter(
             spec=peer.options.signed.spec,
             run_id=peer.node_dir.run_id,
-            started=peer.board.started,
+            started=peer.provider.started,
             now=asyncio.get_running_loop().time,
             node=shell.node,
             shell=shell,
@@ -129,7 +129,7 @@ class Observer:
             lag=lag,
             learner=None,
             network=peer.network,
-            page_url=peer.board.page_url,
+            page_url=peer.provider.page_url,
             invite_name_of=peer.book.invite_name_of,
             admission_refusals=peer.network.refusals,
             addresses=peer.network.addresses,
@@ -177,7 +177,7 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
         disk = stack.enter_context(ThreadPoolExecutor(1, "disk"))
         store = stack.enter_context(Store(directory, len(fragments), is_locked=True))
         storage = NodeStorage(replica_of(spec, fragments), store, worker, disk)
-        peer.board.sentence = "Reading what is on disk."
+        peer.provider.sentence = "Reading what is on disk."
         node = await storage.disk.run(_restore, peer, storage, asyncio.get_running_loop().time())
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         shell = NodeShell(node, storage, peer.exchange, tasks, partial(handlers_of, spec))

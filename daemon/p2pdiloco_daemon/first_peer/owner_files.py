@@ -18,9 +18,9 @@ from pydantic import BaseModel
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.protocol.orders import Amendment, Finish, Order, OrderLog, Revocation
-from p2pdiloco.signed_spec import SignedSpec
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import make_invite
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders

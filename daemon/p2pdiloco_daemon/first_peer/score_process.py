@@ -7,7 +7,7 @@ import math
 import sys
 from pathlib import Path
 
-from p2pdiloco_daemon.children.background import work_in_background
+from p2pdiloco_daemon.system.processes.background import work_in_background
 
 
 def score(directory: Path) -> tuple[float, float | None] | None:
@@ -17,11 +17,11 @@ def score(directory: Path) -> tuple[float, float | None] | None:
 
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco.optim.fragments import fragments_of
-    from p2pdiloco.run_files import RunFiles
+    from p2pdiloco.spec.files import RunFiles
     from p2pdiloco.tasks import open_task
     from p2pdiloco_daemon.first_peer.best_model import split_anchors
-    from p2pdiloco_daemon.genesis import read_signed_spec
-    from p2pdiloco_daemon.libraries import quiet_libraries
+    from p2pdiloco_daemon.preflight.signing import read_signed_spec
+    from p2pdiloco_daemon.system.libraries import quiet_libraries
 
     quiet_libraries()
     signed = read_signed_spec(directory)

@@ -10,10 +10,10 @@ from typing import IO, NamedTuple
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.one_shot import output_of
-from p2pdiloco_daemon.first_peer.room import require_room_to_score
+from p2pdiloco_daemon.limits.estimates import require_resources_to_score
 from p2pdiloco_daemon.storage.replica import Vector
 from p2pdiloco_daemon.storage.scratch import pieces
+from p2pdiloco_daemon.system.processes.one_shot import output_of
 
 SCORE_TIMEOUT_S = 3600.0
 """Enough for billions of parameters on one busy core."""
@@ -41,7 +41,7 @@ async def held_out_score(
 ) -> Measured:
     """Raises UserError or OSError with the reason for a failure. Only the final model is scored at
     normal priority."""
-    await asyncio.to_thread(require_room_to_score, spec)
+    await asyncio.to_thread(require_resources_to_score, spec)
     weights = await asyncio.to_thread(_unnamed_file, directory, anchors)
     try:
         async with asyncio.timeout(SCORE_TIMEOUT_S):

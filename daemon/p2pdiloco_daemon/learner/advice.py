@@ -25,8 +25,8 @@ class ScriptAdvice:
 
     def _findings(self) -> Iterator[tuple[str, str]]:
         node = self._node
-        voices = node.membership.voices(node.now) if node.batches_tag else []
-        if twins := [m.name for m, h in voices if h.batches_tag == node.batches_tag]:
+        heard = node.membership.recent_heartbeats(node.now) if node.batches_tag else []
+        if twins := [m.name for m, h in heard if h.batches_tag == node.batches_tag]:
             yield "twin", _SAME_BATCHES.format(name=twins[0])
         if accusation := node.named.get(node.me):
             yield "named", f"the others leave this script's steps out: {accusation.reason}"

@@ -16,15 +16,15 @@ import numpy as np
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.channel import ChannelError, MessageReader
-from p2pdiloco_daemon.children.child import Connection
-from p2pdiloco_daemon.children.keeper import READ_BYTES, kept_alive
-from p2pdiloco_daemon.children.shared_memory import Vector, memory_bytes
 from p2pdiloco_daemon.learner.advice import ScriptAdvice
 from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
 from p2pdiloco_daemon.learner.listener import Opening, ScriptListener
 from p2pdiloco_daemon.learner.messages import Advise, Command, Message, Stop
-from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader
+from p2pdiloco_daemon.system.processes.child import Connection
+from p2pdiloco_daemon.system.processes.shared_memory import Vector, memory_bytes
+from p2pdiloco_daemon.system.processes.supervisor import READ_BYTES, kept_alive
 
 UNREAD_BYTES_MAX = 1 << 20
 """A script that takes no steps reads no commands. After so many it must attach again."""

@@ -7,9 +7,9 @@ from time import perf_counter
 from typing import get_args
 
 from p2pdiloco.protocol.spans import joined, packed, unpacked
-from p2pdiloco_daemon.children.channel import MessageReader, pack
 from p2pdiloco_daemon.learner.messages import Command, Message, Routed, StepsDone
 from p2pdiloco_daemon.learner.stopwatch import Clock
+from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 
 REPORT_PERIOD_S = 0.2
 """Each message wakes the daemon, on a busy machine in place of the learner (0.4 ms measured); and a

@@ -7,13 +7,13 @@ the snapshots that were asked for.
 from collections.abc import Callable
 
 from p2pdiloco.optim.mixing import Continuation
-from p2pdiloco_daemon.children.channel import ChannelError
-from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.interface import Fragments
 from p2pdiloco_daemon.learner.messages import TakeSnapshot
 from p2pdiloco_daemon.learner.stopwatch import Clock
+from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 EXPECTED_INSTALL_S = 2.0
 """The longest wait for an announced install, which is a copy within this machine."""

@@ -6,7 +6,7 @@ After `Welcome` the two speak `learner.messages`, beginning with the script's `R
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pdiloco_bootstrap.control_sockets import socket_directory
+from p2pdiloco_bootstrap.libp2p.control_sockets import socket_directory
 
 SOCKET_OWNER = "attach"
 """The name under which `control_sockets` keeps the socket."""

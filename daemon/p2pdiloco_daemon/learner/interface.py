@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from p2pdiloco.protocol.spans import Span
-from p2pdiloco_daemon.children.shared_memory import Vector
+from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 if TYPE_CHECKING:  # these import transformers, which an attached script may not need
     from p2pdiloco.learn.local_model import StepResult

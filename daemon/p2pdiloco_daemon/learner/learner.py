@@ -21,10 +21,6 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.child import Child, Connection
-from p2pdiloco_daemon.children.forkserver import Forkserver
-from p2pdiloco_daemon.children.keeper import ChildKeeper, kept_alive
-from p2pdiloco_daemon.children.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.learner.delivery import Delivery, Weights
 from p2pdiloco_daemon.learner.messages import (
     UNLIMITED,
@@ -65,7 +61,11 @@ from p2pdiloco_daemon.learner.messages import (
     pieces_of_share,
 )
 from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE
-from p2pdiloco_daemon.system_memory import count_oom_kills
+from p2pdiloco_daemon.system.memory import count_oom_kills
+from p2pdiloco_daemon.system.processes.child import Child, Connection
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
+from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
 
 __all__ = [
     "BatchesSeen",
@@ -206,7 +206,7 @@ def running_learner(
     )
 
 
-class Learner(ChildKeeper[Command, Message]):
+class Learner(Supervisor[Command, Message]):
     """Commands to the learner; made by `running_learner`."""
 
     name = "the learner process"
@@ -398,7 +398,7 @@ class Learner(ChildKeeper[Command, Message]):
         if was_killed and await asyncio.to_thread(count_oom_kills) > self._system_oom_kills:
             self._num_oom_kills += 1
             return f"{self.name} ended: out of memory, killed by the system with SIGKILL"
-        return child.last_words()
+        return child.describe_exit()
 
     def _report_crash(self, reason: str, restart_in_s: float) -> None:
         self._on_event(Died(reason, restart_in_s))

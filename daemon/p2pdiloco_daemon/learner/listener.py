@@ -10,8 +10,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.control_sockets import socket_prefix
-from p2pdiloco_daemon.children.channel import pack
+from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_daemon.learner.handshake import (
     SOCKET_OWNER,
     Refused,
@@ -19,6 +18,7 @@ from p2pdiloco_daemon.learner.handshake import (
     Welcome,
     socket_path,
 )
+from p2pdiloco_daemon.system.processes.channel import pack
 
 LOOK_S = 0.2
 """How often a waiting script's node is looked at."""

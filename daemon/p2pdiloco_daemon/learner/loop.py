@@ -14,13 +14,13 @@ from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.spans import packed, unpacked
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.shares import Shares
-from p2pdiloco_daemon.children.channel import ChannelError
-from p2pdiloco_daemon.children.shared_memory import SharedTensors
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.fragment_server import FragmentServer
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
+from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 CHECKPOINT_PERIOD_S = 60.0
 """A crash loses this much of Adam's history. A write takes tens of ms for 10 M parameters."""

@@ -12,7 +12,7 @@ from itertools import accumulate, starmap
 import msgpack
 
 from p2pdiloco.protocol.ledger import kept_counters
-from p2pdiloco_daemon.children.channel import ChannelError
+from p2pdiloco_daemon.system.processes.channel import ChannelError
 
 PIECE_BYTES_MAX = 1 << 18
 """The largest piece of a share; the learner reads one between two steps."""

@@ -19,15 +19,11 @@ from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.loop import RlLoop
-from p2pdiloco_daemon.children.allocator import unmap_large_blocks
-from p2pdiloco_daemon.children.background import work_in_background
-from p2pdiloco_daemon.children.channel import ChannelError
-from p2pdiloco_daemon.children.shared_memory import SharedTensors, open_memory_file
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.fitting import choose_fit
@@ -38,7 +34,11 @@ from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
 from p2pdiloco_daemon.learner.rank_processes import running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
-from p2pdiloco_daemon.libraries import quiet_libraries
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
+from p2pdiloco_daemon.system.processes.background import work_in_background
+from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
 
 CHECKPOINT_NAME = "inner.safetensors"
 """In the node's directory: Adam's moments, cursor and step count, not the weights."""

@@ -22,9 +22,9 @@ import psutil
 from setproctitle import setproctitle
 
 from p2pdiloco.errors import P2PDilocoError, one_line
-from p2pdiloco_daemon.children.bound import bind_to
-from p2pdiloco_daemon.children.child import STDERR_TAIL_BYTES
-from p2pdiloco_daemon.children.forkserver import run_and_exit
+from p2pdiloco_daemon.system.processes.bound import bind_to
+from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
+from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
 
 OUT_OF_MEMORY_CODE = 75
 """The exit code of a learner that needs a smaller fit, and cannot change to one while it runs."""
@@ -54,7 +54,7 @@ class _Rank:
         self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
         return data.decode(errors="replace")
 
-    def last_words(self) -> str:
+    def last_stderr_line(self) -> str:
         lines = self.stderr_tail.decode(errors="replace").strip().splitlines()
         return lines[-1].strip() if lines else "it said nothing"
 
@@ -122,13 +122,15 @@ class _Watch(threading.Thread):
         rank.num_stopped_looks = rank.num_stopped_looks + 1 if is_stopped else 0
         if rank.num_stopped_looks >= STOPPED_LOOKS_MAX:
             seconds = STOPPED_LOOKS_MAX * LOOK_PERIOD_S
-            self._exit(f"{rank.name} has been stopped for {seconds:.0f} s: {rank.last_words()}", 1)
+            self._exit(
+                f"{rank.name} has been stopped for {seconds:.0f} s: {rank.last_stderr_line()}", 1
+            )
 
     def _report_end(self, rank: _Rank) -> NoReturn:
         self._ranks.remove(rank)
         code = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])
         how = f"was killed ({signal.strsignal(-code)})" if code < 0 else "failed"
-        self._exit(f"{rank.name} {how}: {rank.last_words()}", code)
+        self._exit(f"{rank.name} {how}: {rank.last_stderr_line()}", code)
 
     def _exit(self, reason: str, code: int) -> NoReturn:
         """A rank's SIGKILL becomes the learner's, by which the daemon knows a lack of memory."""

@@ -4,11 +4,11 @@ import logging
 from dataclasses import asdict, dataclass, field
 from math import isfinite, isnan
 
-from p2pdiloco_daemon.children.channel import ChannelError
-from p2pdiloco_daemon.curve import Curve
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.share_report import ShareReport
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.curve import Curve
+from p2pdiloco_daemon.system.processes.channel import ChannelError
 
 logger = logging.getLogger(__name__)
 

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass, field
 
-from p2pdiloco_daemon.curve import Curve
 from p2pdiloco_daemon.learner.learner import ShareProcessed
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.curve import Curve
 
 
 @dataclass

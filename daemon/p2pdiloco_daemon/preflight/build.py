@@ -27,8 +27,8 @@ from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.registry import TASKS, TaskName
 from p2pdiloco.rollout.prompting import end_tokens_of
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import AdapterSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.own_task import write_task
 from p2pdiloco_daemon.preflight.report import DataFacts
@@ -40,7 +40,7 @@ from p2pdiloco_daemon.preflight.run_writing import (
     write_states,
 )
 from p2pdiloco_daemon.preflight.vision_build import build_vision_run
-from p2pdiloco_daemon.progress import progress_bar
+from p2pdiloco_daemon.system.progress import progress_bar
 
 _MOSTLY_IMAGES = (
     'the data is mostly images; to classify them, set task = "vision" (`new --task vision`)'

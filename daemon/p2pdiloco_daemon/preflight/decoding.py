@@ -3,8 +3,8 @@
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.rollout.model_check import take_over
 from p2pdiloco.rollout.packed import num_positions
-from p2pdiloco.rollout.takeover import take_over
 from p2pdiloco.spec import RunSpec
 
 

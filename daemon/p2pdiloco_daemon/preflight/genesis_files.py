@@ -8,8 +8,8 @@ import numpy as np
 from torch import Tensor
 
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.run_files import RunFiles, sha256_of
 from p2pdiloco.spec import GenesisSpec, RunFile, RunSpec, TensorLayout
+from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco_daemon.storage.genesis_states import write_genesis
 
 

@@ -9,9 +9,9 @@ from rich.console import Console
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.piped import run_executed
 from p2pdiloco_daemon.preflight.report import Checked
-from p2pdiloco_daemon.signals import interruptible
+from p2pdiloco_daemon.system.processes.piped import run_executed
+from p2pdiloco_daemon.system.signals import interruptible
 
 REFUSED = 2
 """The exit status of a trial that has found the draft at fault."""

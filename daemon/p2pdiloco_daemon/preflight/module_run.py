@@ -13,12 +13,12 @@ from torch import Tensor
 from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.module_file import FIXED_FILE, LAYOUT_FILE, ModuleLayout, read_module_file
-from p2pdiloco.run_files import RunFiles, listed
-from p2pdiloco.signed_spec import MAX_SPEC_BYTES, canonical_bytes
 from p2pdiloco.spec import DataSpec, GenesisSpec, Manifest, RunSpec
-from p2pdiloco.spec_file import describe_errors
+from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.signed import MAX_SPEC_BYTES, canonical_bytes
+from p2pdiloco.spec.toml import describe_errors
 from p2pdiloco_daemon.learner.attached import why_not_attachable
-from p2pdiloco_daemon.memory import DAEMON_FIXED_BYTES, daemon_bytes, disk_bytes
+from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES, daemon_bytes, disk_bytes
 from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 

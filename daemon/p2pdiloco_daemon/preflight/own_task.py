@@ -11,16 +11,16 @@ from p2pdiloco.data.paths import locate, shown
 from p2pdiloco.data.prompts import read_prompts
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import UserError
-from p2pdiloco.run_files import RunFiles, sha256_of
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
 from p2pdiloco.tasks.rl.model_formats import ChatFormat
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
-from p2pdiloco_daemon.own_task.code_process import LOAD_S, Code, CodeProcess
-from p2pdiloco_daemon.own_task.contents import CONTENTS_FILE, Contents, write_rows
-from p2pdiloco_daemon.own_task.task import NO_REWARD, OwnTask, code_of, limited, scratch_of
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import CodeFacts
+from p2pdiloco_daemon.rl.user_code.code_process import LOAD_S, Code, CodeProcess
+from p2pdiloco_daemon.rl.user_code.contents import CONTENTS_FILE, Contents, write_rows
+from p2pdiloco_daemon.rl.user_code.task import NO_REWARD, OwnTask, code_of, limited, scratch_of
 
 CODE_BYTES_MAX = 1 << 20
 """Every member is asked to read it."""

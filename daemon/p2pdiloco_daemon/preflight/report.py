@@ -8,9 +8,9 @@ from rich.filesize import decimal
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.spec import GenesisSpec, RunSpec
-from p2pdiloco_daemon.own_task.contents import Contents
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Prospect
+from p2pdiloco_daemon.rl.user_code.contents import Contents
 from p2pdiloco_daemon.status.figures import UNITS
 
 CLASSES_SHOWN = 12

@@ -14,7 +14,6 @@ from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import P2PDilocoError, UserError, one_line
-from p2pdiloco.inner_defaults import width_in
 from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
@@ -23,14 +22,14 @@ from p2pdiloco.models.probes import require_same_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning
-from p2pdiloco.round_settings import step_tokens_max
-from p2pdiloco.run_files import RunFiles, listed, training_shards
-from p2pdiloco.signed_spec import canonical_bytes, spec_from_bytes
+from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, listed, training_shards
+from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
+from p2pdiloco.strategies.settings import step_tokens_max
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
-from p2pdiloco_daemon.libraries import quiet_libraries
-from p2pdiloco_daemon.memory import disk_bytes, free_memory_bytes, node_bytes
+from p2pdiloco_daemon.limits.estimates import disk_bytes, free_memory_bytes, node_bytes
 from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
@@ -41,6 +40,7 @@ from p2pdiloco_daemon.preflight.own_task import try_task
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import packed_state_bytes
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 TRIAL_IMAGES = 8
 """A step on one image says little about the time of a batch, and skips batch normalization."""

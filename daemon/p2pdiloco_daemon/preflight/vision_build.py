@@ -11,8 +11,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models import probes, vision
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.image_processing import ImageProcessing
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
 from p2pdiloco_daemon.preflight.run_writing import (
@@ -22,7 +22,7 @@ from p2pdiloco_daemon.preflight.run_writing import (
     precision_that_fits,
     write_states,
 )
-from p2pdiloco_daemon.progress import progress_bar
+from p2pdiloco_daemon.system.progress import progress_bar
 
 
 def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:

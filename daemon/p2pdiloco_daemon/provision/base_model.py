@@ -10,14 +10,14 @@ from rich.filesize import decimal
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.run_files import listed
 from p2pdiloco.spec import HubSource, RunFile, RunSpec
-from p2pdiloco_bootstrap.throttle import Throttle
-from p2pdiloco_daemon.provision.job import Job, JobFailed, run_job
+from p2pdiloco.spec.files import listed
+from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_daemon.provision.peers import PeerFetcher
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
 from p2pdiloco_daemon.status.diagnosis import is_disk_full
+from p2pdiloco_daemon.system.processes.job import Job, JobFailed, run_job
 
 HUB_ANSWER_S = 8.0
 """From the name lookup to the first byte, whatever the hub client's own timeouts are."""

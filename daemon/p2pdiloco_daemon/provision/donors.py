@@ -8,8 +8,8 @@ from math import inf
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.spec import RunFile
-from p2pdiloco_bootstrap.peer_api import file_path
-from p2pdiloco_daemon.exchange import Busy, Chunk, Exchange
+from p2pdiloco_bootstrap.http.peer_api import file_path
+from p2pdiloco_daemon.peers.client import Busy, Chunk, Exchange
 
 MEMBERS_ASKED_MAX = 16
 

@@ -12,7 +12,7 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import NetworkError
-from p2pdiloco_daemon.provision.job import OnNote, serve_job
+from p2pdiloco_daemon.system.processes.job import OnNote, serve_job
 
 
 def download(url: str, partial: Path, num_bytes: int, progress: Progress) -> None:

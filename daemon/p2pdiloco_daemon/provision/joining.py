@@ -3,13 +3,13 @@
 import asyncio
 from contextlib import suppress
 
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.host import Host
-from p2pdiloco_bootstrap.peer_api import MESSAGE_BYTES_MAX, add_files
-from p2pdiloco_bootstrap.serving import Traffic, new_application
-from p2pdiloco_daemon.network import Network
+from p2pdiloco_bootstrap.http.peer_api import MESSAGE_BYTES_MAX, add_files
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application
+from p2pdiloco_daemon.peers.network import Network
 from p2pdiloco_daemon.provision.provisioner import Provisioner
-from p2pdiloco_daemon.shell import Expected
+from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 

@@ -8,12 +8,12 @@ import json
 from collections.abc import Sequence
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.children.forkserver import Forkserver
-from p2pdiloco_daemon.provision.job import Job, JobFailed, run_job
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.storage.own_paths import remember_paths, remembered_paths
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.processes.job import Job, JobFailed, run_job
 
 SILENCE_S = 1800.0
 """Listing a huge folder and writing the last shards report no progress."""

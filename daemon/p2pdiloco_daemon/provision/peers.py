@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.spec import RunFile
-from p2pdiloco_bootstrap.peer_api import file_path
-from p2pdiloco_daemon.exchange import Chunk, Exchange
-from p2pdiloco_daemon.fetch import KEPT, Gathering, NotGathered, gather_chunks
+from p2pdiloco_bootstrap.http.peer_api import file_path
+from p2pdiloco_daemon.peers.client import Chunk, Exchange
+from p2pdiloco_daemon.peers.download import KEPT, Download, NotGathered, gather_chunks
 from p2pdiloco_daemon.provision.donors import ANSWER_S, Donors
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
@@ -90,7 +90,7 @@ class PeerFetcher:
         self, file: RunFile, start: int, donors: Sequence[str], progress: Progress
     ) -> set[str]:
         """Appends each chunk to the partial file soon after all chunks before it have arrived."""
-        body, path = Gathering(min(SEGMENT_BYTES, file.num_bytes - start)), file_path(file.sha256)
+        body, path = Download(min(SEGMENT_BYTES, file.num_bytes - start)), file_path(file.sha256)
 
         async def fetch(
             donor: str, at: int, place: memoryview, alive: Callable[[int], None]

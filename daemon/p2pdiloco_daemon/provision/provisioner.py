@@ -5,13 +5,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.genesis_spec import CODE_FILE
-from p2pdiloco.run_files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.exchange import Exchange
-from p2pdiloco_daemon.options import NodeOptions
-from p2pdiloco_daemon.own_task.consent import require_consent
-from p2pdiloco_daemon.own_task.task import code_of
+from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
+from p2pdiloco.spec.genesis import CODE_FILE
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.provision.base_model import BaseFetcher
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.own_data import own_paths, tokenize
@@ -20,6 +18,8 @@ from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.shards import ShardKeeper
 from p2pdiloco_daemon.provision.store import FileStore
 from p2pdiloco_daemon.provision.task_code import require_loadable
+from p2pdiloco_daemon.rl.user_code.consent import require_consent
+from p2pdiloco_daemon.rl.user_code.task import code_of
 from p2pdiloco_daemon.status.findings import Cause
 
 RETRY_S = (2.0, 30.0)

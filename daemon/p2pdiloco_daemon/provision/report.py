@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from p2pdiloco.data.records import Progress
-from p2pdiloco_daemon.progress import Meter, showing
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.system.progress import Meter, showing
 
 logger = logging.getLogger(__name__)
 

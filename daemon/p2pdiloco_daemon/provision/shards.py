@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pdiloco.errors import StoreError
-from p2pdiloco.run_files import SHARDS_AHEAD
 from p2pdiloco.spec import RunFile
+from p2pdiloco.spec.files import SHARDS_AHEAD
 from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore

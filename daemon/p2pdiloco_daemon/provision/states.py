@@ -2,8 +2,8 @@
 
 import asyncio
 
-from p2pdiloco_daemon.exchange import Exchange
-from p2pdiloco_daemon.fetch import Gathering
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.storage.replica import Replica
 
@@ -40,6 +40,6 @@ def _missing(replica: Replica) -> set[int]:
     return {p for p in range(len(replica.fragments)) if replica.state(p) is None}
 
 
-def _arriving(exchange: Exchange) -> dict[int, Gathering]:
+def _arriving(exchange: Exchange) -> dict[int, Download]:
     bodies = exchange.arriving.items()
     return {int(path.split("/")[3]): body for path, body in bodies if path.startswith("/v1/state/")}

@@ -5,7 +5,7 @@ from contextlib import closing
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.tasks.rl.environments import EnvironmentFailed
-from p2pdiloco_daemon.own_task.code_process import Code, CodeProcess
+from p2pdiloco_daemon.rl.user_code.code_process import Code, CodeProcess
 
 
 def require_loadable(code: Code) -> None:

@@ -12,11 +12,11 @@ from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.registry import DataFormat
-from p2pdiloco.run_files import RunFiles
 from p2pdiloco.spec import DataSpec
-from p2pdiloco_daemon.children.background import work_in_background
-from p2pdiloco_daemon.provision.job import OnNote, serve_job
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.system.processes.background import work_in_background
+from p2pdiloco_daemon.system.processes.job import OnNote, serve_job
 
 RECEIPT_FILE = "own-shards.json"
 """Says which files the shards were made of. It is written last."""

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import IO
 
 from p2pdiloco_daemon.service.notes import leave_note, open_log
-from p2pdiloco_daemon.signals import interruptible
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.system.signals import interruptible
 
 USAGE_ERROR = 2
 """The exit code of a problem that the person must mend."""
@@ -56,16 +56,18 @@ def supervise(command: Sequence[str], directory: Path, notes: Path, waits: Waits
                 time.sleep(waits.lock_s)
         note("started the node")
         started = time.monotonic()
-        code, last_words = _run_node(command)
+        code, stderr_tail = _run_node(command)
         if code == 0:
-            note(f"the node has ended: {last_words}")
+            note(f"the node has ended: {stderr_tail}")
             return 0
         if code == USAGE_ERROR and not is_in_use(directory):
-            note(f"the node cannot run, and is not tried again before the next login: {last_words}")
+            note(
+                f"the node cannot run, and is not tried again before the next login: {stderr_tail}"
+            )
             return USAGE_ERROR
         is_first = not wait_s or time.monotonic() - started > waits.healthy_s
         wait_s = waits.first_s if is_first else min(2 * wait_s, waits.longest_s)
-        cause = f"was killed by signal {-code}" if code < 0 else f"failed ({last_words})"
+        cause = f"was killed by signal {-code}" if code < 0 else f"failed ({stderr_tail})"
         note(f"the node {cause}; next try in {wait_s:g} s")
         time.sleep(wait_s)
 

@@ -62,7 +62,7 @@ class Facts:
 
     network_problem: str | None = None
     refusal: str | None = None
-    loneliness: str | None = None
+    isolation_reason: str | None = None
     """Why no first peer is connected."""
     hears_anybody: bool = False
     num_ready: int = 0
@@ -217,14 +217,14 @@ def _unavailable(facts: Facts) -> Finding | None:
         return None
     come_in = "Ask the owner to start the run's first peer, or join --via another member."
     if facts.no_spec:
-        detail = _as_sentence(facts.loneliness or facts.no_spec)
+        detail = _as_sentence(facts.isolation_reason or facts.no_spec)
         return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)
     if facts.file_problem and not is_disk_full(facts.file_problem):
         return Finding.of(Cause.FILE_UNAVAILABLE, "Waiting for a file.", facts.file_problem)
     is_cut_off = not (facts.hears_anybody or facts.is_receiving)
-    if facts.condition is Condition.FETCHING and is_cut_off and facts.loneliness:
+    if facts.condition is Condition.FETCHING and is_cut_off and facts.isolation_reason:
         headline = "Nobody who has the model can be reached."
-        return Finding.of(Cause.NO_DONOR, headline, _as_sentence(facts.loneliness), come_in)
+        return Finding.of(Cause.NO_DONOR, headline, _as_sentence(facts.isolation_reason), come_in)
     return None
 
 
@@ -288,17 +288,17 @@ def _isolated(facts: Facts) -> Finding | None:
     if facts.condition is not Condition.ISOLATED or facts.num_unready or _connection(facts):
         return None
     trains = not (facts.learner_death or facts.learner_still_s or _waiting_for_learner(facts))
-    if not (facts.loneliness or (facts.num_silent and trains)):
+    if not (facts.isolation_reason or (facts.num_silent and trains)):
         return None
     locally = f": training locally, {facts.activity_alone}, and looking for the others" * trains
     return Finding.of(
         Cause.ISOLATED,
         f"No other node can be reached{locally}.",
-        _as_sentence(facts.loneliness or ""),
+        _as_sentence(facts.isolation_reason or ""),
         "Merging resumes as soon as another node answers. "
         + (
             "If it stays like this, check this machine's internet connection."
-            if facts.loneliness
+            if facts.isolation_reason
             else "The first peer answers, so the others have probably gone offline."
         ),
     )

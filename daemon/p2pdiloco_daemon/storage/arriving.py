@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco_daemon.fetch import DonorSlots, Gathering
+from p2pdiloco_daemon.peers.download import DonorSlots, Download
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
@@ -23,7 +23,7 @@ class Arriving:
     """A state that is being fetched, or was when the donors failed or this node died."""
 
     part: PartInfo
-    body: Gathering
+    body: Download
 
 
 class Arrivals:
@@ -40,7 +40,7 @@ class Arrivals:
         self._slots = asyncio.Semaphore(STATE_CHUNKS_IN_FLIGHT_MAX)
         self._donor_slots = DonorSlots()
 
-    async def gathering(self, fragment: int, part: PartInfo, num_zeros: int = 0) -> Gathering:
+    async def gathering(self, fragment: int, part: PartInfo, num_zeros: int = 0) -> Download:
         """Returns the download buffer of a state, with the chunks that arrived earlier."""
         known = self._arriving.get(fragment)
         if known and known.part == part:
@@ -73,11 +73,11 @@ class Arrivals:
         part = arriving.part if arriving else self._files.info(fragment)
         return SnapshotInfo(part.version, part.state_digest) if part else None
 
-    async def _empty(self, num_bytes: int, num_zeros: int) -> Gathering:
+    async def _empty(self, num_bytes: int, num_zeros: int) -> Download:
         if not is_large(num_bytes):
-            return Gathering(num_bytes, None, num_zeros)
+            return Download(num_bytes, None, num_zeros)
         buffer = await self._disk.run(self._scratch.allocate, num_bytes)
-        return Gathering(num_bytes, buffer.data, num_zeros)
+        return Download(num_bytes, buffer.data, num_zeros)
 
     def _open(self, fragment: int, part: PartInfo, buffer: memoryview) -> list[tuple[int, int]]:
         with logging_store_errors():
@@ -86,7 +86,7 @@ class Arrivals:
             self._files.begin(fragment, part)
         return []
 
-    def _keep_chunk(self, fragment: int, part: PartInfo, body: Gathering, chunk: int) -> None:
+    def _keep_chunk(self, fragment: int, part: PartInfo, body: Download, chunk: int) -> None:
         span = body.span(chunk)
         data = memoryview(body.data)[span]
         if not self._disk.is_busy:  # a chunk may be fetched again

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from pydantic import TypeAdapter
 
-from p2pdiloco.averaging import Average, Position
+from p2pdiloco.optim.averaging import Average, Position
 from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,

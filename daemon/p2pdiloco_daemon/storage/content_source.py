@@ -2,13 +2,13 @@
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco_bootstrap.peer_api import Contribution, RecordsPage
-from p2pdiloco_bootstrap.serving import Body
+from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
+from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 
 class NodeContent:
-    """A `p2pdiloco_bootstrap.peer_api.ContentSource`."""
+    """A `p2pdiloco_bootstrap.http.peer_api.ContentSource`."""
 
     def __init__(self, signed_spec: bytes, node: Node, storage: NodeStorage) -> None:
         self._signed_spec = signed_spec

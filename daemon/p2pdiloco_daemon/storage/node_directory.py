@@ -4,7 +4,7 @@ DIR/identity.key    the node's key
 DIR/join.json       run id, owner and bootstrap addresses of the newest invite
 DIR/listen.json     the listening port, reused because other nodes know it
 DIR/run.spec        the signed spec, once it was fetched
-DIR/certificate.bin its membership; see `p2pdiloco_daemon.admission`
+DIR/certificate.bin its membership; see `p2pdiloco_daemon.node.admission`
 DIR/orders.log      the owner's orders; see `order_file.py`
 """
 
@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pdiloco.errors import PeerError, StoreError, UnsupportedRunError, UserError
-from p2pdiloco.signed_spec import SignedSpec
-from p2pdiloco_bootstrap.identity import verify_with_key
-from p2pdiloco_bootstrap.invite import read_invite
-from p2pdiloco_bootstrap.ports import probe_port
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_bootstrap.membership.identity import verify_with_key
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 SPEC_FILE = "run.spec"

@@ -27,7 +27,7 @@ from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer
-from p2pdiloco_bootstrap.serving import Body
+from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.arriving import Arrivals
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Sequence
 
-from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 PATHS_FILE = "own-paths.json"

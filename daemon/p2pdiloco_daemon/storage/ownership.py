@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import PeerError, UserError
-from p2pdiloco.signed_spec import SignedSpec
-from p2pdiloco_bootstrap.identity import verify_with_key
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.membership.identity import verify_with_key
 
 MARKER = ".p2pdiloco"
 """An empty file that is created before anything else, so that a crash leaves nothing unmarked."""

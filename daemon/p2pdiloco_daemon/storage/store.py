@@ -30,7 +30,7 @@ from typing import BinaryIO, Self, TypeAlias
 from p2pdiloco.errors import P2PDilocoError, StoreError
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
-from p2pdiloco_bootstrap.serving import FilePart
+from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from p2pdiloco.protocol.ending import rank_of
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import UNBELIEVED_AFTER, CoreState
 from p2pdiloco.protocol.state_fetcher import StateFetcher
 from p2pdiloco.protocol.wire import Head, Heartbeat
@@ -32,7 +32,7 @@ class Adoption:
         node = self.node
         offers = {
             member.peer: (heartbeat.is_confirmed, rank_of(heartbeat.heads), heartbeat.heads)
-            for member, heartbeat in node.membership.voices(node.now)
+            for member, heartbeat in node.membership.recent_heartbeats(node.now)
             if heartbeat.is_drained and node.may_follow(member.peer)
             if node.unhelpful.count(member.peer) < UNBELIEVED_AFTER or node.may_ask(member.peer)
         }
@@ -62,7 +62,7 @@ class Adoption:
                     self._fetcher.ask(register, sender)
 
     def wanted(
-        self, register: Register, offered: Sequence[SnapshotInfo]
+        self, register: FragmentProgress, offered: Sequence[SnapshotInfo]
     ) -> list[SnapshotInfo] | None:
         """Returns the snapshots that may replace our valid state; None if it is to stay."""
         node = self.node

@@ -20,7 +20,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import BlendValues, FetchMix, TakeValues
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Link, Mixing
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
@@ -87,13 +87,13 @@ class BelowQuorum:
         elif was and not self.active:
             node.note("the quorum is back: merging again")
 
-    def _is_due(self, register: Register) -> bool:
+    def _is_due(self, register: FragmentProgress) -> bool:
         node, p = self.node, register.index
         here = node.learner_alive and register.installed == register.version
         steps = register.steps - self._mixed_at[p]
         return self.active and here and steps >= node.config.times.inner_steps
 
-    def _begin(self, register: Register, number: int) -> None:
+    def _begin(self, register: FragmentProgress, number: int) -> None:
         node, p = self.node, register.index
         members = [
             node.me,
@@ -106,7 +106,7 @@ class BelowQuorum:
             self.rounds[p] = LocalRound(links)
             node.do(TakeValues(p, number, register.version, links.partners))
 
-    def _has_same_anchor(self, register: Register, peer: PeerId) -> bool:
+    def _has_same_anchor(self, register: FragmentProgress, peer: PeerId) -> bool:
         member = self.node.membership.members.get(peer)
         heartbeat = member.heartbeat if member else None
         digest = register.chain.digest if register.chain else None
@@ -199,7 +199,7 @@ class BelowQuorum:
         round_ = self.rounds[mix.fragment]
         return round_ if round_ and round_.links.mix == mix else None
 
-    def _time_out_partners(self, register: Register, round_: LocalRound) -> None:
+    def _time_out_partners(self, register: FragmentProgress, round_: LocalRound) -> None:
         """Gives up partners that are dead, or still silent when the next round is due."""
         node, links = self.node, round_.links
         steps = register.steps - self._mixed_at[register.index]

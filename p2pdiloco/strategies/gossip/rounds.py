@@ -36,7 +36,7 @@ from p2pdiloco.protocol.ledger import NOT_ASKED
 from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row, Topology
 from p2pdiloco.protocol.orders import amendment_of
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState, RoundOutcome
 from p2pdiloco.protocol.wire import Heartbeat, Link, Mixing
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
@@ -230,7 +230,7 @@ class Gossiper:
             if has_valid_state(register):
                 self._advance(register, beats)
 
-    def _advance(self, register: Register, beats: bool) -> None:
+    def _advance(self, register: FragmentProgress, beats: bool) -> None:
         round_ = self.rounds[register.index]
         if not self.node.ready and not (round_ and round_.stage is GossipStage.MIXING):
             return
@@ -258,7 +258,7 @@ class Gossiper:
         """Whether the round began without any partner."""
         return round_.stage is GossipStage.TRAINING and not round_.starts.partners
 
-    def _begin(self, register: Register, unpartnered: GossipRound | None) -> GossipRound:
+    def _begin(self, register: FragmentProgress, unpartnered: GossipRound | None) -> GossipRound:
         node = self.node
         mix = MixId(register.index, register.version, "start")
         row = self._row(self.plan.mix1, register.version)
@@ -278,7 +278,7 @@ class Gossiper:
             return ALONE
         return topology(node.me, [node.me, *members], round_number, self.plan.seed)
 
-    def _is_due(self, register: Register, round_: GossipRound) -> bool:
+    def _is_due(self, register: FragmentProgress, round_: GossipRound) -> bool:
         """Whether the median learner that steps has done its part of the round, or most of the
         others are in a later one. If half of them are, which may be a single one that claims it, we
         do half of our part first.
@@ -377,7 +377,7 @@ class Gossiper:
         assert round_.outers and round_.grace_until is not None
         return round_.grace_until + (LAST_WORD_S if round_.outers.has(peer) else 0.0)
 
-    def _end(self, register: Register, round_: GossipRound) -> None:
+    def _end(self, register: FragmentProgress, round_: GossipRound) -> None:
         node, plan = self.node, self.plan
         every = node.plan.mix2_rounds if isinstance(node.plan, MixPlan) else 1
         mix2 = None if (round_.round + 1) % every else plan.blocks(register.index)
@@ -390,7 +390,7 @@ class Gossiper:
         round_.outers = PairExchanges(mix, row, node.now)
         node.do(CutRound(register.index, round_.round, round_.outers.partners))
 
-    def _end_last(self, register: Register, round_: GossipRound) -> None:
+    def _end_last(self, register: FragmentProgress, round_: GossipRound) -> None:
         """Takes the learner's steps into our state as they are, for the last mix to average."""
         node = self.node
         if node.local_steps(register) and node.learner_alive:
@@ -409,7 +409,9 @@ class Gossiper:
                 self._tell(peer, [round_.outers.link(peer)])
                 self._fetch(round_.outers, peer)
 
-    def _finish(self, register: Register, round_: GossipRound, rate: float | None = None) -> None:
+    def _finish(
+        self, register: FragmentProgress, round_: GossipRound, rate: float | None = None
+    ) -> None:
         round_.stage, round_.next_version = GossipStage.FINISHING, self._next_version(register)
         round_.closed_at, orders = self.node.now, self.node.orders
         amendment = amendment_of(orders.amendment_for(round_.next_version) if orders else None)
@@ -424,7 +426,7 @@ class Gossiper:
             )
         )
 
-    def _next_version(self, register: Register) -> int:
+    def _next_version(self, register: FragmentProgress) -> int:
         """The next round, or that of the median member if we are behind."""
         node, p = self.node, register.index
         ready = node.membership.ready(node.now)
@@ -522,7 +524,7 @@ class Gossiper:
         )
 
 
-def has_valid_state(register: Register) -> bool:
+def has_valid_state(register: FragmentProgress) -> bool:
     """Whether the fragment has a valid state, without which its round is suspended."""
     return register.chain is not None and not (register.busy or register.distrusted)
 

@@ -19,22 +19,22 @@ class GossipState(CoreState):
         """Adapts the rounds to the newest measurements, in a run that has adaptive ones."""
         if not (self.config.gossip and (sizes := self.config.gossip.sizes)):
             return
-        voices = [heartbeat for _, heartbeat in self.membership.ready(self.now)]
-        uplinks = [self.uplink_mb_s if self.ready else 0.0, *(h.uplink_mb_s for h in voices)]
+        heard = [heartbeat for _, heartbeat in self.membership.ready(self.now)]
+        uplinks = [self.uplink_mb_s if self.ready else 0.0, *(h.uplink_mb_s for h in heard)]
         num_members = max(1, len(self.ready_peers) + self.ready)
         measured = Measurements(
-            steps_s=[s for s in (self.step_s, *(h.step_s for h in voices)) if s],
+            steps_s=[s for s in (self.step_s, *(h.step_s for h in heard)) if s],
             uplinks=[1e6 * mb_s for mb_s in uplinks if mb_s],
             own_uplink=1e6 * self.uplink_mb_s,
             sync_s=0.0,
-            scale=self._scale(voices, num_members) if self.config.autoscales else None,
+            scale=self._scale(heard, num_members) if self.config.autoscales else None,
         )
         if measured.steps_s:
             self.plan = plan_mixes(self.config.times, sizes, measured, num_members)
 
-    def _scale(self, voices: Sequence[Heartbeat], num_members: int) -> Scale:
+    def _scale(self, heard: Sequence[Heartbeat], num_members: int) -> Scale:
         """A run without an end is taken to be half done."""
-        speeds = [each for each in (self.tokens_per_s, *(h.tokens_per_s for h in voices)) if each]
+        speeds = [each for each in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if each]
         tokens = self.end_tokens or 2 * self.tokens_trained
         return Scale(
             num_members=num_members,

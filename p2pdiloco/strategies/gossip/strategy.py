@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.wire import (
     Heartbeat,
     Message,
@@ -108,7 +108,7 @@ class GossipStrategy(Strategy):
         if not (adoption.is_open or is_averaging):
             self.gossiper.poll(beats)
 
-    def announce_due(self, register: Register) -> None:
+    def announce_due(self, register: FragmentProgress) -> None:
         self.heartbeats.broadcast()
 
     def subscribers(self) -> Sequence[PeerId]:

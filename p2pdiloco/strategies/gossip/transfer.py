@@ -7,7 +7,7 @@ from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learner import hand_over
 from p2pdiloco.protocol.lineage import Chain
-from p2pdiloco.protocol.register import PendingCatchUp, Register
+from p2pdiloco.protocol.register import FragmentProgress, PendingCatchUp
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
@@ -60,11 +60,11 @@ class GossipFetcher(StateFetcher):
         register.pursuit = PendingCatchUp(catch_up, (), event.peer)
         node.do(catch_up)
 
-    def _is_near(self, register: Register, version: int) -> bool:
+    def _is_near(self, register: FragmentProgress, version: int) -> bool:
         """Whether the median member could jump to this round. A node far ahead mixes with nobody,
         and its round number might overflow the wire format."""
-        voices = self.node.membership.voices(self.node.now)
-        heads = [register.version, *(h.heads[register.index].version for _, h in voices)]
+        heard = self.node.membership.recent_heartbeats(self.node.now)
+        heads = [register.version, *(h.heads[register.index].version for _, h in heard)]
         held = [head for head in heads if head >= 0]
         return version <= statistics.median_high(held or [0]) + LEAP_MAX
 

@@ -9,7 +9,7 @@ from p2pdiloco.pacing import adaptive, scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Member, weight
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election
@@ -44,7 +44,7 @@ DENSE_UPLOADS = 6
 """A dense merge is given the time of this many uploads of the model: the contribution, the copies
 of the merge, and audits."""
 
-QuorumRegister = Register[Round]
+QuorumRegister = FragmentProgress[Round]
 
 
 @dataclass
@@ -68,24 +68,22 @@ class QuorumState(CoreState):
         """Adapts the rounds to the newest measurements."""
         if not self.config.adaptive:
             return
-        voices = [heartbeat for _, heartbeat in self.membership.ready(self.now)]
-        uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in voices)]
+        heard = [heartbeat for _, heartbeat in self.membership.ready(self.now)]
+        uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
         measured = adaptive.Measurements(
-            steps_s=[s for s in (self.step_s, *(h.step_s for h in voices)) if s],
+            steps_s=[s for s in (self.step_s, *(h.step_s for h in heard)) if s],
             uplinks=[1e6 * mb_s for mb_s in uplinks if mb_s],
             own_uplink=self.uplink_of(self.me),
             sync_s=statistics.median_low(self.syncs_s or [0.0]),
-            scale=self._scale(voices) if self.config.autoscales else None,
+            scale=self._scale(heard) if self.config.autoscales else None,
         )
         if measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
 
-    def _scale(self, voices: Sequence[Heartbeat]) -> adaptive.Scale:
+    def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
         """A run without an end is taken to be half done."""
         num_members = len(self.ready_peers) + self.ready
-        speeds = [
-            speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in voices)) if speed
-        ]
+        speeds = [speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if speed]
         merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
         tokens = self.end_tokens or 2 * self.tokens_trained
         return adaptive.Scale(

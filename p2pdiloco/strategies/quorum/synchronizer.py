@@ -263,8 +263,10 @@ class Synchronizer:
         if node.config.adaptive:
             others = node.ready_peers
         else:
-            voices = node.membership.voices(node.now, INVITED_FROM * node.config.contributors_max)
-            others = [m.peer for m, h in voices if h.ready and h.heads[p][:2] == head]
+            heard = node.membership.recent_heartbeats(
+                node.now, INVITED_FROM * node.config.contributors_max
+            )
+            others = [m.peer for m, h in heard if h.ready and h.heads[p][:2] == head]
         others = [peer for peer in others if node.may_contribute(peer)]
         mine = [node.me] if node.learner_alive and register.installed is not None else []
         room = node.config.contributors_max - len(mine)

@@ -67,7 +67,7 @@ class Refusal:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rulebook:
+class RolloutConfig:
     """What all nodes of a run agree on."""
 
     tasks: StepTasks
@@ -88,7 +88,7 @@ class Rulebook:
         )
 
 
-def check_transcript(episode: Episode, rules: Rulebook) -> Refusal | None:
+def check_transcript(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     """Checks everything but the policy's choices, and returns None if it is valid."""
     try:
         played = _played(episode, rules)
@@ -97,7 +97,7 @@ def check_transcript(episode: Episode, rules: Rulebook) -> Refusal | None:
     return played if isinstance(played, Refusal) else _end_refusal(episode, played)
 
 
-def check_history(episode: Episode, rules: Rulebook) -> Refusal | None:
+def check_history(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     """The same for a partial episode."""
     try:
         resumed = resume(episode, rules)
@@ -106,7 +106,7 @@ def check_history(episode: Episode, rules: Rulebook) -> Refusal | None:
     return resumed if isinstance(resumed, Refusal) else None
 
 
-def resume(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
+def resume(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
     """Checks a partial episode's transcript, and returns the conversation that continues it.
 
     Raises `EnvironmentFailed` if this machine cannot tell.
@@ -124,7 +124,7 @@ def resume(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
     return played
 
 
-def _played(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
+def _played(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
     """Feeds the answers to a new conversation, checking the transcript up to the last one."""
     if refusal := _foreign(episode, rules):
         return refusal
@@ -153,7 +153,7 @@ def _played(episode: Episode, rules: Rulebook) -> Conversation | Refusal:
     return conversation
 
 
-def _foreign(episode: Episode, rules: Rulebook) -> Refusal | None:
+def _foreign(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     """Refuses an episode of another step, policy or vocabulary."""
     tasks = rules.tasks
     if episode.step != tasks.step or episode.trajectory >= tasks.num_trajectories:

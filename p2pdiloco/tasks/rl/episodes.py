@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import sentence
-from p2pdiloco.spec_section import added
+from p2pdiloco.spec.section import added
 from p2pdiloco.tasks.rl.environments import REWARD_MAX
 
 EPISODE_TOKENS_MAX = 1 << 17

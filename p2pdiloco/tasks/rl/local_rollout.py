@@ -2,12 +2,12 @@
 
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Conversation
 from p2pdiloco.tasks.rl.episodes import Episode
 
 
-def play_step(engine: Backend, rules: Rulebook) -> list[Episode]:
+def play_step(engine: Backend, rules: RolloutConfig) -> list[Episode]:
     """All episodes of a step, by trajectory. `engine` must have room for as many requests."""
     open_ones = [rules.conversation(i) for i in range(rules.tasks.num_trajectories)]
     episodes: list[Episode] = []

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from p2pdiloco.errors import PeerError
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Progress, Token
-from p2pdiloco.tasks.rl.checks import Refusal, Rulebook, resume
+from p2pdiloco.tasks.rl.checks import Refusal, RolloutConfig, resume
 from p2pdiloco.tasks.rl.conversation import Conversation
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import unpack
@@ -36,7 +36,7 @@ class Turned:
 class Player:
     """Submits turns to the engine, and collects their tokens."""
 
-    def __init__(self, engine: Backend, rules: Rulebook) -> None:
+    def __init__(self, engine: Backend, rules: RolloutConfig) -> None:
         self.rules = rules
         self._engine = engine
         self._playing: dict[str, _Playing] = {}

@@ -20,7 +20,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.rollout.routing import RouterTies
 from p2pdiloco.rollout.sampling import Sampling, decide, noise_key
 from p2pdiloco.rollout.verify import canonical_logits_at, logits_in_chunks
-from p2pdiloco.tasks.rl.checks import Reason, Refusal, Rulebook
+from p2pdiloco.tasks.rl.checks import Reason, Refusal, RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode
 
 LOGPROB_TOLERANCE = 1e-2
@@ -37,12 +37,12 @@ REROUTED_MARGIN = 0.1
 
 def replay(
     episode: Episode,
-    rules: Rulebook,
+    rules: RolloutConfig,
     models: Mapping[int, PreTrainedModel],
     margin: float,
 ) -> Refusal | None:
     """None if all tokens of these versions are what the policy chooses. Tokens of other versions
-    are not looked at. `margin` is what float32 logits may be wrong by (`Referee.margin`).
+    are not looked at. `margin` is what float32 logits may be wrong by (`TieBreaker.margin`).
     """
     for version, model in models.items():
         chosen = [(p, logprob) for p, logprob, of in episode.chosen() if of == version]
@@ -59,7 +59,7 @@ def sampled(episodes: Iterable[Episode], share: float, rng: random.Random) -> li
 @torch.inference_mode()
 def _replay(
     episode: Episode,
-    rules: Rulebook,
+    rules: RolloutConfig,
     model: PreTrainedModel,
     chosen: Sequence[tuple[int, float]],
     margin: float,

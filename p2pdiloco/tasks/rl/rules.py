@@ -9,7 +9,7 @@ from p2pdiloco.learn.text import Tokenizer, open_tokenizer
 from p2pdiloco.registry import ENVIRONMENTS, environment_key
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.turns import Step
 from p2pdiloco.tasks.rl.environments import Task
@@ -49,12 +49,12 @@ def loss_rules_of(spec: RunSpec) -> LossRules:
     return LossRules(variant=rl.variant, kl_weight=rl.kl_weight)
 
 
-def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None) -> Rulebook:
+def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None) -> RolloutConfig:
     """Returns the rules of a step, whose tokens are all sampled from model version `step`. Without
     a `task` it is that of rl.environment."""
     rl, end_tokens = rl_of(spec), spec.manifest.end_tokens if spec.manifest else None
     text_format, stops = _format(spec.data, rl, end_tokens)
-    return Rulebook(
+    return RolloutConfig(
         tasks=StepTasks(run_id, step, SHARED, rl.num_groups, rl.group_size),
         task=task.at_step(step) if isinstance(task, StepAware) else task or task_of(spec),
         tokenizer=_tokenizer(spec.data),
@@ -66,7 +66,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     )
 
 
-def step_of(rules: Rulebook) -> Step:
+def step_of(rules: RolloutConfig) -> Step:
     """Describes the step for placement. A prompt without room for an answer counts as the maximum
     length, so that placement drops it."""
     tasks = rules.tasks
@@ -85,7 +85,7 @@ def _num_logits(spec: RunSpec) -> int:
     return 0
 
 
-def _prompt_tokens(rules: Rulebook, trajectory: int) -> int:
+def _prompt_tokens(rules: RolloutConfig, trajectory: int) -> int:
     try:
         return len(rules.conversation(trajectory).tokens)
     except ValueError:

@@ -5,7 +5,7 @@ from p2pdiloco_daemon.attach.daemons import WARNINGS_MAX, OwnDaemon
 
 LOGGING = """
 import logging
-from p2pdiloco_daemon.log import configure_logging
+from p2pdiloco_daemon.system.log import configure_logging
 
 def say(when):
     for level in ("info", "warning", "error", "critical"):

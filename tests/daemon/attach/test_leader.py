@@ -13,9 +13,9 @@ from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco_daemon.attach.leader import Leader
 from p2pdiloco_daemon.attach.link import Attachment
-from p2pdiloco_daemon.children.channel import pack
-from p2pdiloco_daemon.children.shared_memory import memory_bytes, open_memory_file
 from p2pdiloco_daemon.learner.messages import Advise, Command, Install, Steer
+from p2pdiloco_daemon.system.processes.channel import pack
+from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
 
 @dataclass

@@ -9,9 +9,9 @@ from torch import nn
 import p2pdiloco
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.identity import Identity
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.genesis import prepare_run
+from p2pdiloco_daemon.preflight.signing import prepare_run
 
 MODELS = {
     "one tensor": lambda: nn.Linear(3, 1, bias=False),

@@ -20,10 +20,10 @@ from p2pdiloco_daemon.cli import main as main_module
 from p2pdiloco_daemon.cli import status as status_command
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
-from p2pdiloco_daemon.control.files import note_page
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.supervisor import DemoOptions
-from p2pdiloco_daemon.rollouts import backends
+from p2pdiloco_daemon.limits import backends
+from p2pdiloco_daemon.limits.files import note_page
 from p2pdiloco_daemon.status.view import (
     JsonObject,
     Learner,

@@ -3,8 +3,8 @@
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import make_invite, read_invite
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_daemon.cli.invite_argument import with_whole_invite
 
 OWNER = Identity.from_secret(bytes(32))

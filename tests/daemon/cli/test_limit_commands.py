@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco_bootstrap.ports import probe_port
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli import directories, node_client
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.node_process import handover_options
-from p2pdiloco_daemon.control.files import load_record
+from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.files import lock_directory
 
 

@@ -22,7 +22,7 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco.spec_file import parse_spec, read_spec_file
+from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.new import draft_text

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.protocol.orders import Amendment, OrderLog
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import (
     EndSpec,
     GenesisSpec,
@@ -19,11 +18,12 @@ from p2pdiloco.spec import (
     SyncSpec,
     TensorLayout,
 )
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import parse_invite, read_invite
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import parse_invite, read_invite
 from p2pdiloco_daemon.cli.invite import addresses_to_invite_to, lifetime_s
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.first_peer import courier
+from p2pdiloco_daemon.first_peer import order_delivery
 from p2pdiloco_daemon.first_peer.members_file import (
     MemberEntry,
     MembersFile,
@@ -272,7 +272,7 @@ def test_orders_that_only_the_members_hold_are_restored_and_named(
             log.add(order)
         return ["member"]
 
-    monkeypatch.setattr(courier, "deliver_once", deliver)
+    monkeypatch.setattr(order_delivery, "deliver_once", deliver)
     assert "give the command again" in run.say("amend", "--outer-lr", "0.3", code=2)
     assert "0.3, was 0.1" in run.say("amend", "--outer-lr", "0.3")
     assert run.files.orders().amendment == Amendment(0.2, outer_learning_rate=0.3)

@@ -13,7 +13,7 @@ import pytest
 from p2pdiloco_daemon.cli import service
 from p2pdiloco_daemon.cli.directories import remember_last_node
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.control.files import NEW_RECORD, save_record
+from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
 from p2pdiloco_daemon.service.job import Job
 from p2pdiloco_daemon.service.launchd import Launchd

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap import discovery
-from p2pdiloco_bootstrap.invite import Invite
-from p2pdiloco_bootstrap.reachability import Reachability
+from p2pdiloco_bootstrap.libp2p import discovery
+from p2pdiloco_bootstrap.libp2p.reachability import Reachability
+from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.doctor import network_findings as network
 from p2pdiloco_daemon.doctor.computing import TorchReport, torch_finding
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage

@@ -16,24 +16,25 @@ import pytest
 from p2pdiloco.errors import NetworkError
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.orders import Finish
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
-from p2pdiloco_bootstrap.app import GenesisContent
-from p2pdiloco_bootstrap.discovery import Discovery
-from p2pdiloco_bootstrap.gate import Gate
-from p2pdiloco_bootstrap.host import Host, HostOptions, open_host
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import read_invite
-from p2pdiloco_bootstrap.peer_api import exchange_application, state_path
-from p2pdiloco_bootstrap.ports import probe_port
-from p2pdiloco_bootstrap.serving import Traffic
-from p2pdiloco_daemon import network
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.http.app import GenesisContent
+from p2pdiloco_bootstrap.http.peer_api import exchange_application, state_path
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.cli.bootstrap import announced_address
-from p2pdiloco_daemon.exchange import Exchange, Refused
-from p2pdiloco_daemon.first_peer import courier, room
+from p2pdiloco_daemon.first_peer import order_delivery
 from p2pdiloco_daemon.first_peer.app import run_first_peer
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.limits import estimates
+from p2pdiloco_daemon.peers import network
+from p2pdiloco_daemon.peers.client import Exchange, Refused
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
 
 pytestmark = pytest.mark.loopback
@@ -106,7 +107,7 @@ def test_a_released_run_is_served_as_before(tmp_path: Path) -> None:
 def test_a_small_machine_is_a_first_peer_and_says_what_it_lacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "free_host_bytes", lambda: 2)
+    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 2)
     assert "of memory, and 2 bytes are free" in welcome_of(options_of(FOLLOWED, tmp_path))
     assert not (tmp_path / "fragments").exists()
 
@@ -217,7 +218,7 @@ def test_a_first_peer_that_does_not_follow_is_reached_by_name_and_passes_orders_
             (me.peer_id, "default")
         ]
 
-    monkeypatch.setattr(courier, "ROUND_S", 0.2)
+    monkeypatch.setattr(order_delivery, "ROUND_S", 0.2)
     asyncio.run(main())
 
 

@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 from virtual_clock import run_virtual
 
-from p2pdiloco.averaging import Average
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.optim.averaging import Average
 from p2pdiloco.protocol.lineage import Chain
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
@@ -45,7 +45,7 @@ class Run:
         self.node: Any = SimpleNamespace(
             condition=Condition.FOLLOWING,
             strategy=SimpleNamespace(tokens_merged=0),
-            state=SimpleNamespace(named={}, registers=[Register(0, Chain(0, ""))]),
+            state=SimpleNamespace(named={}, registers=[FragmentProgress(0, Chain(0, ""))]),
         )
         self.state = make_state(0, 0, np.full(1, 9, np.float32), NO_MOMENTUM)
         self.average: Any = None

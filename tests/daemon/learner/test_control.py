@@ -1,9 +1,9 @@
 import socket
 
 from p2pdiloco.protocol.spans import packed, unpacked
-from p2pdiloco_daemon.children.channel import MessageReader
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.messages import StepsDone
+from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 
 def test_summed_steps_keep_all_blocks_that_they_have_begun() -> None:

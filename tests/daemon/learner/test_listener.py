@@ -10,12 +10,12 @@ from typing import get_args
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec_file import parse_spec
-from p2pdiloco_daemon.children.channel import MessageReader
+from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco_daemon.learner.attached import require_attachable
 from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
 from p2pdiloco_daemon.learner.listener import Opening, ScriptListener, listening_for_scripts
-from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 
 async def greeting(script: socket.socket) -> tuple[Greeting, list[int]]:

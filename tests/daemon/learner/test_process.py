@@ -18,8 +18,6 @@ from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.rl.episodes import pack as pack_episode
 from p2pdiloco.tasks.rl.shares import Shares
-from p2pdiloco_daemon.children.channel import ChannelError, MessageReader, pack
-from p2pdiloco_daemon.children.shared_memory import SharedTensors, memory_bytes, open_memory_file
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import Control
 from p2pdiloco_daemon.learner.loop import LearnerProcess
@@ -49,6 +47,12 @@ from p2pdiloco_daemon.learner.messages import (
     Stop,
     TakeSnapshot,
     pieces_of_share,
+)
+from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
+from p2pdiloco_daemon.system.processes.shared_memory import (
+    SharedTensors,
+    memory_bytes,
+    open_memory_file,
 )
 
 SIZES = (3, 2)

@@ -8,7 +8,7 @@ from protocol_builders import Script, make_node
 from virtual_clock import run_virtual
 
 from p2pdiloco_daemon.learner import learner as learners
-from p2pdiloco_daemon.strategies.quorum.handlers import QuorumHandlers
+from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 
 TIED = learners.StepsDone(step=1, steps=4, tokens=1200, step_s=4e-5, stall_s=0.0, loss=0.0)
 

@@ -8,10 +8,10 @@ import pytest
 from aiohttp import web
 
 from p2pdiloco.spec import HubSource, RunFile
-from p2pdiloco_bootstrap.serving import serving_on_tcp
-from p2pdiloco_bootstrap.throttle import Throttle
+from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
+from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_daemon.provision import base_model
-from p2pdiloco_daemon.provision.job import PACED_BYTES, run_job
+from p2pdiloco_daemon.system.processes.job import PACED_BYTES, run_job
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(300)]
 

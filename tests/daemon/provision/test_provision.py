@@ -19,12 +19,12 @@ from yarl import URL
 from p2pdiloco import spec as specs
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Preferences
-from p2pdiloco.run_files import RunFiles, first_shard, listed, shard_name, shards_in
-from p2pdiloco_bootstrap.peer_api import add_files
-from p2pdiloco_bootstrap.serving import Traffic, new_application, send_body, serving_on_tcp
-from p2pdiloco_daemon import fetch
-from p2pdiloco_daemon.exchange import Exchange
-from p2pdiloco_daemon.options import NodeOptions
+from p2pdiloco.spec.files import RunFiles, first_shard, listed, shard_name, shards_in
+from p2pdiloco_bootstrap.http.peer_api import add_files
+from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_body, serving_on_tcp
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.peers import download
+from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.provision import base_model, donors, peers, provisioner, shards
 from p2pdiloco_daemon.provision.report import ProvisionReport
 
@@ -127,9 +127,9 @@ class Swarm:
 
 @pytest.fixture
 def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Swarm:
-    monkeypatch.setattr(fetch, "CHUNK_BYTES", 1000)
-    monkeypatch.setattr(fetch, "PATIENCE_S", 60.0)
-    monkeypatch.setattr(fetch, "STALLED_S", 60.0)
+    monkeypatch.setattr(download, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(download, "PATIENCE_S", 60.0)
+    monkeypatch.setattr(download, "STALLED_S", 60.0)
     monkeypatch.setattr(donors, "GRACE_S", 60.0)
     monkeypatch.setattr(peers, "SEGMENT_BYTES", 16_000)
     monkeypatch.setattr(provisioner, "RETRY_S", (0.05, 0.05))

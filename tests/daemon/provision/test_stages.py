@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from p2pdiloco_bootstrap.serving import serving_on_tcp
+from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
 from p2pdiloco_daemon.provision import base_model
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.findings import Cause

@@ -5,14 +5,14 @@ from types import SimpleNamespace as Stub
 
 from virtual_clock import run_virtual
 
-from p2pdiloco_bootstrap.peer_api import state_path
-from p2pdiloco_daemon.fetch import Gathering
+from p2pdiloco_bootstrap.http.peer_api import state_path
+from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.states import show_fetches
 
 
 def test_the_first_fetch_and_a_later_one_have_a_bar_and_a_node_in_sync_has_none() -> None:
-    held, arriving, report, body = {0: "state"}, {}, ProvisionReport(), Gathering(1000)
+    held, arriving, report, body = {0: "state"}, {}, ProvisionReport(), Download(1000)
     replica = Stub(fragments=range(2), state=held.get, state_bytes=lambda _: 1000)
     body.begun[0] = 500
 

@@ -15,10 +15,10 @@ import aiohttp
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.log import is_no_stranger_s_mistake
 from p2pdiloco_daemon.status import app as status_app
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.app import BACKLOG, CONNECTIONS_MAX, build_app, serving_page
+from p2pdiloco_daemon.system.log import drop_malformed_requests
 
 STATIC = resources.files("p2pdiloco_daemon.status").joinpath("static")
 SCRIPTS = "".join(file.read_text() for file in STATIC.iterdir() if file.name.endswith(".js"))
@@ -333,7 +333,7 @@ def test_a_request_that_is_no_http_is_answered_and_does_not_fill_the_log(
         writer.close()
 
     browse(use)
-    assert [r.message for r in caplog.records if is_no_stranger_s_mistake(r)] == []
+    assert [r.message for r in caplog.records if drop_malformed_requests(r)] == []
 
 
 def test_a_body_that_is_broken_or_broken_off_does_not_fill_the_log(
@@ -353,7 +353,7 @@ def test_a_body_that_is_broken_or_broken_off_does_not_fill_the_log(
             assert response.status == 200
 
     browse(use)
-    assert [r.message for r in caplog.records if is_no_stranger_s_mistake(r)] == []
+    assert [r.message for r in caplog.records if drop_malformed_requests(r)] == []
 
 
 def test_a_handler_that_fails_is_a_traceback_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -363,7 +363,7 @@ def test_a_handler_that_fails_is_a_traceback_in_the_log(caplog: pytest.LogCaptur
             assert response.status == 500
 
     browse(use)
-    assert [r.levelname for r in caplog.records if is_no_stranger_s_mistake(r)] == ["ERROR"]
+    assert [r.levelname for r in caplog.records if drop_malformed_requests(r)] == ["ERROR"]
 
 
 def test_the_script_never_makes_markup_out_of_text() -> None:

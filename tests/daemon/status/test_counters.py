@@ -10,9 +10,9 @@ from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.counters import SERIES_MAX, Counters
 from p2pdiloco_daemon.status.metrics import metrics_text, totals_of
+from tests.daemon.node.test_run_status import Reported
+from tests.daemon.node.test_status import STEP
 from tests.daemon.status.test_view import status
-from tests.daemon.test_report import STEP
-from tests.daemon.test_run_report import Reported
 
 
 def counters_in(shown: view.Status) -> dict[tuple[str, ...], float]:

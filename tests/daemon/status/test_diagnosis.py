@@ -54,7 +54,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "no_p2pd": {"network_problem": "p2pd ended; it is started again"},
     "refused": {"refusal": "ab12 refuses this node: its invite has expired"},
     "offline": {
-        "loneliness": f"cannot reach bootstrap peer 12D3KooW{'a' * 36}b4pwy3Zz; trying again"
+        "isolation_reason": f"cannot reach bootstrap peer 12D3KooW{'a' * 36}b4pwy3Zz; trying again"
     },
     "silent": {"num_silent": 2},
     "newcomer": {"num_unready": 1, "hears_anybody": True},

@@ -18,15 +18,15 @@ from protocol_builders import B, C
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.protocol.orders import Revocation
 from p2pdiloco.protocol.suspicion import Accusation
-from p2pdiloco_daemon.control.controller import Controller
-from p2pdiloco_daemon.control.files import Kept, load_record
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.files import ControlState, load_record
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
+from tests.daemon.node.test_run_status import first_peer
 from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
 from tests.daemon.status.test_view import status
-from tests.daemon.test_run_report import first_peer
 
 PHONE = {"viewport": {"width": 360, "height": 740}, "has_touch": True}
 
@@ -38,7 +38,7 @@ class Served:
         self.directory, self.shown, self.url = directory, shown, ""
         self.num_reads = 0
         self.goes_on = False
-        self.control = Controller(directory, Kept(), Machine(16 << 30, 8))
+        self.control = Controller(directory, ControlState(), Machine(16 << 30, 8))
         self.loop = asyncio.new_event_loop()
         self._port = 0
         self._page = AsyncExitStack()

@@ -10,9 +10,9 @@ import re
 import pytest
 
 from p2pdiloco_daemon.cli.status import summary
-from p2pdiloco_daemon.curve import Curve
 from p2pdiloco_daemon.status import metrics, view, whole_run
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
+from p2pdiloco_daemon.status.curve import Curve
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.episodes import Turn
 from p2pdiloco_daemon.status.findings import Cause, Finding

@@ -14,7 +14,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.protocol import events, state_fetcher
 from p2pdiloco.protocol.lineage import Chain
-from p2pdiloco_daemon import fetch
+from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.storage.part_files import PartInfo
 
 ADAPTIVE = Payloads(num_values=1000, density=1 / 32)
@@ -29,7 +29,7 @@ def joiner(adaptive: Payloads | None) -> Node:
 def test_the_zero_momentum_of_version_0_is_not_fetched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fetch, "CHUNK_BYTES", 16)
+    monkeypatch.setattr(download, "CHUNK_BYTES", 16)
     network = Network()
 
     async def main() -> None:
@@ -45,7 +45,7 @@ def test_the_zero_momentum_of_version_0_is_not_fetched(
 def test_a_merge_does_not_queue_behind_the_chunks_of_states(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fetch, "CHUNK_BYTES", 1)
+    monkeypatch.setattr(download, "CHUNK_BYTES", 1)
 
     async def chunk(donor: str, _start: int, _place: memoryview, _told: Callable[[], None]) -> None:
         await asyncio.sleep(0 if donor == "maker" else 10)
@@ -54,9 +54,9 @@ def test_a_merge_does_not_queue_behind_the_chunks_of_states(
         slots = asyncio.Semaphore(8)
         async with open_storage(tmp_path) as storage, asyncio.TaskGroup() as tasks:
             state = await storage.arrivals.gathering(0, PartInfo(4, "0" * 64, 16))
-            tasks.create_task(fetch.gather_chunks(list("abcd"), state, chunk, slots))
+            tasks.create_task(download.gather_chunks(list("abcd"), state, chunk, slots))
             await asyncio.sleep(1)
-            await fetch.gather_chunks(["maker"], fetch.Gathering(1), chunk, slots)
+            await download.gather_chunks(["maker"], download.Download(1), chunk, slots)
             assert state.num_bytes_here == 0
 
     run_virtual(main())

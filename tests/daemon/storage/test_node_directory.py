@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import PeerError, UserError
-from p2pdiloco.signed_spec import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
-from p2pdiloco_bootstrap.identity import Identity
-from p2pdiloco_bootstrap.invite import make_invite
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 
 OWNER = Identity.generate()

@@ -17,7 +17,7 @@ from p2pdiloco.compress.codec import encode
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco_bootstrap.serving import FilePart
+from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.ownership import claim_directory

@@ -16,7 +16,6 @@ from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.merge import merge
 from p2pdiloco.optim.outer import nesterov_step
-from p2pdiloco_daemon.children.shared_memory import SharedTensors, memory_bytes, open_memory_file
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.part_files import PartInfo
 from p2pdiloco_daemon.storage.replica import (
@@ -30,6 +29,11 @@ from p2pdiloco_daemon.storage.replica import (
 )
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED, LARGE_BYTES, Scratch, pieces, release
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.processes.shared_memory import (
+    SharedTensors,
+    memory_bytes,
+    open_memory_file,
+)
 
 pytestmark = pytest.mark.skipif(not IS_SUPPORTED, reason="scratch files need Linux")
 

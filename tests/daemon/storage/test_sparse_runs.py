@@ -21,7 +21,7 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import OuterSpec, RunSpec, SyncSpec
-from p2pdiloco_daemon.export import newest_states
+from p2pdiloco_daemon.export.checkpoint import newest_states
 from p2pdiloco_daemon.storage.lineage_log import snapshot_period
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import (

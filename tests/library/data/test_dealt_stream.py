@@ -8,7 +8,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.learn.text import ByteTokenizer, TextStream, split_text
 from p2pdiloco.protocol.deck import SHARD_BLOCKS
-from p2pdiloco.run_files import shard_name
+from p2pdiloco.spec.files import shard_name
 
 
 def stream(folder: Path, node_key: str = "anna") -> DealtStream[Example]:

@@ -23,8 +23,8 @@ from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import DataReport, Pixels
 from p2pdiloco.data.shards import Shard
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.run_files import HELD_OUT_SHARD
 from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.files import HELD_OUT_SHARD
 
 
 def encoded(image: Image.Image, kind: str = "PNG", **options: Any) -> bytes:

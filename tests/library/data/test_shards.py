@@ -17,8 +17,8 @@ from p2pdiloco.data.shards import Shard, ShardSummary, write_shards
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.data.tokenizer import byte_tokenizer
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.run_files import HELD_OUT_SHARD, first_shard, shard_name, shards_in
 from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.files import HELD_OUT_SHARD, first_shard, shard_name, shards_in
 
 
 @pytest.fixture(autouse=True)

@@ -12,9 +12,9 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.limits.decision import (
     PLUGGED_S,
     UNPLUGGED_S,
+    PauseState,
     Power,
     Situation,
-    Standing,
     decide,
     lapsed,
     paused,
@@ -60,7 +60,7 @@ def at(local: str, zone: ZoneInfo = BERLIN) -> Situation:
     return Situation(now=datetime.fromisoformat(local).replace(tzinfo=zone).timestamp(), zone=zone)
 
 
-def sentence(limits: Limits, standing: Standing, situation: Situation) -> str | None:
+def sentence(limits: Limits, standing: PauseState, situation: Situation) -> str | None:
     pause = decide(limits, standing, situation)
     return pause.sentence if pause else None
 
@@ -70,7 +70,7 @@ def sentence(limits: Limits, standing: Standing, situation: Situation) -> str | 
 def test_a_pause_holds_until_the_time_it_names_and_no_longer(
     limits: Limits, situation: Situation, asked_s: int | None, share: float
 ) -> None:
-    standing = paused(Standing(), situation.now + asked_s) if asked_s else Standing()
+    standing = paused(PauseState(), situation.now + asked_s) if asked_s else PauseState()
     pause = decide(limits, standing, situation)
     if pause is None or pause.until is None:
         assert pause is None or pause.cause == "battery"
@@ -94,7 +94,7 @@ def test_a_node_runs_exactly_when_no_limit_forbids_it(limits: Limits, situation:
         and (limits.traffic is None or situation.usage[situation.today] < 10)
         and (limits.runs_on_battery or not situation.is_on_battery)
     )
-    assert (decide(limits, Standing(), situation) is None) == allowed
+    assert (decide(limits, PauseState(), situation) is None) == allowed
 
 
 @SEEDED
@@ -102,7 +102,7 @@ def test_a_node_runs_exactly_when_no_limit_forbids_it(limits: Limits, situation:
 def test_each_resume_ends_one_cause_but_never_the_traffic_limit(
     limits: Limits, situation: Situation
 ) -> None:
-    standing, ended = paused(Standing(needed_bytes=2 * 10**9), None), set()
+    standing, ended = paused(PauseState(needed_bytes=2 * 10**9), None), set()
     while (pause := decide(limits, standing, situation)) and pause.cause != "traffic":
         assert pause.cause not in ended
         ended.add(pause.cause)
@@ -116,15 +116,16 @@ def test_each_resume_ends_one_cause_but_never_the_traffic_limit(
 def test_resuming_outside_the_hours_runs_until_they_next_end() -> None:
     afternoon = at("2027-01-04 15:00")
     assert (
-        sentence(NIGHTS, Standing(), afternoon) == "Paused until 22:00: its hours are 22:00-07:00."
+        sentence(NIGHTS, PauseState(), afternoon)
+        == "Paused until 22:00: its hours are 22:00-07:00."
     )
-    early = resumed(NIGHTS, Standing(), afternoon)
+    early = resumed(NIGHTS, PauseState(), afternoon)
     times = ("2027-01-04 15:00", "2027-01-05 06:59", "2027-01-05 07:00", "2027-01-03 15:00")
     assert [decide(NIGHTS, early, at(time)) is None for time in times] == [True, True, False, False]
 
 
 def test_a_pause_says_when_a_limit_follows_it() -> None:
-    standing = paused(Standing(), at("2027-01-05 08:00").now)
+    standing = paused(PauseState(), at("2027-01-05 08:00").now)
     now = at("2027-01-04 23:00")
     assert sentence(Limits(), standing, now) == "Paused until 08:00 tomorrow."
     assert sentence(NIGHTS, standing, now) == (
@@ -133,7 +134,7 @@ def test_a_pause_says_when_a_limit_follows_it() -> None:
 
 
 def test_a_clock_that_is_set_back_does_not_revive_a_pause() -> None:
-    standing = lapsed(paused(Standing(), at("2027-01-04 18:00").now), at("2027-01-04 18:00"))
+    standing = lapsed(paused(PauseState(), at("2027-01-04 18:00").now), at("2027-01-04 18:00"))
     assert decide(Limits(), standing, at("2027-01-04 17:00")) is None
 
 
@@ -154,7 +155,7 @@ def test_a_time_of_day_follows_summer_time_and_a_length_does_not(
 
 
 def test_a_lack_of_memory_says_what_is_needed_and_ends_with_a_higher_limit() -> None:
-    standing, now = Standing(needed_bytes=1_234_000_000), Situation(now=0.0, zone=UTC)
+    standing, now = PauseState(needed_bytes=1_234_000_000), Situation(now=0.0, zone=UTC)
     words = sentence(Limits(memory_bytes=10**9), standing, now)
     assert words and "needs about 1.3GB of memory, and the limit is 1GB" in words
     assert decide(Limits(memory_bytes=1_300_000_000), standing, now) is None

@@ -6,7 +6,7 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.run_model import load_generation_config
-from p2pdiloco.run_files import RunFiles
+from p2pdiloco.spec.files import RunFiles
 
 
 def test_a_missing_file_is_named_and_not_taken_for_a_model_on_the_hub(tmp_path: Path) -> None:

@@ -244,8 +244,8 @@ def test_in_a_large_swarm_heartbeats_and_suspicion_take_their_time() -> None:
 def test_of_many_those_are_asked_who_spoke_last() -> None:
     members = view(*crowd(VOICES_MAX + 10))
     members.heard(crowd(1)[0], make_heartbeat(2), 1)
-    voices = [m.peer for m, _ in members.voices(1)]
-    assert voices == [crowd(1)[0], *reversed(crowd(VOICES_MAX + 10)[11:])]
+    heard = [m.peer for m, _ in members.recent_heartbeats(1)]
+    assert heard == [crowd(1)[0], *reversed(crowd(VOICES_MAX + 10)[11:])]
 
 
 def test_everybody_tells_everybody_up_to_a_bound() -> None:

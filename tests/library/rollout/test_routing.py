@@ -5,7 +5,7 @@ from transformers import MixtralConfig, MixtralForCausalLM, PreTrainedModel
 
 from p2pdiloco.rollout.routing import RouterTies
 from p2pdiloco.rollout.sampling import Sampling
-from p2pdiloco.rollout.verify import Position, Referee, canonical_logits, plain_logits
+from p2pdiloco.rollout.verify import Position, TieBreaker, canonical_logits, plain_logits
 from p2pdiloco.tasks.rl.replay import replay
 
 
@@ -57,7 +57,7 @@ def test_a_forged_token_is_found_where_no_router_is_near_a_tie() -> None:
 
 def test_other_experts_do_not_widen_the_margin() -> None:
     model = mixture()
-    referee = Referee(model)
+    referee = TieBreaker(model)
     rerouted_V = canonical_logits(model, [1, 2], num_last=1)[0] + torch.arange(VOCABULARY) % 2
     referee.verdict(Position(Sampling(), 0, lambda: [1, 2]), rerouted_V)
     assert referee.num_exceeded == 1

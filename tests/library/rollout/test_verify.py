@@ -8,7 +8,7 @@ from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.sampling import Choice, Sampling
 from p2pdiloco.rollout.verify import (
     Position,
-    Referee,
+    TieBreaker,
     canonical_logits,
     canonical_logits_at,
     logits_in_chunks,
@@ -95,7 +95,7 @@ def test_tied_embeddings_are_doubled_together() -> None:
 def test_an_error_beyond_the_margin_is_counted_and_widens_it() -> None:
     model = small_model()
     prepare(model)
-    referee = Referee(model)
+    referee = TieBreaker(model)
     assert 0 < referee.margin < 1e-3
     position = Position(Sampling(), 0, lambda: [1, 2, 3])
     exact_V = canonical_logits(model, [1, 2, 3], num_last=1)[0]

@@ -115,7 +115,7 @@ def test_progress_counts_the_steps_of_the_learner_that_sets_the_pace() -> None:
 def test_only_a_recent_offer_keeps_a_member_from_a_later_attempt(offer_age_s, attempt) -> None:
     node = trained(1, [1] * 2, [5] * 2, seconds=20).up[0].node
     state, register = node.state, node.state.registers[0]
-    ((member, heartbeat),) = state.membership.voices(state.now)
+    ((member, heartbeat),) = state.membership.recent_heartbeats(state.now)
     register.offer = Offer(RoundId(0, register.version + 1, 0, 0), member.peer, 0)
     register.invited_at, register.due_since = state.now - offer_age_s, state.now - 60
     heads = (heartbeat.heads[0]._replace(version=register.version),)

@@ -11,7 +11,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Ledger
 from p2pdiloco.protocol.lineage import Chain, Record
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Head, RoundOpened
 from p2pdiloco.simulation import disk
@@ -34,10 +34,10 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 def any_lineage_wins(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Chain, "weight", property(lambda chain: (-1, 0)))
-    patch.setattr(Register, "gains_from_head", _differs)
+    patch.setattr(FragmentProgress, "gains_from_head", _differs)
 
 
-def _differs(register: Register, head: Head) -> bool:
+def _differs(register: FragmentProgress, head: Head) -> bool:
     return head.version >= 0 and (register.chain is None or head.digest != register.chain.digest)
 
 
@@ -57,7 +57,7 @@ def fences_are_ignored(patch: pytest.MonkeyPatch) -> None:
     judged = contributor.reason_not_to_join
 
     def why_not(
-        node: CoreState, register: Register, sender: str, message: RoundOpened
+        node: CoreState, register: FragmentProgress, sender: str, message: RoundOpened
     ) -> str | None:
         register.fence, register.offer = (0, 0), None
         return judged(node, register, sender, message)  # type: ignore[arg-type]
@@ -68,7 +68,7 @@ def fences_are_ignored(patch: pytest.MonkeyPatch) -> None:
 def the_learner_receives_twice(patch: pytest.MonkeyPatch) -> None:
     handed = follower.hand_over
 
-    def hand_over(node: CoreState, register: Register) -> None:
+    def hand_over(node: CoreState, register: FragmentProgress) -> None:
         handed(node, register)
         register.handed = None
 
@@ -88,7 +88,7 @@ def a_restart_forgets_the_ledger(patch: pytest.MonkeyPatch) -> None:
 
 
 def rounds_leave_their_bytes(patch: pytest.MonkeyPatch) -> None:
-    def give_up(_: Synchronizer, register: Register, reason: str) -> None:
+    def give_up(_: Synchronizer, register: FragmentProgress, reason: str) -> None:
         register.round = None
 
     patch.setattr(Synchronizer, "give_up", give_up)
@@ -106,7 +106,7 @@ def makers_are_asked_first(patch: pytest.MonkeyPatch) -> None:
     donors = Follower._donors
 
     def maker_first(
-        follower: Follower, register: Register, source: PeerId, target: Record | None
+        follower: Follower, register: FragmentProgress, source: PeerId, target: Record | None
     ) -> tuple[PeerId, ...]:
         first = target.synchronizer if target else source
         return tuple(dict.fromkeys([first, *donors(follower, register, source, target)]))

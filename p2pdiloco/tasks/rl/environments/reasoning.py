@@ -10,8 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from p2pdiloco.errors import UserError
-from p2pdiloco.install_hints import install_command
+from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.spec import RlSpec
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Outcome
 

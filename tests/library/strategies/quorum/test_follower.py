@@ -35,7 +35,7 @@ from p2pdiloco.protocol.actions import (
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import RECORDS_KEPT, Record
-from p2pdiloco.protocol.register import Register
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import RETRY_MAX_S, UNBELIEVED_AFTER
 from p2pdiloco.protocol.state_fetcher import ANSWER_S
 from p2pdiloco.protocol.wire import Committed, RoundDeclined
@@ -52,7 +52,7 @@ def joiner(*peers: PeerId) -> Script:
     return script
 
 
-def register(script: Script) -> Register:
+def register(script: Script) -> FragmentProgress:
     return script.node.state.registers[0]
 
 

@@ -18,7 +18,7 @@ from rl_builders import (
 )
 from rollout_builders import small_model
 
-from p2pdiloco.rollout.verify import Referee
+from p2pdiloco.rollout.verify import TieBreaker
 from p2pdiloco.tasks.rl.checks import Reason, Refusal, check_transcript, resume
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.replay import replay, sampled
@@ -121,7 +121,7 @@ def test_words_that_nobody_said_are_not_resumed(forged: Episode, expected: Reaso
 
 def test_what_the_engine_makes_passes_both_checks() -> None:
     model = small_model()
-    margin = Referee(model).margin
+    margin = TieBreaker(model).margin
     for trajectory in range(6):
         made = generated(model, trajectory=trajectory)
         assert check_transcript(made, RULES) is None

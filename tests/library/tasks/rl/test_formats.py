@@ -16,7 +16,7 @@ from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.rollout.prompting import Prompter, end_tokens_of
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import Reason, Rulebook, check_history, check_transcript
+from p2pdiloco.tasks.rl.checks import Reason, RolloutConfig, check_history, check_transcript
 from p2pdiloco.tasks.rl.conversation import Conversation, Limits, Policy
 from p2pdiloco.tasks.rl.environments import Completion, Ended, Failed, Observed, Replied
 from p2pdiloco.tasks.rl.episodes import pack, unpack
@@ -54,10 +54,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(write_checkpoint(tmp_path_factory.mktemp("model")))
 
 
-def rules_of(folder: str, task: Scripted, template: str = TEMPLATE) -> Rulebook:
+def rules_of(folder: str, task: Scripted, template: str = TEMPLATE) -> RolloutConfig:
     tokenizer = load_tokenizer(folder)
     tokenizer.chat_template = template
-    return Rulebook(
+    return RolloutConfig(
         tasks=TASKS,
         task=task,
         tokenizer=HubTokenizer(folder),
@@ -68,7 +68,7 @@ def rules_of(folder: str, task: Scripted, template: str = TEMPLATE) -> Rulebook:
     )
 
 
-def played(rules: Rulebook, *answers: str) -> Conversation:
+def played(rules: RolloutConfig, *answers: str) -> Conversation:
     conversation = rules.conversation(0)
     for answer in answers:
         conversation.answered([Token(t, -1.0, 0) for t in rules.tokenizer.encode(answer.encode())])

@@ -9,7 +9,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.rollout.request import QueueFull
-from p2pdiloco.tasks.rl.checks import Rulebook
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Conversation
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import pack
@@ -37,7 +37,7 @@ class Worker:
         [turned] = self.finish()
         return turned
 
-    def plays_by(self, rules: Rulebook) -> None:
+    def plays_by(self, rules: RolloutConfig) -> None:
         self.player = Player(self.engine, rules)
 
 

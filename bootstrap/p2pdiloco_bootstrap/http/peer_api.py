@@ -1,0 +1,277 @@
+"""The HTTP API that a peer serves to other peers.
+
+    POST /v1/message                                  204, or 400 what is wrong, 413, 503 inbox full
+    POST /v1/probe                                    a timed upload; see `probe_route.py`
+    GET  /v1/spec                                     the signed run spec
+    GET  /v1/file/{sha256}                            a file that the run's manifest lists
+    GET  /v1/records/{p}?since=V                      merge records after V, and snapshots on offer
+    GET  /v1/merge/{p}/{v}/{digest}                   a merge payload
+    GET  /v1/state/{p}/{v}/{digest}                   a packed fragment state
+    GET  /v1/contribution/{p}/{v}/{term}/{attempt}    an outer gradient; counters in headers
+    GET  /v1/audit/{p}/{v}/{digest}                   a payload that a robust run's record names
+    GET  /v1/mix/{part}/{p}/{round}?held=R            a vector, for a partner in gossip; a header
+                                                      says if it is the difference to round R's
+    GET  /v1/predictions                              of the learner of a node that gossips
+
+Any answer may also be 404 (not kept here) or 503 (too many requests); bodies honour a Range.
+Stored content needs no authorization: digests protect it.
+"""
+
+import asyncio
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol, TypeVar, cast
+
+import msgpack
+from aiohttp import web
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
+from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
+from p2pdiloco_bootstrap.libp2p.serving import Body, Traffic, new_application, send_body, sender
+
+MESSAGE_BYTES_MAX = 64 * 1024
+"""The largest control message, as in `p2pdiloco.protocol.wire`."""
+
+MESSAGE_TIMEOUT_S = 10.0
+"""The time limit for receiving a whole message."""
+
+RECORDS_BYTES_MAX = RECORDS_KEPT * (RECORD_BYTES_MAX + 1024)
+"""A full page of the largest records fits, with its framing and snapshots: 12 MiB."""
+
+HELD_HEADER = "X-Held"
+STEPS_HEADER = "X-Steps"
+TOKENS_HEADER = "X-Tokens"
+
+VERSION_MAX = 10**16 - 1
+"""What fits into the paths below; no run comes near."""
+
+_HEX_DIGEST = "[0-9a-f]{64}"
+_DIGEST = f"{{digest:{_HEX_DIGEST}}}"
+_FRAGMENT = r"{fragment:\d{1,4}}"
+_VERSION = r"{version:\d{1,16}}"
+
+T = TypeVar("T")
+OnMessage = Callable[[str, bytes], bool]
+"""(authenticated sender, message) -> False when the inbox is full; PeerError when it is wrong."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordsPage:
+    """Merge records of a fragment, in order, and the (version, state digest) of its snapshots."""
+
+    records: tuple[bytes, ...]
+    snapshots: tuple[tuple[int, str], ...]
+
+    def pack(self) -> bytes:
+        packed: bytes = msgpack.packb({"records": self.records, "snapshots": self.snapshots})
+        return packed
+
+    @classmethod
+    def unpack(cls, buffer: bytes | bytearray) -> "RecordsPage":
+        """Raises PeerError for a malformed page. The records themselves are not checked."""
+        with suppress(ValueError, msgpack.UnpackException):
+            match msgpack.unpackb(buffer, use_list=False, max_array_len=RECORDS_KEPT):
+                case {"records": tuple(records), "snapshots": tuple(snapshots)}:
+                    if all(isinstance(record, bytes) for record in records):
+                        return cls(records, tuple(map(_checked_snapshot, snapshots)))
+        raise PeerError(
+            f"expected a page of merge records, got {len(buffer)} bytes of something else"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """An encoded outer gradient, with what was trained for it."""
+
+    steps: int
+    tokens: int
+    payload: bytes | bytearray | memoryview
+
+
+@dataclass(frozen=True, slots=True)
+class MixVector:
+    """An encoded vector, or its difference to what the receiver holds of round `held`."""
+
+    held: int | None
+    payload: bytes
+
+
+class GossipSource(Protocol):
+    """The content that a gossiping node serves. None is answered with 404."""
+
+    predictions: bytes | None
+    """They are packed by `p2pdiloco.learn.predictions`."""
+
+    async def vector_for(self, peer: PeerId, mix: MixId, held: int | None) -> MixVector | None:
+        """`held` is the round whose vector the peer says it has."""
+
+
+class ContentSource(Protocol):
+    """The content that every peer serves. None is answered with 404."""
+
+    async def spec(self) -> bytes: ...
+    async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
+    async def merge(self, fragment: int, version: int, digest: str) -> Body | None: ...
+    async def state(self, fragment: int, version: int, digest: str) -> Body | None: ...
+    async def audit_input(self, fragment: int, version: int, digest: str) -> Body | None: ...
+    async def contribution(
+        self, peer: str, fragment: int, version: int, term: int, attempt: int
+    ) -> Contribution | None: ...
+
+
+def exchange_application(
+    content: ContentSource,
+    traffic: Traffic,
+    on_message: OnMessage | None = None,
+    gossip: GossipSource | None = None,
+) -> web.Application:
+    """Builds the API. Without `on_message` or `gossip`, their routes answer 404."""
+    server = _Server(content, traffic, on_message, gossip)
+    app = new_application(MESSAGE_BYTES_MAX)
+    if on_message is not None:
+        app.router.add_post("/v1/message", server.message)
+    app.router.add_get("/v1/spec", server.spec)
+    app.router.add_get(f"/v1/records/{_FRAGMENT}", server.records)
+    app.router.add_get(f"/v1/merge/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.merge)
+    app.router.add_get(f"/v1/state/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.state)
+    app.router.add_get(f"/v1/audit/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.audit_input)
+    app.router.add_get(
+        rf"/v1/contribution/{_FRAGMENT}/{_VERSION}/{{term:\d{{1,16}}}}/{{attempt:\d{{1,16}}}}",
+        server.contribution,
+    )
+    if gossip is not None:
+        app.router.add_get("/v1/predictions", server.predictions)
+        app.router.add_get(
+            rf"/v1/mix/{{part:start|outer|local}}/{_FRAGMENT}/{_VERSION}", server.mix
+        )
+    return app
+
+
+def add_files(app: web.Application, files: Mapping[str, Path], traffic: Traffic) -> None:
+    """Serves the files that are in `files`, by SHA-256, at the time of each request."""
+
+    async def file(request: web.Request) -> web.StreamResponse:
+        path = _or_404(files.get(request.match_info["digest"]))
+        return await send_body(request, path, "file", traffic)
+
+    app.router.add_get(f"/v1/file/{_DIGEST}", file, allow_head=False)
+
+
+def file_path(sha256: str) -> str:
+    return f"/v1/file/{sha256}"
+
+
+def mix_path(part: str, fragment: int, round_: int) -> str:
+    return f"/v1/mix/{part}/{fragment}/{round_}"
+
+
+def merge_path(fragment: int, version: int, digest: str) -> str:
+    return f"/v1/merge/{fragment}/{version}/{digest}"
+
+
+def state_path(fragment: int, version: int, digest: str) -> str:
+    return f"/v1/state/{fragment}/{version}/{digest}"
+
+
+def audit_path(fragment: int, version: int, digest: str) -> str:
+    return f"/v1/audit/{fragment}/{version}/{digest}"
+
+
+def contribution_path(fragment: int, version: int, term: int, attempt: int) -> str:
+    return f"/v1/contribution/{fragment}/{version}/{term}/{attempt}"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Server:
+    content: ContentSource
+    traffic: Traffic
+    on_message: OnMessage | None
+    gossip: GossipSource | None
+
+    async def message(self, request: web.Request) -> web.StreamResponse:
+        assert self.on_message is not None
+        try:
+            async with asyncio.timeout(MESSAGE_TIMEOUT_S):
+                body = await request.read()
+        except TimeoutError:
+            raise web.HTTPRequestTimeout from None
+        self.traffic.down["message"] += len(body)
+        try:
+            taken = self.on_message(sender(), body)
+        except PeerError as error:
+            self.traffic.refused_messages += 1
+            raise web.HTTPBadRequest(text=str(error)) from error
+        if not taken:
+            raise web.HTTPServiceUnavailable(text="inbox full", headers={"Retry-After": "1"})
+        return web.Response(status=204)
+
+    async def spec(self, request: web.Request) -> web.StreamResponse:
+        return await send_body(request, await self.content.spec(), "spec", self.traffic)
+
+    async def records(self, request: web.Request) -> web.StreamResponse:
+        since = _query_number(request.query.get("since", "0"), "since is a version")
+        page = _or_404(await self.content.records(int(request.match_info["fragment"]), since))
+        return await send_body(request, page.pack(), "records", self.traffic)
+
+    async def merge(self, request: web.Request) -> web.StreamResponse:
+        body = await self.content.merge(*_content_key(request))
+        return await send_body(request, cast(Body, _or_404(body)), "merge", self.traffic)
+
+    async def state(self, request: web.Request) -> web.StreamResponse:
+        body = await self.content.state(*_content_key(request))
+        return await send_body(request, cast(Body, _or_404(body)), "state", self.traffic)
+
+    async def audit_input(self, request: web.Request) -> web.StreamResponse:
+        body = await self.content.audit_input(*_content_key(request))
+        return await send_body(request, cast(Body, _or_404(body)), "audit", self.traffic)
+
+    async def contribution(self, request: web.Request) -> web.StreamResponse:
+        path = request.match_info
+        numbers = [int(path[name]) for name in ("fragment", "version", "term", "attempt")]
+        found = _or_404(await self.content.contribution(sender(), *numbers))
+        headers = {STEPS_HEADER: str(found.steps), TOKENS_HEADER: str(found.tokens)}
+        return await send_body(request, found.payload, "contribution", self.traffic, headers)
+
+    async def mix(self, request: web.Request) -> web.StreamResponse:
+        assert self.gossip is not None
+        path, text = request.match_info, request.query.get("held")
+        mix = MixId(int(path["fragment"]), int(path["version"]), cast(MixPart, path["part"]))
+        held = _query_number(text, "held is a round") if text else None
+        found = _or_404(await self.gossip.vector_for(PeerId(sender()), mix, held))
+        headers = {HELD_HEADER: "" if found.held is None else str(found.held)}
+        return await send_body(request, found.payload, "mix", self.traffic, headers)
+
+    async def predictions(self, request: web.Request) -> web.StreamResponse:
+        assert self.gossip is not None
+        body = _or_404(self.gossip.predictions)
+        return await send_body(request, body, "predictions", self.traffic)
+
+
+def _or_404(found: T | None) -> T:
+    if found is None:
+        raise web.HTTPNotFound(text="not kept here")
+    return found
+
+
+def _query_number(text: str, expected: str) -> int:
+    if text.isascii() and text.isdigit() and len(text) <= 16:
+        return int(text)
+    raise web.HTTPBadRequest(text=f"{expected}, got {text[:40]!r}")
+
+
+def _content_key(request: web.Request) -> tuple[int, int, str]:
+    path = request.match_info
+    return int(path["fragment"]), int(path["version"]), path["digest"]
+
+
+def _checked_snapshot(snapshot: object) -> tuple[int, str]:
+    match snapshot:
+        case (int(version), str(digest)) if 0 <= version <= VERSION_MAX and re.fullmatch(
+            _HEX_DIGEST, digest
+        ):
+            return version, digest
+    raise ValueError("a snapshot is a version and a digest")

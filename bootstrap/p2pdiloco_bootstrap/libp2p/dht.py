@@ -1,0 +1,179 @@
+"""Runs hivemind's DHT node and client on our p2pd, and translates their errors."""
+
+import asyncio
+import logging
+import warnings
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import wraps
+from typing import Any, cast
+from uuid import UUID
+
+from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S
+from p2pdiloco_bootstrap.libp2p.handshake import Handshakes
+from p2pdiloco_bootstrap.libp2p.member_records import MemberRecords
+from p2pdiloco_bootstrap.libp2p.throttle import Throttle
+from p2pdiloco_bootstrap.membership.identity import Identity
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
+    from hivemind.dht.node import DHTNode
+    from hivemind.dht.protocol import DHTProtocol
+    from hivemind.dht.routing import DHTID
+    from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError
+    from hivemind.p2p.p2p_daemon_bindings.control import ControlClient, DispatchFailure
+    from hivemind.proto import dht_pb2
+    from hivemind.utils.logging import use_hivemind_log_handler
+    from hivemind.utils.multiaddr import Multiaddr
+
+log = logging.getLogger(__name__)
+
+DHT_WAIT_S = 0.5
+"""The timeout of a DHT call. With hivemind's 3 s, one hung peer made a store take 6 s."""
+
+CALL_BYTES = 400
+"""Each DHT call opens a stream, names its protocol, and closes it again."""
+
+_take_stream, _answer_ping = ControlClient._handler, DHTProtocol.rpc_ping
+
+
+@wraps(_take_stream)
+async def take_stream(self: Any, reader: asyncio.StreamReader, writer: Any) -> None:
+    """Wraps hivemind's stream handler, whose task nobody awaits. It would log a traceback for a
+    stream that arrives while its handler is removed or p2pd is killed."""
+    try:
+        await _take_stream(self, reader, writer)
+    except (DispatchFailure, EOFError, OSError) as error:
+        log.debug("a stream came to nothing: %r", error)
+        writer.close()
+
+
+@wraps(_answer_ping)
+async def answer_ping(self: Any, request: Any, context: Any) -> Any:
+    """Treats a peer with a malformed node id as a client. hivemind also pings itself for each store
+    and find, in unawaited tasks, so such ids could fill the log with tracebacks."""
+    if len(request.peer.node_id) != DHTID.HASH_NBYTES:
+        request = dht_pb2.PingRequest(validate=request.validate)
+    return await _answer_ping(self, request, context)
+
+
+ControlClient._handler = take_stream
+DHTProtocol.rpc_ping = answer_ping
+
+DHTProtocol.node_info = dht_pb2.NodeInfo()
+"""A starting node presents itself as a client. hivemind accepts requests before it has set this,
+and peers that knew the node before its restart ask at once."""
+
+use_hivemind_log_handler("nowhere")
+
+
+class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
+    """Hides cancelled calls from hivemind's reader task. Setting the result of a call that was just
+    cancelled would end that task, and with it the DHT."""
+
+    def __contains__(self, call: object) -> bool:
+        return super().__contains__(call) and not self[cast(UUID, call)].done()
+
+
+@asynccontextmanager
+async def p2p_client(
+    sockets: str, handshakes: Handshakes | None = None, throttle: Throttle | None = None
+) -> AsyncIterator[Any]:
+    """hivemind's client of our p2pd, with its own socket beside p2pd's. With `handshakes`, only
+    members get and may make calls, so nobody else enters the DHT's routing table either."""
+    passage = throttle or Throttle()
+
+    async def sent(message: Any) -> Any:
+        await passage.send(CALL_BYTES + message.ByteSize())
+        return message
+
+    def received(message: Any) -> Any:
+        passage.count_read(CALL_BYTES + message.ByteSize())
+        return message
+
+    class LocalP2P(P2P):  # type: ignore[misc]  # hivemind has no types
+        _UNIX_SOCKET_PREFIX = f"/unix{sockets}"
+
+        async def add_protobuf_handler(
+            self, name: str, handler: Any, *args: Any, **kw: Any
+        ) -> None:
+            async def for_members(request: Any, context: Any) -> Any:
+                peer = context.remote_id.to_base58()
+                if handshakes and (refusal := await handshakes.check(peer)):
+                    raise PermissionError(f"members only; refused: {refusal.value}")
+                return await sent(await handler(received(request), context))
+
+            await super().add_protobuf_handler(name, for_members, *args, **kw)
+
+        async def call_protobuf_handler(
+            self, peer_id: Any, name: str, request: Any, *args: Any
+        ) -> Any:
+            if handshakes:
+                await handshakes.require(peer_id.to_base58())
+            await sent(request)
+            return received(await super().call_protobuf_handler(peer_id, name, request, *args))
+
+    async with asyncio.timeout(CONTROL_TIMEOUT_S):
+        p2p = await translated(LocalP2P.replicate(Multiaddr(f"/unix{sockets}p2pd.sock")))
+    p2p._client.control._pending_calls = PendingCalls()
+    for task in (p2p._client.control._read_task, p2p._client.control._write_task):
+        task.add_done_callback(note_lost_connection)
+    with _closing_connections(p2p._client.control.daemon_connector):
+        try:
+            yield p2p
+        finally:
+            await p2p.shutdown()
+
+
+@contextmanager
+def _closing_connections(connector: Any) -> Iterator[None]:
+    """hivemind leaves the connection of a request open if p2pd dies before it has answered."""
+    connect, writers = connector.open_connection, list[asyncio.StreamWriter]()
+
+    async def open_connection() -> Any:
+        reader, writer = await connect()
+        writers[:] = [*(each for each in writers if not each.is_closing()), writer]
+        return reader, writer
+
+    connector.open_connection = open_connection
+    try:
+        yield
+    finally:
+        for writer in writers:
+            writer.transport.abort()
+
+
+@asynccontextmanager
+async def dht_node(p2p: Any, identity: Identity) -> AsyncIterator[Any]:
+    """A DHT node without neighbours yet; `call_ping` to a peer makes the two know each other."""
+    async with asyncio.timeout(CONTROL_TIMEOUT_S):
+        creating = DHTNode.create(
+            p2p,
+            node_id=DHTID.generate(source=identity.peer_id),  # the same after a restart
+            wait_timeout=DHT_WAIT_S,
+            record_validator=MemberRecords(identity),
+            cache_size=1024,
+        )
+        node = await translated(creating)
+    try:
+        yield node
+    finally:
+        # not node.shutdown(): it would only tell p2pd, which ends now or has ended, to forget us
+        node.is_alive = False
+        if node.cache_refresh_task is not None:
+            node.cache_refresh_task.cancel()
+
+
+def note_lost_connection(task: asyncio.Task[None]) -> None:
+    """Retrieves the connection reset that a killed p2pd causes in hivemind's unawaited tasks.
+    `Host.watch` reports that p2pd is gone."""
+    if not task.cancelled() and isinstance(error := task.exception(), OSError):
+        log.debug("the connection to p2pd broke: %s", error)
+
+
+async def translated(call: Any) -> Any:
+    """Awaits a hivemind call and raises its p2pd and peer errors as ConnectionError."""
+    try:
+        return await call
+    except (P2PDaemonError, P2PHandlerError, EOFError) as error:
+        raise ConnectionError(str(error) or "the network process p2pd is gone") from error

@@ -1,0 +1,173 @@
+"""Keeps a host connected to its bootstrap peers, and its DHT routing table filled.
+
+A p2pd connection does not add a peer to the routing table, and the DHT drops a peer after one late
+answer. Two halves of a swarm that drop each other would stay partitioned, so every connected peer
+is pinged again while it is missing from the table.
+"""
+
+import asyncio
+import logging
+import re
+import warnings
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
+    from hivemind.p2p import PeerID
+
+from p2pdiloco_bootstrap.libp2p.control import Control
+
+log = logging.getLogger(__name__)
+
+RETRY_S = (2.0, 60.0)
+"""The first and longest pause between refreshes. It doubles after a failure, is the longest after a
+success, and is reset when a bootstrap peer is lost."""
+
+ALONE_RETRY_S_MAX = 10.0
+"""Longest pause while nobody at all is connected."""
+
+POLL_S = 2.0
+"""The interval between checks for a lost bootstrap peer, each a query to p2pd of 1 ms."""
+
+PINGS_PER_REFRESH = 16
+"""Bounds the pings to peers outside the routing table, which those of other runs never enter."""
+
+LOOKUP_TIMEOUT_S = 5.0
+"""The timeout of the look-up that fills the routing table after the pings."""
+
+
+@dataclass(frozen=True, slots=True)
+class BootstrapStatus:
+    """Whether a bootstrap peer was reached, and if not, why each address failed."""
+
+    peer: str
+    connected: bool
+    reasons: tuple[tuple[str, str], ...]
+    """(address, why) of the last attempt; empty when connected."""
+
+    def sentence(self) -> str:
+        if self.connected:
+            return f"connected to bootstrap peer {self.peer}"
+        tried = ", ".join(f"{address}: {why}" for address, why in self.reasons) or "not tried yet"
+        return f"cannot reach bootstrap peer {self.peer} ({tried}); trying again"
+
+
+class Neighbours:
+    """The bootstrap peers and DHT neighbours of one host."""
+
+    def __init__(
+        self,
+        bootstraps: Mapping[str, Sequence[str]],
+        control: Control,
+        connect: Callable[[str, Sequence[str]], Awaitable[None]],
+        dht: Any,
+        require_member: Callable[[str], Awaitable[None]] | None = None,
+    ) -> None:
+        self._require_member = require_member
+        self._bootstraps = bootstraps
+        self._control = control
+        self._connect = connect
+        self._dht = dht
+        self._statuses = {peer: BootstrapStatus(peer, False, ()) for peer in bootstraps}
+        self._alone = True
+
+    def statuses(self) -> tuple[BootstrapStatus, ...]:
+        return tuple(self._statuses.values())
+
+    async def maintain(self) -> None:
+        pause, longest = RETRY_S
+        while True:
+            lost = await self._wait_for_disconnect(pause)
+            well = await self.refresh()
+            pause = longest if well else RETRY_S[0] if lost else min(2 * pause, longest)
+            if self._alone:
+                pause = min(pause, ALONE_RETRY_S_MAX)
+
+    async def _wait_for_disconnect(self, timeout_s: float) -> bool:
+        """Waits for `timeout_s`, or returns True as soon as a bootstrap peer disconnects."""
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        while (left := deadline - asyncio.get_running_loop().time()) > 0:
+            await asyncio.sleep(min(POLL_S, left))
+            try:
+                connected = await self._control.connections()
+            except OSError:  # as in `refresh`
+                continue
+            if any(s.connected and s.peer not in connected for s in self._statuses.values()):
+                return True
+        return False
+
+    async def refresh(self) -> bool:
+        """Dials and pings missing peers. Returns whether all bootstrap peers are in the DHT."""
+        try:
+            connected = await self._control.connections()
+            async with asyncio.TaskGroup() as group:
+                for peer in self._bootstraps:
+                    if peer in connected:
+                        self._set(BootstrapStatus(peer, True, ()))
+                    else:
+                        group.create_task(self._reach(peer))
+            connected = await self._control.connections()
+            self._alone = not connected
+            await self._ping_unknown(connected)
+        except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
+            log.debug("cannot look after neighbours: %s", error)
+            return False
+        reached = [status for status in self._statuses.values() if status.connected]
+        return len(reached) == len(self._statuses) and all(self._knows(s.peer) for s in reached)
+
+    async def _reach(self, peer: str) -> None:
+        addresses = self._bootstraps[peer]
+        try:
+            await self._connect(peer, addresses)
+        except ConnectionError as error:
+            before = dict(self._statuses[peer].reasons)
+            reasons = tuple(_reasons(str(error), addresses, before).items())
+            self._set(BootstrapStatus(peer, False, reasons))
+        else:
+            self._set(BootstrapStatus(peer, True, ()))
+
+    def _set(self, status: BootstrapStatus) -> None:
+        before = self._statuses[status.peer]
+        self._statuses[status.peer] = status
+        first_failure = not status.connected and not before.reasons
+        if status.connected != before.connected or first_failure:
+            log.log(logging.INFO if status.connected else logging.WARNING, status.sentence())
+
+    async def _ping_unknown(self, connected: Iterable[str]) -> None:
+        strangers = [peer for peer in connected if not self._knows(peer)]
+        strangers.sort(key=lambda peer: peer not in self._bootstraps)  # those first
+        if not strangers:
+            return
+        async with asyncio.TaskGroup() as group:
+            for peer in islice(strangers, PINGS_PER_REFRESH):
+                group.create_task(self._ping(peer))
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+            await self._dht.find_nearest_nodes([self._dht.node_id])
+
+    async def _ping(self, peer: str) -> None:
+        """The handshake comes first, because it would not fit into the timeout of a DHT call."""
+        try:
+            if self._require_member:
+                await self._require_member(peer)
+        except ConnectionError as error:
+            log.debug("%s is not pinged: %s", peer, error)
+        else:
+            await self._dht.protocol.call_ping(PeerID.from_base58(peer))
+
+    def _knows(self, peer: str) -> bool:
+        return PeerID.from_base58(peer) in self._dht.protocol.routing_table.peer_id_to_uid
+
+
+def _reasons(error: str, addresses: Iterable[str], before: Mapping[str, str]) -> dict[str, str]:
+    """Why each address failed, by p2pd's report; "dial backoff" stands for an older reason."""
+    reported = dict(re.findall(r"\* \[([^\]]+)\] (.+)", error))
+    reasons = {}
+    for address in addresses:
+        why = reported.get(address) or error.splitlines()[0]
+        if why == "dial backoff":
+            why = before.get(address, why)
+        reasons[address] = why.rpartition("connect: ")[2]
+    return reasons

@@ -1,0 +1,247 @@
+"""Shared parts of the HTTP servers: the sender's identity, request limits, streaming of bodies.
+
+The applications are plain aiohttp ones. `host.py` serves them over libp2p streams, where the sender
+is authenticated; `serving_on_tcp` serves the same on a socket, for tests and benchmarks.
+"""
+
+import asyncio
+import logging
+import os
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from p2pdiloco.bandwidth.uplink import Uplink
+from p2pdiloco_bootstrap.libp2p.throttle import Throttle
+from p2pdiloco_bootstrap.libp2p.throttled_stream import ThrottledStream
+
+
+@dataclass(frozen=True, slots=True)
+class FilePart:
+    """A body that lies inside a file."""
+
+    path: Path
+    offset: int
+    num_bytes: int
+
+
+Body = bytes | bytearray | memoryview | Path | FilePart
+"""What can be sent: a buffer that nobody changes meanwhile, a file, or a part of one."""
+
+log = logging.getLogger(__name__)
+
+PLAIN_TCP = "plain-tcp"
+"""`sender()` of a request that did not come over an authenticated stream."""
+
+CHUNK_BYTES = 1 << 18
+"""The size of one write. Larger ones stall the loop (40 MB: 66 ms), smaller ones gain nothing."""
+
+WRITE_TIMEOUT_S = 30.0
+"""The timeout for sending one chunk: 70 kbit/s, an eighth of 0.6 Mbit/s, since a joiner makes eight
+requests at a time. A slower receiver would block a slot that others need."""
+
+MAX_REQUESTS_PER_PEER = 24
+"""A client has up to 16 connections, and requests that it has abandoned may still be counted."""
+
+MAX_REQUESTS = 256
+"""The limit for all peers together; each request holds a stream and at most a few chunks."""
+
+BULK_KINDS = frozenset({"state", "records", "file"})
+"""No round waits for these bodies, so they get what the others leave of the uplink."""
+
+SMALL_BYTES = 8 * 1024
+"""A body up to this size is never bulk. It delays others no more than a message does."""
+
+_SHUTDOWN_TIMEOUT_S = 2.0
+
+current_sender: ContextVar[str] = ContextVar("current_sender", default=PLAIN_TCP)
+"""Set by the transport before it hands a connection to aiohttp, which handles all requests of a
+connection in a task that copies this context."""
+
+
+@dataclass(slots=True)
+class Traffic:
+    """The upload limit, and body bytes by kind ("state", ...) without headers and encryption."""
+
+    uplink: Uplink = field(default_factory=Uplink)
+    up: Counter[str] = field(default_factory=Counter)
+    down: Counter[str] = field(default_factory=Counter)
+    refused_messages: int = 0
+    """The number of invalid messages from peers."""
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock, compare=False, repr=False)
+    """Bodies that yield to others line up here for each write."""
+    throttle: Throttle = field(default_factory=Throttle, compare=False, repr=False)
+    """The person's upload cap, and the count of all bytes on the wire."""
+
+
+def sender() -> str:
+    """Returns the peer id of the current request's sender, authenticated by libp2p."""
+    return current_sender.get()
+
+
+def new_application(client_max_bytes: int) -> web.Application:
+    """An application whose requests are limited in number per peer, and in size."""
+    active: Counter[str] = Counter()
+
+    @web.middleware
+    async def limit(request: web.Request, handler: Handler) -> web.StreamResponse:
+        peer = sender()
+        if active[peer] >= MAX_REQUESTS_PER_PEER or active.total() >= MAX_REQUESTS:
+            raise web.HTTPServiceUnavailable(
+                text="too many requests at once; try again in a second",
+                headers={"Retry-After": "1"},
+            )
+        with counted(active, peer):
+            return await handler(request)
+
+    return web.Application(middlewares=[limit], client_max_size=client_max_bytes)
+
+
+@contextmanager
+def counted(active: Counter[str], peer: str) -> Iterator[None]:
+    """Counts the block as active for `peer`. Idle peers are removed, which bounds the counter."""
+    active[peer] += 1
+    try:
+        yield
+    finally:
+        active[peer] -= 1
+        if not active[peer]:
+            del active[peer]
+
+
+async def send_body(
+    request: web.Request,
+    body: Body,
+    kind: str,
+    traffic: Traffic,
+    headers: dict[str, str] | None = None,
+) -> web.StreamResponse:
+    """Answers with `body`, or the part that a Range header asks for, in chunks."""
+    source = await _open(body)
+    try:
+        start, stop = _asked_range(request, source.num_bytes)
+        response = _BodyResponse(status=206 if "Range" in request.headers else 200)
+        response.headers.update(headers or {})
+        response.content_type = "application/octet-stream"
+        response.content_length = stop - start
+        if response.status == 206:
+            response.headers["Content-Range"] = f"bytes {start}-{stop - 1}/{source.num_bytes}"
+        await response.prepare(request)
+        is_bulk = kind in BULK_KINDS and source.num_bytes > SMALL_BYTES
+        _mark_bulk(request, is_bulk)
+        while start < stop:
+            yields = traffic.uplink.must_yield(is_bulk)
+            size = await _wait_for_uplink(traffic, min(CHUNK_BYTES, stop - start), yields)
+            chunk = await source.read(start, start + size)
+            async with asyncio.timeout(WRITE_TIMEOUT_S):
+                await response.write(chunk)
+            traffic.up[kind] += len(chunk)
+            start += len(chunk)
+        await response.write_eof()
+    except (ConnectionError, TimeoutError) as error:  # the receiver went away, or takes no data
+        log.debug("%s does not take %s to the end: %s", sender(), request.path, error)
+        if request.transport is not None:
+            request.transport.abort()
+    finally:
+        _mark_bulk(request, False)
+        source.close()
+    return response
+
+
+@asynccontextmanager
+async def serving_on_tcp(app: web.Application, address: str = "127.0.0.1") -> AsyncIterator[str]:
+    """Serves `app` on a free port of `address`; gives its URL, without a slash at the end."""
+    runner = web.AppRunner(app, shutdown_timeout=_SHUTDOWN_TIMEOUT_S, access_log=None)
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, address, 0).start()
+        yield f"http://{address}:{runner.addresses[0][1]}"
+    finally:
+        await runner.cleanup()
+
+
+def _mark_bulk(request: web.Request, is_bulk: bool) -> None:
+    if isinstance(request.transport, ThrottledStream):
+        request.transport.is_bulk = is_bulk
+
+
+async def _wait_for_uplink(traffic: Traffic, most: int, yields: bool) -> int:
+    """Waits until some bytes may be written, and returns how many."""
+    uplink, now = traffic.uplink, asyncio.get_running_loop().time
+    if yields:
+        async with traffic.turn:
+            since = now()
+            while wait_s := uplink.yield_s(since, now()):  # noqa: ASYNC110 (others may cut in)
+                await asyncio.sleep(wait_s)
+    size = uplink.yield_bytes(most) if yields else uplink.write_bytes(most)
+    await asyncio.sleep(uplink.wait_s(size, now()))
+    return size
+
+
+def _asked_range(request: web.Request, num_bytes: int) -> tuple[int, int]:
+    """Returns the (start, stop) to send, or raises 416 for a range outside the body."""
+    try:
+        asked = request.http_range
+    except ValueError:
+        asked = slice(num_bytes, None)
+    start, stop, _ = asked.indices(num_bytes)
+    if "Range" in request.headers and start >= stop:
+        raise web.HTTPRequestRangeNotSatisfiable(headers={"Content-Range": f"bytes */{num_bytes}"})
+    return start, stop
+
+
+class _BodyResponse(web.StreamResponse):
+    """Its headers leave with the first chunk, which saves a packet and an acknowledgement."""
+
+    _send_headers_immediately = False
+
+
+class _Buffer:
+    def __init__(self, buffer: bytes | bytearray | memoryview) -> None:
+        self._view = memoryview(buffer).cast("B")
+        self.num_bytes = len(self._view)
+
+    async def read(self, start: int, stop: int) -> memoryview:
+        return self._view[start:stop]
+
+    def close(self) -> None:
+        self._view.release()
+
+
+@dataclass(frozen=True, slots=True)
+class _File:
+    """Read in threads, one chunk at a time, so that a slow disk does not stop the loop."""
+
+    descriptor: int
+    offset: int
+    num_bytes: int
+
+    async def read(self, start: int, stop: int) -> bytes:
+        """Returns at least one byte, or raises ConnectionError if the file was truncated."""
+        position = self.offset + start
+        chunk = await asyncio.to_thread(os.pread, self.descriptor, stop - start, position)
+        if not chunk:
+            raise ConnectionError("the file that it was sent from has been cut short")
+        return chunk
+
+    def close(self) -> None:
+        os.close(self.descriptor)
+
+
+async def _open(body: Body) -> _Buffer | _File:
+    if not isinstance(body, Path | FilePart):
+        return _Buffer(body)
+    path = body if isinstance(body, Path) else body.path
+    try:
+        descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY)
+    except FileNotFoundError:  # pruned between the answer of the store and now
+        raise web.HTTPNotFound(text="no longer kept here") from None
+    if isinstance(body, Path):
+        return _File(descriptor, 0, os.fstat(descriptor).st_size)
+    return _File(descriptor, body.offset, body.num_bytes)

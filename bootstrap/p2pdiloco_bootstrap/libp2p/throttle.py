@@ -1,0 +1,152 @@
+"""Holds a node to its upload cap, and counts all that it sends and receives.
+
+This runs `p2pdiloco.bandwidth.upload_cap` on the event loop. Streams pass through it by
+`ThrottledStream`, DHT calls by `send`, and downloads that bypass p2pd by `download`. It outlives
+the hosts of a node.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from p2pdiloco.bandwidth.upload_cap import (
+    FRAMING,
+    Lane,
+    UploadCap,
+    cost_of_reading,
+    cost_of_writing,
+)
+from p2pdiloco_bootstrap.libp2p.tcp_meter import Reading, TcpMeter
+
+METER_S, METER_CAPPED_S = 1.0, 0.2
+"""The pause between readings of the system's counters, which take a millisecond."""
+
+Turn = Callable[[], None]
+
+log = logging.getLogger(__name__)
+
+
+class Throttle:
+    """Without a cap it only counts. The counts never fall, and include headers and framing."""
+
+    def __init__(self) -> None:
+        self.sent_bytes = 0
+        self.received_bytes = 0
+        self.written_bytes = 0.0
+        """An estimate of what our own writes have cost on the wire, which never lags."""
+        self.is_metered = False
+        """Whether the system counts p2pd's bytes. If not, they are estimated from the streams."""
+        self.bucket: UploadCap[Turn] | None = None
+        self.on_change: set[Turn] = set()
+        """These are called when the cap has changed."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_serving = False
+
+    @property
+    def cap(self) -> float | None:
+        """In bytes per second."""
+        return self.bucket.cap if self.bucket else None
+
+    def set_cap(self, bytes_per_s: float | None) -> None:
+        if bytes_per_s == self.cap:
+            return
+        waiting = self.bucket.take_all() if self.bucket else []
+        self.bucket = None if bytes_per_s is None else UploadCap(bytes_per_s, _now())
+        for call in (*self.on_change, *waiting):
+            call()
+
+    def wait(self, turn: Turn, lane: Lane, cost: float) -> None:
+        """Calls `turn` once `cost` bytes may leave, which may be at once."""
+        if self.bucket is None:
+            turn()
+        else:
+            self.bucket.add(turn, lane, cost)
+            self._serve()
+
+    def withdraw(self, turn: Turn) -> None:
+        if self.bucket:
+            self.bucket.withdraw(turn)
+
+    def spend(self, cost: float) -> None:
+        """Pays for bytes that have left already."""
+        if self.bucket:
+            self.bucket.spend(cost, _now())
+
+    def count_written(self, num_bytes: int) -> None:
+        """So much was given to p2pd."""
+        self.written_bytes += cost_of_writing(num_bytes)
+        if not self.is_metered:
+            self.sent_bytes += round(cost_of_writing(num_bytes))
+            self.received_bytes += round(cost_of_reading(num_bytes))
+
+    def count_read(self, num_bytes: int) -> None:
+        """So much came from p2pd."""
+        if not self.is_metered:
+            self.sent_bytes += round(cost_of_reading(num_bytes))
+            self.received_bytes += round(cost_of_writing(num_bytes))
+
+    async def send(self, num_bytes: int) -> None:
+        """Returns when a message of this size may be given to p2pd."""
+        await self._pass(Lane.MESSAGE, cost_of_writing(num_bytes))
+        self.count_written(num_bytes)
+
+    async def download(self, num_bytes: int) -> None:
+        """Counts bytes that came without p2pd, and returns when more may be read."""
+        self.sent_bytes += round(cost_of_reading(num_bytes))
+        self.received_bytes += round(FRAMING * num_bytes)
+        while num_bytes > 0 and self.bucket:
+            piece = min(num_bytes, self.bucket.read_bytes)
+            await self._pass(Lane.READING, cost_of_reading(piece))
+            if self.bucket:
+                self.bucket.confirm(cost_of_reading(piece))
+            num_bytes -= piece
+
+    async def follow(self, meter: TcpMeter) -> None:
+        """Keeps reading the counters of a p2pd. Never returns."""
+        is_first, bucket = True, self.bucket
+        while True:
+            try:
+                reading = await asyncio.to_thread(meter.read)
+            except OSError as error:
+                if is_first:
+                    log.info("the traffic is estimated, not measured: %s", error)
+                self.is_metered = False
+            else:
+                self._take(reading, is_under_this_cap=bucket is self.bucket)
+            is_first, bucket = False, self.bucket
+            await asyncio.sleep(METER_CAPPED_S if bucket else METER_S)
+
+    def _take(self, reading: Reading, is_under_this_cap: bool) -> None:
+        self.is_metered = True
+        self.sent_bytes += reading.sent_bytes
+        self.received_bytes += reading.received_bytes
+        if self.bucket and is_under_this_cap:
+            self.bucket.measured(reading.sent_bytes, reading.backlog_bytes, _now())
+            self._serve()
+
+    async def _pass(self, lane: Lane, cost: float) -> None:
+        passed = asyncio.Event()
+        self.wait(passed.set, lane, cost)
+        try:
+            await passed.wait()
+        finally:
+            self.withdraw(passed.set)
+
+    def _serve(self) -> None:
+        """Gives the turns that are due. A turn may ask for the next one."""
+        if self._is_serving or self.bucket is None:
+            return
+        self._is_serving = True
+        try:
+            while turn := self.bucket.take_due(_now()):
+                turn()
+        finally:
+            self._is_serving = False
+            if self._timer:
+                self._timer.cancel()
+            if (deadline := self.bucket.deadline) is not None:
+                self._timer = asyncio.get_running_loop().call_at(deadline, self._serve)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

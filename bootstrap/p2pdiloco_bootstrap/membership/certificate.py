@@ -1,0 +1,203 @@
+"""Membership certificates: chains of Ed25519 signatures from the owner's key to a peer id.
+
+    the owner signs    a grant:             run, the invite's public key, expiry
+    the invite signs   a credential:        run, the joiner's peer id
+    a member signs     a countersignature:  run, that credential, the time of admission
+
+A certificate is public. It is of use only to the peer that it names, since libp2p's handshake
+proves a peer id. The countersignature lets membership outlive the invite. It counts only if its
+signer is a member, so a certificate goes on with the signer's, up to one that the owner has
+countersigned. This file checks signatures; `gate.py` adds expiry and revocation.
+"""
+
+import enum
+from dataclasses import dataclass
+from typing import Annotated, NamedTuple
+
+import msgpack
+from pydantic import Field, TypeAdapter
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.ids import PeerId, PeerText
+from p2pdiloco.protocol.orders import InviteKey
+from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
+
+LINKS_MAX = 8
+"""A chain grows only while newcomers cannot reach the first peer, which shortens it to two."""
+
+CERTIFICATE_BYTES_MAX = 3072
+"""A link has 340 bytes."""
+
+NEVER = 2**36 - 1
+"""The expiry of the first peer's grant, in the year 4147."""
+
+Time = Annotated[int, Field(ge=0, le=NEVER)]
+"""Seconds since 1970."""
+Signature = Annotated[bytes, Field(min_length=64, max_length=64)]
+
+
+class Refusal(enum.Enum):
+    """Why a peer is not served."""
+
+    MISSING = "no certificate"
+    MALFORMED = "a malformed certificate"
+    OTHER_RUN = "a certificate for another run"
+    COPIED = "the certificate of another peer"
+    FORGED = "a certificate with a false signature"
+    EXPIRED = "an expired invite"
+    REVOKED_INVITE = "a revoked invite"
+    REVOKED = "a revoked member"
+
+
+class CertificateError(PeerError):
+    def __init__(self, refusal: Refusal) -> None:
+        super().__init__(refusal.value)
+        self.refusal = refusal
+
+
+class Grant(NamedTuple):
+    """The owner's permission for whoever holds the private half of `invite` to join."""
+
+    invite: InviteKey
+    expires_at: Time
+    signature: Signature
+
+
+class Credential(NamedTuple):
+    """Ties a peer id to an invite."""
+
+    peer: PeerText
+    grant: Grant
+    signature: Signature
+
+
+class Countersignature(NamedTuple):
+    admitted_at: Time
+    signature: Signature
+
+
+class Link(NamedTuple):
+    credential: Credential
+    countersignature: Countersignature | None = None
+    """By the peer of the next link; in the last link, by the owner."""
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """The first link is the holder's. Only a chain of one link may lack its countersignature."""
+
+    run_id: Annotated[str, Field(max_length=64)]
+    links: Annotated[tuple[Link, ...], Field(min_length=1, max_length=LINKS_MAX)]
+
+    @property
+    def credential(self) -> Credential:
+        return self.links[0].credential
+
+    @property
+    def invite(self) -> str:
+        """The invite's public key, in hex."""
+        return self.credential.grant.invite
+
+    @property
+    def admitted_at(self) -> int | None:
+        countersignature = self.links[0].countersignature
+        return countersignature.admitted_at if countersignature else None
+
+    def pack(self) -> bytes:
+        return bytes(msgpack.packb(_CERTIFICATE.dump_python(self)))
+
+    def countersign(self, sponsor: Identity, admitted_at: int) -> Countersignature:
+        signed = _admission_bytes(self.run_id, self.credential, admitted_at)
+        return Countersignature(admitted_at, sponsor.sign(signed))
+
+    def extended(self, countersignature: Countersignature, sponsor: "Certificate") -> "Certificate":
+        """Returns the holder's certificate with a countersignature of `sponsor`'s holder."""
+        return Certificate(self.run_id, (Link(self.credential, countersignature), *sponsor.links))
+
+
+_CERTIFICATE = TypeAdapter(Certificate)
+
+
+def make_grant(owner: Identity, run_id: str, invite: str, expires_at: int) -> Grant:
+    return Grant(invite, expires_at, owner.sign(_grant_bytes(run_id, invite, expires_at)))
+
+
+def make_certificate(run_id: str, grant: Grant, invite: Identity, peer: str) -> Certificate:
+    """Returns a newcomer's certificate, which nobody has countersigned yet."""
+    signature = invite.sign(_credential_bytes(run_id, peer, grant))
+    return Certificate(run_id, (Link(Credential(PeerId(peer), grant, signature)),))
+
+
+def first_peer_certificate(owner: Identity, run_id: str, peer: str) -> Certificate:
+    """The owner's key acts as both invite and sponsor."""
+    own = make_certificate(run_id, make_grant(owner, run_id, owner.public_key, NEVER), owner, peer)
+    return Certificate(run_id, (Link(own.credential, own.countersign(owner, 0)),))
+
+
+def unpack_certificate(data: bytes) -> Certificate:
+    """Checks shape and bounds only. Raises CertificateError."""
+    if len(data) > CERTIFICATE_BYTES_MAX:
+        raise CertificateError(Refusal.MALFORMED)
+    try:
+        return _CERTIFICATE.validate_python(msgpack.unpackb(data))
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise CertificateError(Refusal.MALFORMED) from error
+
+
+def check_certificate(certificate: Certificate, run_id: str, owner: str, peer: str) -> None:
+    """Raises CertificateError unless it is `peer`'s, for this run, and every signature is right.
+    `owner` is a public key in hex."""
+    if certificate.run_id != run_id:
+        raise CertificateError(Refusal.OTHER_RUN)
+    if certificate.credential.peer != peer:
+        raise CertificateError(Refusal.COPIED)
+    links = certificate.links
+    if not all(_is_credential_signed(link.credential, run_id, owner) for link in links):
+        raise CertificateError(Refusal.FORGED)
+    if len(links) == 1 and certificate.admitted_at is None:
+        return
+    sponsors = [*(link.credential.peer for link in links[1:]), None]
+    for link, sponsor in zip(links, sponsors, strict=True):
+        if not _is_countersigned(link, run_id, owner, sponsor):
+            raise CertificateError(Refusal.FORGED)
+
+
+def is_granted(grant: Grant, run_id: str, owner: str) -> bool:
+    signed = _grant_bytes(run_id, grant.invite, grant.expires_at)
+    return verify_with_key(owner, signed, grant.signature)
+
+
+def _is_credential_signed(credential: Credential, run_id: str, owner: str) -> bool:
+    peer, grant, signature = credential
+    signed = _credential_bytes(run_id, peer, grant)
+    return is_granted(grant, run_id, owner) and verify_with_key(grant.invite, signed, signature)
+
+
+def _is_countersigned(link: Link, run_id: str, owner: str, sponsor: str | None) -> bool:
+    """Without a `sponsor`, the signature must be the owner's."""
+    if link.countersignature is None:
+        return False
+    admitted_at, signature = link.countersignature
+    if admitted_at >= link.credential.grant.expires_at:
+        return False
+    signed = _admission_bytes(run_id, link.credential, admitted_at)
+    if sponsor is None:
+        return verify_with_key(owner, signed, signature)
+    return verify(sponsor, signed, signature)
+
+
+def _grant_bytes(run_id: str, invite: str, expires_at: int) -> bytes:
+    return _signed_bytes("grant", run_id, invite, expires_at)
+
+
+def _credential_bytes(run_id: str, peer: str, grant: Grant) -> bytes:
+    return _signed_bytes("credential", run_id, peer, grant.invite, grant.expires_at)
+
+
+def _admission_bytes(run_id: str, credential: Credential, admitted_at: int) -> bytes:
+    return _signed_bytes("admission", run_id, credential.peer, credential.signature, admitted_at)
+
+
+def _signed_bytes(domain: str, *fields: object) -> bytes:
+    """The domain keeps a signature from fitting anything else that the key signs."""
+    return f"p2pdiloco {domain}\0".encode() + bytes(msgpack.packb(fields))

@@ -1,0 +1,250 @@
+"""Invites: one line of text that lets a stranger find and check a run.
+
+`p2pdiloco:` + base64url(msgpack [body, signature] + checksum). The body names the run, addresses of
+peers to start from, the owner's public key and an expiry; the owner signs it. The checksum adds
+nothing to security: it tells "damaged on the way" (copy it again) from "not made by this owner".
+
+An invite to a members-only run has version 2. Its body also holds a private key and the owner's
+grant for it, from which a joiner makes its certificate. Peers never see the invite.
+"""
+
+import base64
+import re
+import unicodedata
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from typing import Any
+
+import msgpack
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.certificate import (
+    NEVER,
+    Certificate,
+    Grant,
+    make_certificate,
+    make_grant,
+)
+from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
+
+PREFIX = "p2pdiloco:"
+
+INVITE_LENGTH_MAX = 8192
+"""Characters. An invite with 16 bootstrap addresses has about 2,500."""
+
+BOOTSTRAPS_MAX = 16
+"""Addresses in an invite: a handful of peers with a LAN and a public address each."""
+
+_MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
+_MARKUP = re.compile(r"\x1b\[[\d;]*[A-Za-z~]|&[a-z]{2,4};|</?(?:br|wbr|p|div) ?/?>|\\r|\\n")
+"""A terminal's colours, and the line breaks and entities of HTML and JSON."""
+_DASHES = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2212", "-") | {"\u2014": "--"})
+"""What editors and phones make of one hyphen, and of two."""
+
+_OPEN_VERSION, _KEYED_VERSION = 1, 2
+_CHECKSUM_BYTES = 4
+_SIGNED_PREFIX = b"p2pdiloco invite\0"
+"""Prefix of what the owner signs, so that the signature fits nothing else the key ever signs."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Invite:
+    """What an invite says once it has been checked."""
+
+    run_id: str
+    owner: str
+    """The owner's public key, 64 hex digits; the run spec must be signed with it."""
+    bootstraps: tuple[str, ...]
+    """Multiaddrs, each ending in `/p2p/PEER`."""
+    expires_at: int
+    """Seconds since 1970."""
+    grant: Grant | None = None
+    """None for a run that is open to anybody."""
+    secret: bytes = field(default=b"", repr=False)
+
+    def certificate_for(self, peer: str) -> Certificate | None:
+        if self.grant is None:
+            return None
+        return make_certificate(self.run_id, self.grant, Identity.from_secret(self.secret), peer)
+
+    def require_unexpired(self, now: float) -> None:
+        if self.expires_at <= now:
+            raise UserError(
+                f"this invite expired {_in_words(now - self.expires_at)} ago; ask the run's owner "
+                "for a new one (if that cannot be, check this machine's clock)"
+            )
+
+
+def make_invite(
+    owner: Identity,
+    run_id: str,
+    bootstraps: Sequence[str],
+    expires_at: float,
+    key: Identity | None = None,
+) -> str:
+    """The text of an invite to `run_id`, signed by its owner. A members-only run needs a `key`."""
+    if not 1 <= len(bootstraps) <= BOOTSTRAPS_MAX:
+        raise ValueError(f"an invite names 1 to {BOOTSTRAPS_MAX} addresses, got {len(bootstraps)}")
+    fields = {
+        "version": _KEYED_VERSION if key else _OPEN_VERSION,
+        "run": run_id,
+        "owner": bytes.fromhex(owner.public_key),
+        "bootstraps": list(bootstraps),
+        "expires": int(expires_at),
+    }
+    if key:
+        grant = make_grant(owner, run_id, key.public_key, int(expires_at))
+        fields |= {"secret": key.secret, "grant": grant.signature}
+    body = msgpack.packb(fields)
+    packed = msgpack.packb([body, owner.sign(_SIGNED_PREFIX + body)])
+    return PREFIX + _encode(packed)
+
+
+def parse_invite(text: str, now: float) -> Invite:
+    """As `read_invite`, and checks the expiry. `now` is in seconds since 1970."""
+    invite = read_invite(text)
+    invite.require_unexpired(now)
+    return invite
+
+
+def read_invite(text: str) -> Invite:
+    """Checks form, damage and signature of the invite in `text`. Raises UserError."""
+    match unpack_or_none(_packed_in(text)):
+        case [bytes(body), bytes(signature)]:
+            invite = _invite_of(body)
+        case _:
+            raise _from_another_version("is not a pair of body and signature")
+    if not verify_with_key(invite.owner, _SIGNED_PREFIX + body, signature):
+        raise UserError(
+            "this invite is not signed by the owner it names: somebody changed it; "
+            "do not use it, ask the run's owner for a new one"
+        )
+    return invite
+
+
+def mentions_invite(text: str) -> bool:
+    return _MENTION.search(_plain(text)) is not None
+
+
+def find_invite(text: str) -> str:
+    """Returns the one undamaged invite in pasted text, as it was made. Raises UserError.
+
+    Chats and mails wrap, quote and decorate it. An invite tells its own length and has a checksum,
+    so all around it, and all inside it that is not base64, can be dropped without a misreading.
+    """
+    _, *candidates = _MENTION.split(_plain(text))
+    if not candidates:
+        raise UserError(
+            f"an invite starts with {PREFIX!r}, got {text.strip()[:20]!r}; copy the whole line "
+            "that the run's owner sent"
+        )
+    if (length := sum(map(len, text.split()))) > INVITE_LENGTH_MAX:
+        raise UserError(
+            f"an invite has at most {INVITE_LENGTH_MAX} characters, got {length}; copy only the "
+            "one line"
+        )
+    found = {encoded for each in candidates if (encoded := _undamaged_start(each))}
+    if len(found) > 1:
+        raise UserError(f"this text holds {len(found)} different invites; copy only one of them")
+    if not found:
+        raise _damaged()
+    return PREFIX + found.pop()
+
+
+def _packed_in(text: str) -> bytes:
+    return _decode(find_invite(text).removeprefix(PREFIX))[:-_CHECKSUM_BYTES]
+
+
+def _plain(text: str) -> str:
+    visible = "".join(c for c in text if unicodedata.category(c) != "Cf")
+    return _MARKUP.sub(" ", unicodedata.normalize("NFKC", visible).translate(_DASHES))
+
+
+def _undamaged_start(text: str) -> str | None:
+    """The base64 of one msgpack value and its checksum, if `text` starts with that."""
+    letters = re.sub(r"[^A-Za-z0-9_-]", "", text)
+    raw, unpacker = _decode(letters), msgpack.Unpacker()
+    unpacker.feed(raw)
+    try:
+        unpacker.skip()
+    except (ValueError, msgpack.UnpackException):
+        return None
+    encoded = _encode(raw[: unpacker.tell()])
+    return encoded if letters.startswith(encoded) else None
+
+
+def _encode(packed: bytes) -> str:
+    return base64.urlsafe_b64encode(packed + _checksum(packed)).decode().rstrip("=")
+
+
+def _decode(letters: str) -> bytes:
+    """A last letter that is alone in its group of four holds no byte."""
+    whole = letters[:-1] if len(letters) % 4 == 1 else letters
+    return base64.urlsafe_b64decode(whole + "=" * (-len(whole) % 4))
+
+
+def _invite_of(body: bytes) -> Invite:
+    match unpack_or_none(body):
+        case {"version": int(version)} if version not in (_OPEN_VERSION, _KEYED_VERSION):
+            raise _from_another_version(
+                f"has version {version}, this program reads up to {_KEYED_VERSION}"
+            )
+        case {
+            "run": str(run_id),
+            "owner": bytes(owner),
+            "bootstraps": [*bootstraps],
+            "expires": int(expires_at),
+            **rest,
+        } if 1 <= len(bootstraps) <= BOOTSTRAPS_MAX and len(owner) == 32:
+            invite = Invite(
+                run_id=run_id,
+                owner=owner.hex(),
+                bootstraps=tuple(str(address) for address in bootstraps),
+                expires_at=expires_at,
+            )
+            return _with_key(invite, rest) if rest.get("version") == _KEYED_VERSION else invite
+    raise _from_another_version("lacks fields that this program needs")
+
+
+def _with_key(invite: Invite, fields: object) -> Invite:
+    match fields:
+        case {"secret": bytes(secret), "grant": bytes(signature)} if (
+            len(secret) == 32 and len(signature) == 64 and 0 <= invite.expires_at <= NEVER
+        ):
+            grant = Grant(Identity.from_secret(secret).public_key, invite.expires_at, signature)
+            return replace(invite, grant=grant, secret=secret)
+    raise _from_another_version("lacks the key that this program needs")
+
+
+def unpack_or_none(buffer: object) -> Any:
+    """Decodes untrusted msgpack bytes. Returns None for anything else."""
+    try:
+        return msgpack.unpackb(buffer) if isinstance(buffer, bytes) else None
+    except (ValueError, msgpack.UnpackException):
+        return None
+
+
+def _checksum(packed: bytes) -> bytes:
+    return blake2b(packed, digest_size=_CHECKSUM_BYTES).digest()
+
+
+def _damaged() -> UserError:
+    return UserError(
+        "this invite was damaged on the way: a character is missing, added or changed; copy the "
+        "whole line again, or ask for it in another way (mail, file)"
+    )
+
+
+def _from_another_version(problem: str) -> UserError:
+    return UserError(
+        f"this invite was made by another version of p2pdiloco: it {problem}; "
+        "update p2pdiloco here, or ask the run's owner to update and invite again"
+    )
+
+
+def _in_words(seconds: float) -> str:
+    for unit, size in (("days", 86400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.0f} seconds"

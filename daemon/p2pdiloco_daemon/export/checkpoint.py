@@ -1,0 +1,244 @@
+"""Exports a node's model as a Hugging Face checkpoint. Too slow for the daemon's event loop."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from safetensors import SafetensorError
+
+from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, install_command
+from p2pdiloco.export.card import Outcome, write_card
+from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
+from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.module_file import read_layout
+from p2pdiloco.optim.averaging import Average, Position
+from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.protocol.lineage import Record, unpack_record
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, listed, sha256_of
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.export.facts import credited_members, held_out_words
+from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
+from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
+from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
+from p2pdiloco_daemon.storage.replica import FragmentState, Replica, Vector, replica_of
+from p2pdiloco_daemon.storage.store import Store
+
+
+@dataclass(frozen=True, slots=True)
+class Exported:
+    versions: tuple[int, ...]
+    """Of each fragment."""
+    scored: ScoredModel | None = None
+    """Set for the best model."""
+    is_state_dict: bool = False
+    """Whether only a member's script can build the model."""
+    averages: tuple[Average, ...] = ()
+    """Of each fragment, if the node's average of recent models was written."""
+    tokens: int | None = None
+    """Merged into every fragment; None in gossip, whose states have no records."""
+    warnings: tuple[str, ...] = ()
+
+
+def export_checkpoint(
+    node_directory: Path,
+    directory: Path,
+    precision: Precision = "float32",
+    *,
+    adapter_only: bool = False,
+    best: bool = False,
+    newest: bool = False,
+    gguf: str | None = None,
+) -> Exported:
+    """Writes the model of a node or first peer to `directory`: its average of recent models if it
+    keeps one, or else the `newest` anchors; or the first peer's `best`. The node may be running.
+    With `gguf`, a type such as "f16", it writes that file and a Modelfile in place of a checkpoint.
+
+    UserError if the node has nothing yet, or `directory` exists and is not empty.
+    """
+    require_free_directory(directory)
+    spec, files = _spec_in(node_directory), RunFiles.in_directory(node_directory)
+    if adapter_only and spec.adapter is None and not spec.model.module:
+        raise UserError("this run trains the whole model and has no adapter; leave out --adapter")
+    if gguf:
+        _require_convertible(spec)
+    _require_model_files(spec, files)
+    fragments = fragments_of(spec)
+    if best:
+        scored, anchors = read_best(node_directory, [fragment.size for fragment in fragments])
+        exported = Exported(scored.versions, scored, tokens=scored.tokens)
+    else:
+        exported, anchors = current_model(spec, node_directory, newest=newest)
+    task = open_task(spec, files)
+    with _atomic_directory(directory) as folder:
+        if gguf:
+            warnings = _export_gguf(task, anchors, folder, gguf)
+        else:
+            warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
+        book = read_members(node_directory)
+        outcome = Outcome(
+            num_merges=sum(exported.versions),
+            tokens=book.tokens_merged if book and exported.tokens is None else exported.tokens,
+            held_out=held_out_words(task, anchors, precision, exported.scored),
+            members=credited_members(node_directory),
+        )
+        base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
+        write_card(folder, spec, Origin(spec, files), outcome, base)
+    return replace(exported, warnings=tuple(warnings or ()))
+
+
+def current_model(
+    spec: RunSpec, node_directory: Path, *, newest: bool = False
+) -> tuple[Exported, list[Vector]]:
+    """Returns what a plain export writes: the stored average with the newest state added, or the
+    `newest` anchors, as in a directory without an average."""
+    fragments = fragments_of(spec)
+    replica, versions, averaged, has_average = replica_of(spec, fragments), [], [], False
+    tokens = []
+    with Store(node_directory, len(fragments), read_only=True) as store:
+        files = AverageFiles(node_directory, store.scratch)
+        for fragment in fragments:
+            # read first, or a running node could move it beyond the state
+            before = None if newest else files.read(fragment.index)
+            state, records = _newest_state(replica, store, fragment.index)
+            position = Position(state.version, state.digest, _linked(records) if before else ())
+            has_average |= before is not None
+            versions.append(state.version)
+            tokens.append(unpack_record(records[-1]).tokens_total if records else 0)
+            averaged.append(with_newest(before, position, state.anchor, store.scratch))
+    averages = tuple(each.average for each in averaged) if has_average else ()
+    merged = None if spec.sync.gossips else min(tokens)
+    exported = Exported(tuple(versions), None, bool(spec.model.module), averages, merged)
+    return exported, [each.values for each in averaged]
+
+
+def newest_states(
+    spec: RunSpec, fragments: Sequence[Fragment], node_directory: Path
+) -> list[FragmentState]:
+    """Returns each fragment's stored snapshot with the later merges applied."""
+    replica = replica_of(spec, tuple(fragments))
+    with Store(node_directory, len(fragments), read_only=True) as store:
+        return [_newest_state(replica, store, fragment.index)[0] for fragment in fragments]
+
+
+def _spec_in(directory: Path) -> RunSpec:
+    of_first_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
+    signed = of_first_peer or open_directory(directory, None).spec()
+    if signed is None:
+        raise UserError(f"{directory} has not received its run yet; let it join first")
+    return signed.spec
+
+
+def _require_convertible(spec: RunSpec) -> None:
+    """Refuses what can be known before the model is loaded."""
+    if spec.data_format == "images":
+        raise UserError("--gguf is for language models, and this run's classifies images")
+    if find_spec("gguf") is None:
+        raise UserError(f"--gguf needs the extra `gguf`: {install_command('gguf>=0.19')}")
+    from p2pdiloco.export.gguf_file import require_architecture
+
+    if config := spec.architecture.config:
+        text = config.get("text_config")
+        require_architecture(str((text if isinstance(text, dict) else config).get("model_type")))
+
+
+def _export_gguf(task: Task, anchors: Sequence[Vector], folder: Path, kind: str) -> list[str]:
+    from p2pdiloco.export.gguf_file import write_gguf
+
+    with TemporaryDirectory(dir=folder.parent) as scratch:
+        source = Path(scratch)
+        of_source = task.export(anchors, source)
+        warnings = [f"the GGUF file is made from an export where {each}" for each in of_source]
+        warnings += write_gguf(source, folder, task.spec.name, kind)
+        for path in source.iterdir():
+            if path.is_file() and matches(path.name, LICENCE_FILES):
+                path.rename(folder / path.name)
+    return warnings
+
+
+def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
+    """The base may be a link to a folder that has changed since the node checked it."""
+    for file in listed(spec):
+        path = files.root / file.name
+        if path.parent != files.data and not (path.is_file() and sha256_of(path) == file.sha256):
+            raise UserError(
+                f"{path} is missing or not the run's; let the node run until its page says that it "
+                "trains"
+            )
+
+
+@contextmanager
+def _atomic_directory(directory: Path) -> Iterator[Path]:
+    """An empty folder that becomes `directory` if the block succeeds. One that exists is filled
+    and not replaced, since it may be a mount point."""
+    parent = directory if directory.exists() else directory.parent
+    try:
+        parent.mkdir(parents=True, exist_ok=True)
+        with unfinished_export(parent) as unfinished:
+            yield unfinished
+            for weights in unfinished.rglob("*.safetensors"):  # written for their owner alone
+                with suppress(PermissionError):  # FAT and exFAT have no modes
+                    weights.chmod(unfinished.stat().st_mode & 0o666)
+            if parent == directory:
+                for path in list(unfinished.iterdir()):
+                    path.rename(directory / path.name)
+            else:
+                unfinished.rename(directory)
+    except (OSError, SafetensorError) as error:
+        raise UserError(
+            f"{directory} cannot be written: {error}; make room, or choose another place"
+        ) from error
+
+
+def _linked(packed: Sequence[bytes]) -> list[Record]:
+    """The records that lead to the last one. Older ones may be of a lineage that was left."""
+    records: list[Record] = []
+    for record in map(unpack_record, reversed(packed)):
+        if records and records[-1].parent != record.digest:
+            break
+        records.append(record)
+    return records[::-1]
+
+
+def _newest_state(
+    replica: Replica, store: Store, fragment: int
+) -> tuple[FragmentState, list[bytes]]:
+    """Returns the packed records up to that state as well."""
+    with suppress(UserError, StoreError):  # a running node may replace files while they are read
+        return _replayed(replica, store, fragment)
+    return _replayed(replica, store, fragment)
+
+
+def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentState, list[bytes]]:
+    stored = store.load(fragment)
+    if stored is None:
+        raise UserError(
+            f"the node has not received fragment {fragment} of the model yet; let it run until its "
+            "page says that it trains"
+        )
+    state = stored.state
+    replica.put(state)
+    for merge in stored.merges:
+        try:
+            record = unpack_record(merge.record)
+            state = replica.follow(record, merge.payload)
+        except P2PDilocoError as error:
+            raise StoreError(
+                f"merge {merge.version} of fragment {fragment} on disk is damaged: {error}; "
+                "start the node, which fetches it again"
+            ) from error
+        if state.digest != record.state_digest:
+            raise StoreError(
+                f"merge {merge.version} of fragment {fragment} on disk gives {state.digest[:8]}, "
+                f"expected {record.state_digest[:8]}; start the node, which fetches it again"
+            )
+        replica.put(state)
+    packed = (*stored.earlier, stored.record, *(merge.record for merge in stored.merges))
+    return state, [each for each in packed if each]

@@ -1,0 +1,112 @@
+"""Gathers what the first peer learns about members, for the members file and the status page."""
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
+
+from p2pdiloco.node import Node
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import MEMBERS_MAX
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_bootstrap.membership.addresses import is_public
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
+from p2pdiloco_daemon.status.whole_run import Account
+
+MEMBERS_KEPT, ADDRESSES_KEPT = 16, 6
+"""The file has this many addresses of this many members, for invites and orders."""
+
+
+class MemberRegistry:
+    """Goes on from the file that was `kept` before a restart."""
+
+    def __init__(self, kept: MembersFile | None) -> None:
+        self.entries = {entry.peer: entry for entry in kept.members} if kept else {}
+        self.run = MembersFile(member_addresses=kept.member_addresses if kept else ())
+        self._refused_before = {peer: e.requests_refused for peer, e in self.entries.items()}
+        for peer in self.entries:
+            self.update(peer, is_alive=False)
+
+    def update(self, peer: str, **facts: object) -> None:
+        """Sets fields of a `MemberEntry`."""
+        entry = self.entries.get(peer) or MemberEntry(peer=peer)
+        if any(getattr(entry, name) != value for name, value in facts.items()):
+            self.entries[peer] = entry.model_copy(update=facts)
+
+    def update_run(self, **facts: object) -> None:
+        """Sets fields of the `MembersFile`."""
+        self.run = self.run.model_copy(update=facts)
+
+    def take_gate(self, gate: Gate, invite_names: Mapping[str, str]) -> None:
+        """Takes the certificates and refusals that this process has seen."""
+        for peer, certificate in gate.certificates.items():
+            invite, name = certificate.invite, invite_names.get(certificate.invite, "")
+            self.update(peer, invite=invite, invite_name=name, admitted_at=certificate.admitted_at)
+        for peer, count in gate.refusals_by_peer.items():
+            self.update(peer, requests_refused=self._refused_before.get(peer, 0) + count)
+
+    def take_addresses(self, members: Iterable[Sequence[str]]) -> None:
+        """Takes those of the live members, public ones first. If none lives, the last stay."""
+        ranked = [sorted(each, key=_is_local)[:ADDRESSES_KEPT] for each in members if each]
+        ranked.sort(key=lambda each: _is_local(each[0]))
+        if ranked:
+            self.update_run(member_addresses=tuple(chain.from_iterable(ranked[:MEMBERS_KEPT])))
+
+    def take_node(self, node: Node, tokens: Mapping[str, int], refusals: Mapping[str, int]) -> None:
+        """Takes the observer's view and its tally. Hearsay alone makes no entry."""
+        state, started = node.state, time.time() - node.state.now
+        for member in state.membership.members.values():
+            if beat := member.heartbeat:
+                self.update(member.peer, name=member.name, num_orders=(beat.orders or (0, 0))[0])
+                self.update(member.peer, wants_credit=beat.wants_credit)
+            if member.peer in self.entries and member.last_news > float("-inf"):
+                self.update(member.peer, last_seen=started + member.last_news)
+        for peer in map(PeerId, {*self.entries, *tokens, *refusals}):
+            self.update(
+                peer,
+                is_alive=state.membership.is_alive(peer, state.now),
+                tokens_merged=tokens.get(peer, 0) // len(state.registers),
+                contributions_refused=refusals.get(peer, 0),
+                accusation=state.named[peer].reason if peer in state.named else None,
+            )
+        ready = state.membership.ready(state.now, MEMBERS_MAX)
+        self.update_run(
+            tokens_per_s=sum(beat.tokens_per_s for _, beat in ready),
+            versions=tuple(max(0, r.version, r.newest_seen) for r in state.registers),
+            tokens_merged=node.strategy.tokens_merged,
+            is_finished=node.condition is Condition.FINISHED,
+        )
+
+    def file(self, is_running: bool) -> MembersFile:
+        """Returns the present state, and forgets the least important entries beyond the limit."""
+        kept = sorted(self.entries.values(), key=_importance, reverse=True)[:MEMBERS_MAX]
+        self.entries = {entry.peer: entry for entry in kept}
+        facts = {"written_at": time.time(), "is_running": is_running, "members": tuple(kept)}
+        return self.run.model_copy(update=facts)
+
+    def invite_name_of(self, peer: str) -> str | None:
+        return self.entries[peer].invite_name or None if peer in self.entries else None
+
+    def accounts(self, orders: OrderLog) -> list[Account]:
+        """Leaves out strangers, who were only ever refused."""
+        return [
+            Account(
+                peer=entry.peer,
+                name=entry.name,
+                invite_name=entry.invite_name or None,
+                tokens_merged=entry.tokens_merged,
+                last_seen_s=entry.last_seen and max(0.0, time.time() - entry.last_seen),
+                is_revoked=orders.revocation_of(entry.peer, entry.invite) is not None,
+            )
+            for entry in self.entries.values()
+            if entry.is_member
+        ]
+
+
+def _is_local(address: str) -> bool:
+    return not is_public(address)
+
+
+def _importance(entry: MemberEntry) -> tuple[bool, int, float, str]:
+    return entry.invite is not None, entry.tokens_merged, entry.last_seen or 0.0, entry.peer

@@ -1,0 +1,70 @@
+"""Connects the first peer with the owner's commands: orders come in, the members file goes out."""
+
+import asyncio
+import logging
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco_daemon.first_peer.context import FirstPeer
+from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, write_members
+from p2pdiloco_daemon.first_peer.observer import Observer
+
+logger = logging.getLogger(__name__)
+
+
+class OrderWatcher:
+    def __init__(self, peer: FirstPeer, observer: Observer | None) -> None:
+        self._peer, self._observer = peer, observer
+        self._failing: set[str] = set()
+        self._saving = threading.Lock()
+
+    async def run(self) -> None:
+        """Never returns. It writes the file once more when it is cancelled."""
+        try:
+            while True:
+                await asyncio.sleep(WRITE_PERIOD_S)
+                if self._peer.orders:
+                    with self._warning_once("cannot read the owner's orders"):
+                        await self._take_orders(self._peer.orders)
+                await self.write()
+        finally:
+            await self.write(is_running=False)
+
+    async def write(self, is_running: bool = True) -> None:
+        peer = self._peer
+        if peer.gate:
+            owner_file = await asyncio.to_thread(peer.options.owner_files.read)
+            peer.book.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
+        if self._observer:
+            await self._observer.update_book()
+        peer.book.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
+        with self._warning_once("cannot write the members file"):
+            await asyncio.to_thread(self._save, peer.book.file(is_running))
+
+    async def _take_orders(self, log: OrderLog) -> None:
+        issued = await asyncio.to_thread(self._peer.options.owner_files.issued)
+        new = tuple(set(issued).difference(log.orders))
+        if new and self._observer:
+            self._observer.shell.take_orders(new)
+            return
+        for order in new:
+            log.add(order)
+
+    def _save(self, members: MembersFile) -> None:
+        with self._saving:  # a write whose caller was cancelled may still be running
+            write_members(self._peer.options.directory, members)
+
+    @contextmanager
+    def _warning_once(self, what: str) -> Iterator[None]:
+        """A failing disk must not keep the first peer from serving."""
+        try:
+            yield
+        except (OSError, P2PDilocoError) as error:
+            if what not in self._failing:
+                logger.warning("%s: %s", what, error)
+            self._failing.add(what)
+        else:
+            self._failing.discard(what)

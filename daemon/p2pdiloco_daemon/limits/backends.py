@@ -1,0 +1,57 @@
+"""The backends that a machine's owner can choose for the rollout worker, and what they get."""
+
+from importlib.util import find_spec
+
+from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.spec import RunSpec
+
+TORCH = "torch"
+"""`rollout.engine`, with drafts."""
+VLLM = "vllm"
+"""`rollout.vllm_engine`, which needs the extra `vllm`."""
+BACKENDS = (TORCH, VLLM)
+
+CACHE_BYTES_MIN = 1 << 28
+"""The KV cache of a run with short sequences."""
+CACHED_TRAJECTORIES = 2
+"""An rl run's cache holds so many of the longest trajectories: a row, and its prefix for the next
+turn."""
+_SPARE_TOKENS = 64
+"""Rows are rounded up to multiples of this."""
+
+
+def rollout_device(device: str) -> str:
+    """Apple's GPUs lack the float64 that sampling needs, so there the worker takes the CPU."""
+    return "cpu" if device.startswith("mps") else device
+
+
+def cache_bytes(spec: RunSpec) -> int:
+    """The limit of the worker's KV cache, which is allocated only as needed."""
+    return max(CACHE_BYTES_MIN, trajectory_cache_bytes(spec))
+
+
+def trajectory_cache_bytes(spec: RunSpec) -> int:
+    """What the trajectories of an rl run need of the cache; 0 for a preset, where it is little."""
+    table = spec.architecture.config
+    if not (spec.rl and table):
+        return 0
+    inner = table.get("text_config")
+    sizes = inner if isinstance(inner, dict) else table
+
+    def size(*names: str) -> int:
+        return next((n for name in names if isinstance(n := sizes.get(name), int)), 0)
+
+    num_heads = max(1, size("num_attention_heads", "n_head", "attention_heads"))
+    head_size = size("head_dim") or size("hidden_size", "n_embd", "d_model") // num_heads
+    num_layers = size("num_hidden_layers", "n_layer", "num_layers")
+    token_bytes = 2 * 4 * num_layers * (size("num_key_value_heads") or num_heads) * head_size
+    return CACHED_TRAJECTORIES * (spec.data.sequence_length + _SPARE_TOKENS) * token_bytes
+
+
+def require_backend(backend: str) -> None:
+    """Raises UserError if the backend is not installed, which would crash-loop the worker."""
+    if backend == VLLM and find_spec("vllm") is None:
+        raise UserError(
+            "--rollout-backend vllm needs vLLM, which is not installed: "
+            + install_command("vllm>=0.32,<0.34")
+        )

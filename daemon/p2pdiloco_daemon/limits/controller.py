@@ -1,0 +1,268 @@
+"""Holds a node to its limits: takes requests, watches clock and sensors, and says when to stop.
+
+The wall clock is read anew at each look, so suspend and changes of time or zone need no handling.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Protocol
+
+from p2pdiloco.errors import StoreError
+from p2pdiloco.limits.decision import Power, Situation, lapsed
+from p2pdiloco.limits.settings import Limits, Machine, spare_threads
+from p2pdiloco.limits.traffic import with_traffic
+from p2pdiloco_daemon.limits import sensors
+from p2pdiloco_daemon.limits.files import ControlState, Record, save_record, save_usage
+from p2pdiloco_daemon.limits.requests import after_request, control_of
+from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
+from p2pdiloco_daemon.status.view import Status
+
+LOOK_S = 1.0
+LIMITED_SAVE_S = 5.0
+UNLIMITED_SAVE_S = 60.0
+"""How much of the traffic count a `kill -9` may lose, with a traffic limit and without."""
+OVERRUNS_MAX = 2
+"""So many looks in a row above the memory limit stop the node. A fork may distort one."""
+NEED_MARGIN = 1.1
+"""The node needs more than it was seen to use, since it may have been on its way up."""
+
+logger = logging.getLogger(__name__)
+
+
+class Link(Protocol):
+    """The node's network."""
+
+    def cap_upload(self, bytes_per_s: float | None) -> None: ...
+
+    def set_traffic_limited(self, is_limited: bool) -> None: ...
+
+    def total_bytes(self) -> int: ...
+
+
+class Controller:
+    """Its coroutines need `watching`, which may be entered in one event loop after another."""
+
+    def __init__(
+        self, directory: Path, kept: ControlState, machine: Machine, spare: bool = True
+    ) -> None:
+        """Without `spare`, the node takes one thread unless it is given more."""
+        self.kept = kept
+        self.must_stop = False
+        """Whether a node that has begun has to end, to pause, to leave or to start anew."""
+        self.num_workers = 1
+        """The processes that compute, and share the spare cores."""
+        self._directory = directory
+        self._machine = machine
+        self._spare_threads = spare_threads(machine.num_cores) if spare else 1
+        self._begun_with: tuple[int, int | None] | None = None
+        self._power = None if kept.is_on_battery is None else Power(kept.is_on_battery)
+        self._link: Link | None = None
+        self._counted_bytes = 0
+        self._usage_saved_at = time.monotonic()
+        self._estimated_bytes: int | None = None
+        self._num_overruns = 0
+        self._problem: str | None = None
+        self._changed = asyncio.Condition()
+        self._take_power(self._read_power())
+        self.status = self._status()
+
+    @property
+    def limits(self) -> Limits:
+        return self.kept.record.limits
+
+    @property
+    def has_left(self) -> bool:
+        return self.kept.record.ended == "left"
+
+    @property
+    def comes_back(self) -> bool:
+        """Whether a node that stops now does so only to pause, or to start anew."""
+        return self.must_stop and not self.has_left
+
+    @property
+    def threads(self) -> int:
+        """For each process that computes."""
+        return self.limits.threads or max(1, self._spare_threads // self.num_workers)
+
+    @property
+    def upload_bytes_per_s(self) -> float | None:
+        return self.limits.upload_bits_per_s and self.limits.upload_bits_per_s / 8
+
+    def shown(self, status: Status) -> Status:
+        """Adds the limits, and a pause or a new start in place of whatever else it would say."""
+        status = replace(status, control=self.status)
+        if (pause := self.status.pause) or self.comes_back:
+            facts = Facts(pause=pause) if pause else Facts(starting="Saving, to start anew.")
+            told = diagnose(facts)
+            return replace(status, state=told.state, sentence=told.sentence, findings=told.findings)
+        return status
+
+    def begin(self) -> None:
+        """Call it before torch is imported. From now on, `must_stop` may become true."""
+        self._begun_with = self._start_settings()
+
+    def follow(self, link: Link) -> None:
+        """Limits the link and counts its traffic from now on."""
+        self._link = link
+        self._limit_link()
+
+    def note_finished(self) -> None:
+        self._keep(replace(self.kept.record, ended=self.kept.record.ended or "finished"))
+
+    @asynccontextmanager
+    async def watching(self) -> AsyncIterator[None]:
+        """Looks every second, and saves all at the end."""
+        self._changed = asyncio.Condition()
+        async with self._changed:
+            await self._settle()
+        async with asyncio.TaskGroup() as tasks:
+            looking = tasks.create_task(self._keep_looking(), name="limits")
+            try:
+                yield
+            finally:
+                async with self._changed:  # so that no write is under way
+                    looking.cancel()
+                    self._count_traffic()
+                    await self._save(usage_every_s=0.0)
+
+    async def until(self, holds: Callable[[], bool]) -> None:
+        async with self._changed:
+            await self._changed.wait_for(holds)
+
+    async def act(self, action: str, fields: Mapping[str, object]) -> Control:
+        """Returns once the change is on disk, or with the `problem`. Raises UserError."""
+        async with self._changed:
+            before = self.kept.record
+            self._keep(after_request(before, action, fields, self._situation(), self._machine))
+            if self.limits.memory_bytes != before.limits.memory_bytes:
+                self.kept.use_min_memory = False
+            if self.limits != before.limits:
+                named = (f"{name} {text}" for name, text in self.limits.texts().items() if text)
+                logger.info("limits: %s", ", ".join(named) or "none")
+                self._limit_link()
+                self._take_power(await asyncio.to_thread(self._read_power))
+            await self._settle()
+            return self.status
+
+    async def allows_memory(self, needed_bytes: int) -> bool:
+        """Pauses if the estimate is above the limit. Otherwise the real use is watched."""
+        async with self._changed:
+            if self.limits.memory_bytes and needed_bytes > self.limits.memory_bytes:
+                self._note_need(needed_bytes)
+                await self._settle()
+                return False
+            self._estimated_bytes = needed_bytes
+            return True
+
+    async def _keep_looking(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            time.tzset()
+            async with self._changed:
+                if not self.limits.runs_on_battery:
+                    self._take_power(await asyncio.to_thread(self._read_power))
+                if self.limits.memory_bytes and self._estimated_bytes and not self.must_stop:
+                    self._take_memory(await asyncio.to_thread(sensors.tree_bytes))
+                await self._settle()
+
+    async def _settle(self) -> None:
+        """Saves and decides. The caller holds `_changed`."""
+        self._count_traffic()
+        record = self.kept.record
+        self._keep(replace(record, standing=lapsed(record.standing, self._situation())))
+        await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
+        self.status = self._status()
+        if self._begun_with and self._begun_with != self._start_settings():
+            self._stop("starting anew with other threads or memory")
+        if self._begun_with and (self.status.pause or self.has_left):
+            self._stop("pausing" if self.status.pause else "asked to leave")
+        self._changed.notify_all()
+
+    def _stop(self, why: str) -> None:
+        if not self.must_stop:
+            logger.info("%s", why)
+        self.must_stop = True
+
+    def _start_settings(self) -> tuple[int, int | None]:
+        """What the processes of a node cannot change while they run."""
+        return self.limits.threads or 0, self.limits.memory_bytes
+
+    def _situation(self) -> Situation:
+        is_on_battery = bool(self.kept.is_on_battery)
+        return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.kept.usage)
+
+    def _status(self) -> Control:
+        control = control_of(self.kept.record, self._situation(), self.threads)
+        return replace(control, problem=self._problem)
+
+    def _keep(self, record: Record) -> None:
+        if record != self.kept.record:
+            self.kept.record, self.kept.is_record_saved = record, False
+
+    def _note_need(self, num_bytes: int) -> None:
+        record = self.kept.record
+        self._keep(replace(record, standing=replace(record.standing, needed_bytes=num_bytes)))
+
+    def _limit_link(self) -> None:
+        if self._link:
+            self._link.cap_upload(self.upload_bytes_per_s)
+            self._link.set_traffic_limited(self.limits.traffic is not None)
+
+    def _count_traffic(self) -> None:
+        if self._link and (more := self._link.total_bytes() - self._counted_bytes):
+            self._counted_bytes += more
+            self.kept.usage = dict(with_traffic(self.kept.usage, self._situation().today, more))
+            self.kept.is_usage_saved = False
+
+    def _read_power(self) -> bool | None:
+        return None if self.limits.runs_on_battery else bool(sensors.is_on_battery())
+
+    def _take_power(self, reading: bool | None) -> None:
+        """The first reading counts at once."""
+        if reading is None:
+            self._power = None
+        else:
+            self._power = (self._power or Power(reading)).after(reading, time.monotonic())
+        self.kept.is_on_battery = self._power.is_on_battery if self._power else None
+
+    def _take_memory(self, used_bytes: int) -> None:
+        assert self.limits.memory_bytes
+        self._num_overruns = self._num_overruns + 1 if used_bytes > self.limits.memory_bytes else 0
+        if self._num_overruns < OVERRUNS_MAX:
+            return
+        if self.kept.use_min_memory:
+            self._note_need(int(used_bytes * NEED_MARGIN))
+        else:
+            self.kept.use_min_memory = True
+            self._stop("above the memory limit: starting anew in the way that takes least")
+
+    async def _save(self, usage_every_s: float) -> None:
+        """What the disk refuses stays in force, and is tried again at the next look."""
+        kept, record = self.kept, self.kept.record
+        try:
+            if not kept.is_record_saved:
+                await asyncio.to_thread(save_record, self._directory, record)
+                kept.is_record_saved = kept.record is record
+            if not kept.is_usage_saved and time.monotonic() - self._usage_saved_at >= usage_every_s:
+                await asyncio.to_thread(save_usage, self._directory, kept.usage)
+                kept.is_usage_saved, self._usage_saved_at = True, time.monotonic()
+        except StoreError as error:
+            self._note_unsaved(error)
+        else:
+            self._problem = None
+
+    def _note_unsaved(self, error: StoreError) -> None:
+        if self.kept.is_record_saved and not self.limits.traffic:
+            self._problem = None  # nothing depends on the count
+            return
+        what = "The traffic count" if self.kept.is_record_saved else "The last change"
+        problem = f"{what} is in force, but would be lost if the node ended now. {error}"
+        if problem != self._problem:
+            logger.warning("%s", problem)
+        self._problem = problem

@@ -1,0 +1,319 @@
+"""The memory and disk that a node needs, and whether this machine has them.
+
+The estimates follow from the spec alone, so a node knows before it downloads anything.
+`benchmarks/node/memory.py` compares them with a real node.
+"""
+
+import logging
+import math
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from rich.filesize import decimal
+
+from p2pdiloco.compress.codec import expected_bytes
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import (
+    TRAINED_BYTES_PER_PARAMETER,
+    Fit,
+    Preferences,
+    learner_bytes,
+    smallest_fit,
+)
+from p2pdiloco.optim.averaging import is_averaged
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge_payload import merge_density
+from p2pdiloco.pacing.adaptive import DENSITY_MAX, SYNCS_PER_PERIOD_MIN
+from p2pdiloco.protocol.lineage import ROLLBACK_MAX
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import SHARDS_AHEAD, RunFiles, listed, training_shards
+from p2pdiloco.strategies.gossip.settings import (
+    mixing_bytes_per_parameter,
+)
+from p2pdiloco_daemon.limits.backends import trajectory_cache_bytes
+from p2pdiloco_daemon.storage import scratch
+from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.system.processes.bound import bound_command
+
+DAEMON_FIXED_BYTES = 500_000_000
+"""Daemon, forkserver and p2pd with their libraries, whatever the model."""
+LEARNER_FIXED_BYTES = 250_000_000
+SCORER_FIXED_BYTES = 500_000_000
+"""A process with torch and transformers."""
+
+VECTOR_BYTES_PER_PARAMETER = 4
+"""An anchor, a momentum, an error buffer or a learner's snapshot, in float32."""
+MOMENTS_BYTES_PER_PARAMETER = 8
+"""Adam's moments in the inner checkpoint. Muon takes less."""
+TRANSFER_BYTES_PER_PARAMETER = 4
+"""A fragment on its way to or from the learner."""
+ROLLOUTS_BYTES_PER_PARAMETER = 12
+"""In an rl run every node generates: the weights, and both areas of the shared memory."""
+REFERENCE_BYTES_PER_PARAMETER = 4
+"""The weights of the older policy, where there is a KL term."""
+
+PAYLOADS_PER_ROUND = 4
+"""Two contributions, their merge and the merge before. Each further contributor adds one."""
+DENSE_END_BYTES_PER_PARAMETER = 2
+"""Our contribution to a dense last merge, and that merge. A synchronizer adds its fragment for each
+further contributor."""
+STATES_ON_DISK = 3
+"""Two snapshots, and the current state in a scratch file."""
+MERGES_ON_DISK = 8
+"""Of each fragment, those since the older snapshot."""
+SPARSE_PAYLOADS_HELD = 3
+"""Of each fragment, the two newest merges and our last merged contribution."""
+SPARSE_LOG_STATES = 1.25
+"""The log of sparse merges grows to this many states before it is pruned."""
+
+GATHERED_SHARE = 0.15
+"""Of a sharded model's state, what a rank holds whole during a pass: the weights and gradients of
+the embeddings and of two blocks. That is the share in a Llama of a billion parameters."""
+
+DEVICE_QUERY_S = 120.0
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryEstimate:
+    """The memory of a node whose learner takes its smallest fit."""
+
+    rank_bytes: int
+    """On each device."""
+    other_bytes: int
+    """On the host, whatever the devices."""
+    num_ranks_on_host: int
+
+    @property
+    def host_bytes(self) -> int:
+        return self.other_bytes + self.num_ranks_on_host * self.rank_bytes
+
+
+def least_needs(
+    spec: RunSpec, devices: Sequence[str], preferences: Preferences, is_sharded: bool
+) -> MemoryEstimate:
+    fit = smallest_fit(spec, preferences)
+    rank = learner_bytes(spec, fit)
+    other = node_bytes(spec, fit) - rank + (len(devices) - 1) * LEARNER_FIXED_BYTES
+    if is_sharded:
+        rank -= bytes_saved_by_sharding(spec, fit, len(devices))
+        other += _gathered_on_host_bytes(spec, fit)
+    return MemoryEstimate(rank, other, sum(not each.startswith("cuda") for each in devices))
+
+
+def node_bytes(spec: RunSpec, fit: Fit) -> int:
+    """The host memory of a whole node that trains on the CPU."""
+    return learner_bytes(spec, fit) + daemon_bytes(spec) + DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
+
+
+def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
+    """How much less than `learner_bytes` each rank takes. Activations are not sharded."""
+    return int(_state_bytes(spec, fit) * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
+
+
+def _state_bytes(spec: RunSpec, fit: Fit) -> int:
+    return learner_bytes(spec, replace(fit, micro_batch_size=0))
+
+
+def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
+    """The weights before they are sharded, or the moments while they are saved."""
+    assert spec.genesis
+    trained = spec.genesis.num_parameters
+    frozen = _state_bytes(spec, fit) - trained * TRAINED_BYTES_PER_PARAMETER
+    return max(frozen + trained * VECTOR_BYTES_PER_PARAMETER, trained * MOMENTS_BYTES_PER_PARAMETER)
+
+
+def daemon_bytes(spec: RunSpec) -> int:
+    """The peak of the host memory that grows with the model, beside `learner_bytes`."""
+    sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
+    in_flight = sizes[: _num_in_flight(spec)]
+    buffers = [size * width for size in (*sizes, *in_flight) for width in _buffer_widths(spec)]
+    if scratch.IS_SUPPORTED and not spec.sync.gossips:
+        buffers = [num_bytes for num_bytes in buffers if not scratch.is_large(num_bytes)]
+    num_held = SPARSE_PAYLOADS_HELD if _has_error_buffers(spec) else 0
+    return (
+        sum(buffers)
+        + sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
+        + _snapshot_values(spec, sizes) * VECTOR_BYTES_PER_PARAMETER
+        + PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
+        + (sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if num_held and spec.autoscales else 0)
+        + num_held * _payload_bytes(spec, sum(sizes))
+        + sum(sizes) * _strategy_bytes_per_parameter(spec)
+        + trajectory_cache_bytes(spec)
+    )
+
+
+def disk_bytes(spec: RunSpec) -> int:
+    """The peak size of a node's directory without the run files. A file that is being replaced
+    exists twice."""
+    sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
+    states = (STATES_ON_DISK * sum(sizes) + 2 * max(sizes)) * _state_width(spec)
+    merges, errors = MERGES_ON_DISK * _payload_bytes(spec, sum(sizes)), 0
+    if _has_error_buffers(spec):
+        merges = round(SPARSE_LOG_STATES * sum(sizes) * _state_width(spec))
+        errors = (sum(sizes) + sum(sizes[: _num_in_flight(spec)])) * VECTOR_BYTES_PER_PARAMETER
+    audits = _audit_bytes(spec, sum(sizes)) if spec.security.robust else 0
+    if is_averaged(spec) and spec.end_tokens is None:
+        states += (sum(sizes) + 2 * max(sizes)) * VECTOR_BYTES_PER_PARAMETER
+    return states + merges + errors + audits + 2 * sum(sizes) * MOMENTS_BYTES_PER_PARAMETER
+
+
+def _audit_bytes(spec: RunSpec, num_values: int) -> int:
+    """The contributions that auditors may fetch, and a log that reaches back far enough to undo a
+    merge. A sparse log does so anyway. A node merges as many contributions as it makes."""
+    payload = _payload_bytes(spec, num_values)
+    inputs = min(2 * ROLLBACK_MAX * payload, RECENT_BYTES_MAX)
+    if _has_error_buffers(spec):
+        return inputs
+    return inputs + num_values * _state_width(spec) + MERGES_ON_DISK // 2 * payload
+
+
+def free_memory_bytes(device: str) -> int:
+    """What can still be allocated on a device. For CUDA it creates a context in this process."""
+    if not device.startswith("cuda"):
+        return free_host_bytes()
+    import torch
+
+    return int(torch.cuda.mem_get_info(device)[0])
+
+
+def require_room(
+    spec: RunSpec,
+    device: str,
+    preferences: Preferences,
+    directory: Path,
+    more_devices: Sequence[str] = (),
+    is_sharded: bool = False,
+) -> None:
+    """UserError if the run cannot fit this machine's memory, or a new node's disk. Blocks."""
+    devices = (device, *more_devices)
+    needs, advice = least_needs(spec, devices, preferences, is_sharded), _advice(spec, preferences)
+    if more_devices and not is_sharded and preferences.precision != "4bit":
+        advice = f"add --shard, {advice}"
+    for each in devices:
+        if each.startswith("cuda"):
+            _require(f"memory on {each}", needs.rank_bytes, _free_bytes_by_child(each), advice)
+    # The caller is the daemon, which has taken its fixed part already.
+    _require("memory", needs.host_bytes, free_memory_bytes("cpu") + DAEMON_FIXED_BYTES, advice)
+    with disk_access(directory):
+        if not any(directory.glob("fragments/*/*.snapshot")):
+            _require_disk(spec, directory.absolute())
+
+
+def _require_disk(spec: RunSpec, directory: Path) -> None:
+    root = RunFiles.in_directory(directory).root
+    needed = set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
+    lacking = sum(file.num_bytes for file in needed if not (root / file.name).exists())
+    existing = next(path for path in (directory, *directory.parents) if path.exists())
+    free = shutil.disk_usage(existing).free
+    advice = "free some space or choose another --dir"
+    _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice)
+
+
+def _require(what: str, needed: int, free: int, advice: str) -> None:
+    figures = f"this run needs about {decimal(needed)} of {what}, {decimal(free)} are free"
+    if needed > free:
+        raise UserError(f"{figures}; {advice}")
+    logger.info("%s", figures)
+
+
+def _advice(spec: RunSpec, wanted: Preferences) -> str:
+    ways = ["close other programs"]
+    least = learner_bytes(spec, smallest_fit(spec, Preferences()))
+    if least < learner_bytes(spec, smallest_fit(spec, wanted)):
+        ways.append("let the node choose precision, micro-batch and gradient checkpointing")
+    if spec.adapter and wanted.precision != "4bit":
+        ways.append("try --precision 4bit")
+    return f"{', '.join(ways)}, or join from a larger machine"
+
+
+def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
+    """Raises UserError. A member's estimates are used, which are upper bounds for an observer."""
+    _require_free("memory", daemon_bytes(spec), free_host_bytes())
+    if not any(directory.glob("fragments/*/*.snapshot")):
+        _require_free("disk space", disk_bytes(spec), shutil.disk_usage(directory).free)
+
+
+def require_resources_to_score(spec: RunSpec) -> None:
+    """Raises UserError unless a learner without gradients and optimizer would fit."""
+    assert spec.genesis
+    learner = learner_bytes(spec, Fit("float32", 1, gradient_checkpointing=True))
+    spared_per_parameter = TRAINED_BYTES_PER_PARAMETER - VECTOR_BYTES_PER_PARAMETER
+    needed = SCORER_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
+    _require_free("memory", needed, free_host_bytes())
+
+
+def _require_free(what: str, needed: int, free: int) -> None:
+    if needed > free:
+        raise UserError(f"it takes about {decimal(needed)} of {what}, and {decimal(free)} are free")
+
+
+def _free_bytes_by_child(device: str) -> int:
+    """A CUDA context would take hundreds of megabytes for as long as the daemon lives."""
+    command = bound_command("p2pdiloco_daemon.limits.estimates", device)
+    try:
+        child = subprocess.run(command, capture_output=True, text=True, timeout=DEVICE_QUERY_S)
+    except subprocess.TimeoutExpired:
+        cause = f"no answer within {DEVICE_QUERY_S:.0f} s"
+    else:
+        if child.returncode == 0:
+            return int(child.stdout.split()[-1])
+        cause = child.stderr.strip().rpartition("\n")[2]
+    raise UserError(
+        f"the free memory of {device} cannot be read ({cause}); check its driver, "
+        "or choose another --device"
+    )
+
+
+def _has_error_buffers(spec: RunSpec) -> bool:
+    return spec.sync.wire == "sparse" and not spec.sync.gossips
+
+
+def _state_width(spec: RunSpec) -> int:
+    return (2 if spec.stores_momentum else 1) * VECTOR_BYTES_PER_PARAMETER
+
+
+def _buffer_widths(spec: RunSpec) -> list[int]:
+    """The bytes per parameter of a fragment's scratch buffers. In flight, each exists twice."""
+    errors = [VECTOR_BYTES_PER_PARAMETER] if _has_error_buffers(spec) else []
+    return [_state_width(spec), *errors]
+
+
+def _num_in_flight(spec: RunSpec) -> int:
+    sync = spec.sync
+    on_slow_links = math.ceil(sync.num_fragments / SYNCS_PER_PERIOD_MIN) if sync.adaptive else 0
+    return max(sync.overlap_steps, on_slow_links)
+
+
+def _snapshot_values(spec: RunSpec, sizes: list[int]) -> int:
+    """An offered snapshot is held until its merge arrives. A slow member holds one of every
+    fragment, and no node knows beforehand whether it will be slow."""
+    if spec.sync.adaptive:
+        return sum(sizes)
+    return sum(sizes[: _num_in_flight(spec)]) if spec.sync.keep_in_flight else 0
+
+
+def _payload_bytes(spec: RunSpec, num_values: int) -> int:
+    """The size of a merge in a large swarm. Fast links may raise a sparse one's density."""
+    density = merge_density(spec.sync.density, spec.limits.max_contributors)
+    if spec.sync.adaptive:
+        density = max(density, DENSITY_MAX)
+    return expected_bytes(num_values, spec.sync.wire, density)
+
+
+def _strategy_bytes_per_parameter(spec: RunSpec) -> int:
+    if spec.rl:
+        reference = REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
+        return ROLLOUTS_BYTES_PER_PARAMETER + reference
+    return mixing_bytes_per_parameter(spec)
+
+
+if __name__ == "__main__":
+    sys.stdout.write(f"{free_memory_bytes(sys.argv[1])}\n")

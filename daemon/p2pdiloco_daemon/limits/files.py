@@ -1,0 +1,147 @@
+"""The files of pause and limits. Only the holder of the directory's lock writes them. All block.
+
+DIR/node-control.json   the limits, the pause, the node's name, and whether it has left
+DIR/node-traffic.json   the bytes sent and received on each of the last days
+DIR/node-page.json      the port of the page, and the process that serves it
+"""
+
+import json
+import logging
+import os
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import date
+from pathlib import Path
+from typing import Annotated, Literal, TypeVar
+
+from pydantic import (
+    ConfigDict,
+    NonNegativeInt,
+    PlainSerializer,
+    PlainValidator,
+    TypeAdapter,
+    ValidationError,
+    with_config,
+)
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.decision import PauseState
+from p2pdiloco.limits.settings import NAMES, Limits
+from p2pdiloco.limits.traffic import Usage
+from p2pdiloco.protocol.names import shown_name
+from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
+
+CONTROL_FILE = "node-control.json"
+TRAFFIC_FILE = "node-traffic.json"
+PAGE_FILE = "node-page.json"
+
+_INSTANT_MAX = 1e11
+"""The year 5138; `datetime` ends in 9999."""
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+def _read_limits(texts: object) -> Limits:
+    if not isinstance(texts, dict) or set(NAMES) - set(texts):
+        raise ValueError(f"expected {', '.join(NAMES)}")
+    try:
+        return Limits().changed(texts)
+    except UserError as error:
+        raise ValueError(str(error)) from error
+
+
+@with_config(ConfigDict(extra="forbid"))
+@dataclass(frozen=True, slots=True)
+class Record:
+    """What a person has said to a node. No field has a default, so none can get lost unseen."""
+
+    limits: Annotated[Limits, PlainValidator(_read_limits), PlainSerializer(Limits.texts)]
+    standing: PauseState
+    name: str | None
+    ended: Literal["left", "finished"] | None
+    """Why the node is not to be started again, until the person joins."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= (self.standing.paused_until or 0) < _INSTANT_MAX:
+            raise ValueError("the end of the pause is not a time")
+        if self.name is not None and shown_name("", self.name) != self.name:
+            raise ValueError("the name is not valid")
+
+    def left(self) -> "Record":
+        return replace(self, standing=PauseState(), ended="left")
+
+
+NEW_RECORD = Record(Limits(), PauseState(), None, None)
+_RECORD = TypeAdapter(Record)
+
+
+@dataclass(slots=True)
+class ControlState:
+    """All that a controller knows. It passes through exec, even if the disk has not taken it."""
+
+    record: Record = NEW_RECORD
+    usage: dict[date, int] = field(default_factory=dict)
+    is_record_saved: bool = True
+    is_usage_saved: bool = True
+    is_on_battery: bool | None = None
+    """None while nobody cares."""
+    use_min_memory: bool = False
+    """Whether the learner takes its smallest fit, because a larger one broke the memory limit."""
+
+
+def load_kept(directory: Path) -> ControlState:
+    """UserError for a damaged file that a limit may depend on."""
+    record = load_record(directory)
+    try:
+        advice = "remove it, and the traffic is counted from zero"
+        usage = _load(directory / TRAFFIC_FILE, TypeAdapter(dict[date, NonNegativeInt]), advice)
+    except UserError as error:
+        if record.limits.traffic:
+            raise
+        logger.warning("the traffic is counted from zero: %s", str(error).rpartition(";")[0])
+        usage = None
+    return ControlState(record, usage or {})
+
+
+def load_record(directory: Path) -> Record:
+    advice = "it holds this node's limits and pause, so remove it and set those again"
+    return _load(directory / CONTROL_FILE, _RECORD, advice) or NEW_RECORD
+
+
+def save_record(directory: Path, record: Record) -> None:
+    """Raises StoreError."""
+    write_whole(directory / CONTROL_FILE, _RECORD.dump_json(record, indent=1), ())
+
+
+def save_usage(directory: Path, usage: Usage) -> None:
+    """Raises StoreError."""
+    days = {day.isoformat(): num_bytes for day, num_bytes in usage.items()}
+    write_whole(directory / TRAFFIC_FILE, json.dumps(days, indent=1).encode(), ())
+
+
+def note_page(directory: Path, port: int) -> None:
+    with logging_store_errors():
+        note = {"pid": os.getpid(), "port": port}
+        write_whole(directory / PAGE_FILE, json.dumps(note).encode(), ())
+
+
+def page_port(directory: Path) -> int | None:
+    """The port of the process that has locked the directory last, if that has noted one."""
+    with suppress(OSError, ValueError, RecursionError):
+        match json.loads((directory / PAGE_FILE).read_bytes()):
+            case {"pid": int(pid), "port": int(port)} if 0 < port < 1 << 16:
+                return port if pid == int((directory / "lock").read_bytes()) else None
+    return None
+
+
+def _load(path: Path, adapter: TypeAdapter[T], advice: str) -> T | None:
+    try:
+        return adapter.validate_json(path.read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        raise UserError(f"{path} cannot be read ({error.strerror}); make it readable") from error
+    except ValidationError as error:
+        raise UserError(f"{path} is damaged ({error.errors()[0]['msg']}); {advice}") from error

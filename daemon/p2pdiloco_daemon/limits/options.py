@@ -1,0 +1,103 @@
+"""The options of a node, and which of them a run allows."""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from pathlib import Path
+
+from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.models.fit import Preferences
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeOptions:
+    """What a person decides about a node for one `join`. Limits are in `control`."""
+
+    directory: Path
+    listen: tuple[str, int]
+    device: str
+    more_devices: tuple[str, ...] = ()
+    """The devices of further ranks, which train with `device` as one learner."""
+    is_sharded: bool = False
+    """Whether the ranks share out the model between them."""
+    attaches: bool = False
+    """Whether a script is the learner, and the node starts none."""
+    via: tuple[str, ...] = ()
+    """Addresses of members to try, beside those of the invite."""
+    rollouts: bool = False
+    """Whether to answer completions, too; in an rl run a node generates in any case."""
+    rollout_backend: str = TORCH
+    pacing_target_s: float | None = None
+    """The seconds per token above which a completion is late; None derives it from the answers."""
+    supervisor_fd: int | None = None
+    """See `stop_signals`."""
+    forkserver: Forkserver | None = None
+    """Makes learners and rollout workers at once."""
+    preferences: Preferences = field(default_factory=Preferences)
+    data: tuple[str, ...] = ()
+    """The member's own data, as absolute paths or patterns."""
+    base: Path | None = None
+    """A folder with the checkpoint that the run adapts."""
+    allowed_code: str | None = None
+    """The digest of the run's code, or its beginning, to which the person agrees."""
+    stays: bool = False
+    """Whether to go on serving once the run is finished."""
+    wants_credit: bool = False
+    """Whether the person agrees to be named in the model card."""
+    say: Callable[[str], None] = lambda _lines: None
+    """Shows lines to the person."""
+
+    def require_suitable(self, spec: RunSpec) -> None:
+        """UserError for an option that this run cannot honour."""
+        if self.more_devices and spec.rl:
+            raise UserError(
+                f"the run {spec.name} learns from rollouts, which takes one device for each node; "
+                "leave out --devices, and start a node on each with its own --device, --dir and "
+                "--port"
+            )
+        if self.rollouts and spec.task_name in ("script", "vision"):
+            raise UserError(
+                f"--rollouts generates text, which a node cannot do with the model of the run "
+                f"{spec.name}; leave out --rollouts"
+            )
+        if self.pacing_target_s is not None:
+            self._require_pacing_target(self.pacing_target_s, spec)
+        if self.data and spec.data.source != "own":
+            raise UserError(
+                f"the run {spec.name} trains on what its owner chose, so your data would not be "
+                'used; leave out --data, which is for runs with data.source = "own"'
+            )
+        if spec.adapter is None and (self.base or self.preferences.precision == "4bit"):
+            flag = "--base" if self.base else "--precision 4bit"
+            raise UserError(
+                f"{flag} is for the frozen base under an adapter, but the run {spec.name} trains "
+                f"all weights; leave out {flag}"
+            )
+        if spec.footprint and spec.footprint.base_is_4bit and not self.attaches:
+            self._require_4bit_base(spec)
+
+    def _require_4bit_base(self, spec: RunSpec) -> None:
+        problem = f"the base of the run {spec.name} is in 4 bits"
+        if find_spec("bitsandbytes") is None:
+            raise UserError(
+                f"{problem}, which needs bitsandbytes: {install_command('bitsandbytes')}"
+            )
+        if self.is_sharded and self.preferences.precision is None:
+            raise UserError(f"{problem}, which --shard cannot split; add --precision bf16")
+
+    def _require_pacing_target(self, target_s: float, spec: RunSpec) -> None:
+        if not 0 < target_s < math.inf:
+            raise UserError(
+                f"--pacing-target must be a number of seconds above 0, such as 0.1, got {target_s}"
+            )
+        if not self.rollouts:
+            raise UserError("--pacing-target is for the node's own completions; add --rollouts")
+        if spec.sync.pacing != "calibrated":
+            raise UserError(
+                f'--pacing-target is for runs with sync.pacing = "calibrated", but the run '
+                f'{spec.name} has "{spec.sync.pacing}"; leave out --pacing-target'
+            )

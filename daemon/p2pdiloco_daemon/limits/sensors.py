@@ -1,0 +1,70 @@
+"""What limits are held against: cores, memory in use, and the battery. All calls block."""
+
+import math
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from p2pdiloco.limits.settings import Machine
+from p2pdiloco_daemon.system.memory import container_limit_bytes
+
+_ROOT = Path("/")
+
+
+def this_machine() -> Machine:
+    return Machine(container_limit_bytes() or psutil.virtual_memory().total, usable_cores())
+
+
+def usable_cores(root: Path = _ROOT) -> int:
+    """The physical cores that the affinity and the quotas of our cgroups allow."""
+    cores = [psutil.cpu_count(logical=False) or os.cpu_count() or 1, *_quotas(root)]
+    if hasattr(os, "sched_getaffinity"):
+        cores.append(len({_core_of(cpu, root) for cpu in os.sched_getaffinity(0)}))
+    return max(1, math.floor(min(cores)))
+
+
+def tree_bytes(pid: int | None = None) -> int:
+    """The memory of a process and its descendants. On Linux, shared pages count once (PSS)."""
+    leader, total = psutil.Process(pid), 0
+    for process in (leader, *leader.children(recursive=True)):
+        with suppress(psutil.Error):  # it has just ended
+            total += process.memory_full_info().pss if psutil.LINUX else process.memory_info().rss
+    return total
+
+
+def is_on_battery() -> bool | None:
+    """None if there is no battery, or the system does not say."""
+    with suppress(OSError, ValueError, AttributeError, NotImplementedError):
+        if (battery := psutil.sensors_battery()) and battery.power_plugged is not None:
+            return not battery.power_plugged
+    return None
+
+
+def _core_of(cpu: int, root: Path) -> str:
+    """The same text for all hardware threads of a core."""
+    siblings = root / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list"
+    return _read(siblings) or str(cpu)
+
+
+def _quotas(root: Path) -> Iterator[float]:
+    """In cores, of our cgroup (v2 or v1) and its ancestors."""
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, name = line.split(":", 2)
+        if controllers and "cpu" not in controllers.split(","):
+            continue
+        files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
+        group = Path(name.lstrip("/"))
+        for each in (group, *group.parents):
+            folder = root / "sys/fs/cgroup" / controllers / each
+            words = " ".join(_read(folder / file) for file in files).split()
+            if len(words) == 2 and all(map(str.isdecimal, words)):  # else "max" or -1
+                yield int(words[0]) / int(words[1])
+
+
+def _read(path: Path) -> str:
+    with suppress(OSError):
+        return path.read_text(errors="replace")
+    return ""

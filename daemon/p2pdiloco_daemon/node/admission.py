@@ -1,0 +1,115 @@
+"""A node's own membership: its certificate on disk, and the end of the node when that is void."""
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco_bootstrap.membership.certificate import (
+    Certificate,
+    CertificateError,
+    Refusal,
+    check_certificate,
+    unpack_certificate,
+)
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_daemon.storage.files import read_small, write_whole
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+
+CERTIFICATE_FILE = "certificate.bin"
+LOOK_S = 0.5
+
+NEEDS_INVITE = "give `p2pdiloco join` an invite; the node keeps its key and its model"
+
+_ADVICE = {
+    Refusal.REVOKED: "the owner has revoked this node, so it is out of the run",
+    Refusal.REVOKED_INVITE: "the owner has revoked this node's invite; ask for a new one",
+    Refusal.EXPIRED: (
+        "this node's invite has expired, and no present member has countersigned its certificate; "
+        "ask the run's owner for a new one (if that cannot be, check this machine's clock)"
+    ),
+}
+
+logger = logging.getLogger(__name__)
+
+
+def open_gate(
+    node_dir: NodeDirectory, identity: Identity, invite_text: str | None, orders: OrderLog
+) -> Gate | None:
+    """Returns None for a run that is open to anybody. Only the certificate is kept on disk, never
+    the invite's key. Raises UserError if the node is no member. This blocks."""
+    path, invite = node_dir.directory / CERTIFICATE_FILE, invite_text and read_invite(invite_text)
+    new = invite.certificate_for(identity.peer_id) if invite else None
+    try:
+        certificate = _read_certificate(path, node_dir, identity.peer_id)
+    except CertificateError as error:
+        if new is None:
+            raise UserError(f"{path} is {error}; {NEEDS_INVITE}") from error
+        certificate = None
+    if new and (certificate is None or _replaces(new, certificate, orders)):
+        write_whole(path, (certificate := new).pack(), ())
+    if certificate is None:
+        return None
+    gate = Gate(identity, node_dir.owner, certificate, orders)
+    _require_member(gate)
+    return gate
+
+
+@asynccontextmanager
+async def keeping_membership(
+    gate: Gate, directory: Path, on_end: Callable[[], object]
+) -> AsyncIterator[None]:
+    """Saves each new countersignature. If the node stops being a member, `on_end` is called, and a
+    UserError is raised when the context is left."""
+    path = directory / CERTIFICATE_FILE
+    keeping = asyncio.create_task(_keep(gate, path, saved=gate.certificate), name="membership")
+    keeping.add_done_callback(lambda _: on_end())
+    try:
+        yield
+    finally:
+        keeping.cancel()
+        with suppress(asyncio.CancelledError):
+            await keeping
+
+
+async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
+    complaint, has_failed = None, False
+    while True:
+        _require_member(gate)
+        if gate.complaint and gate.complaint != complaint:
+            logger.warning("%s", complaint := gate.complaint)
+        if (certificate := gate.certificate) != saved:
+            try:
+                await asyncio.to_thread(write_whole, path, certificate.pack(), ())
+                saved = certificate
+            except StoreError as error:
+                logger.log(logging.DEBUG if has_failed else logging.WARNING, "%s", error)
+                has_failed = True
+        await asyncio.sleep(LOOK_S)
+
+
+def _require_member(gate: Gate) -> None:
+    if refusal := gate.refusal_of(gate.certificate):
+        raise UserError(_ADVICE[refusal])
+
+
+def _read_certificate(path: Path, node_dir: NodeDirectory, peer: str) -> Certificate | None:
+    content = read_small(path) if path.exists() else None
+    if content is None:
+        return None
+    certificate = unpack_certificate(content)
+    check_certificate(certificate, node_dir.run_id, node_dir.owner, peer)
+    return certificate
+
+
+def _replaces(new: Certificate, kept: Certificate, orders: OrderLog) -> bool:
+    """A member may be restarted with its old command line, or with a useless invite."""
+    peer, grant, _ = new.credential
+    is_usable = grant.expires_at > time.time() and not orders.revocation_of(peer, grant.invite)
+    return is_usable and grant != kept.credential.grant

@@ -1,0 +1,182 @@
+"""The parts of a node that exist before it knows its run, and the search for the run's spec."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import HostOptions
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.addresses import split_peer
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.node.admission import keeping_membership, open_gate
+from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.node.standby import first_of
+from p2pdiloco_daemon.node.startup_status import StatusProvider
+from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
+from p2pdiloco_daemon.peers.network import Network, running_network
+from p2pdiloco_daemon.rl.openai.routes import Completions
+from p2pdiloco_daemon.shell.interface import Expected
+from p2pdiloco_daemon.shell.periodic import SettleRequest
+from p2pdiloco_daemon.shell.pressure import ServedLog
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
+from p2pdiloco_daemon.storage.order_file import load_orders
+
+SPEC_RETRY_S = 2.0
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeContext:
+    """The parts of a node that exist before it knows its run."""
+
+    options: NodeOptions
+    control: Controller
+    node_dir: NodeDirectory
+    identity: Identity
+    orders: OrderLog
+    gate: Gate | None
+    """None in a run that is open to anybody."""
+    network: Network
+    exchange: Exchange
+    traffic: Traffic
+    provider: StatusProvider
+    settle: SettleRequest
+    served: ServedLog
+    completions: Completions
+    scripts: ScriptListener | None
+    """None if this node starts a learner of its own."""
+    stop: asyncio.Event
+    """Set when the node is to save and say goodbye, for whatever reason."""
+
+
+@asynccontextmanager
+async def node_context(
+    options: NodeOptions, inherited: InheritedFds, control: Controller, signalled: asyncio.Event
+) -> AsyncIterator[NodeContext]:
+    started = asyncio.get_running_loop().time()
+    async with AsyncExitStack() as stack:
+        stop = await stack.enter_async_context(_stopping(control, signalled))
+        node_dir = open_directory(options.directory, None)
+        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
+        identity = Identity.load_or_create(node_dir.identity_path)
+        orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
+        if gate := open_gate(node_dir, identity, None, orders):
+            await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
+        traffic = Traffic()
+        provider, settle = (
+            StatusProvider(node_dir, identity.peer_id, started, traffic),
+            SettleRequest(),
+        )
+        provider.node_name = control.kept.record.name or provider.node_name
+        served = ServedLog()
+        completions = Completions(expects_worker=options.rollouts)
+        page = build_app(
+            lambda: control.shown(provider.read()),
+            settle=settle,
+            take_served=served.take,
+            complete=completions.handle,
+            act=control.act,
+            goes_on=lambda: control.comes_back and not signalled.is_set(),
+        )
+        provider.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
+        scripts = ScriptListener(provider.doing, provider.page_url) if options.attaches else None
+        if scripts:
+            await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
+        provider.network = network = await stack.enter_async_context(
+            running_network(
+                partial(_host_options, options, node_dir, gate),
+                on_end=stop.set,
+                traffic=traffic,
+                upload_cap=control.upload_bytes_per_s,
+                is_traffic_limited=control.limits.traffic is not None,
+            )
+        )
+        control.follow(network)
+        yield NodeContext(
+            options=options,
+            control=control,
+            node_dir=node_dir,
+            identity=identity,
+            orders=orders,
+            gate=gate,
+            network=network,
+            exchange=Exchange(network.session, traffic),
+            traffic=traffic,
+            provider=provider,
+            settle=settle,
+            served=served,
+            completions=completions,
+            scripts=scripts,
+            stop=stop,
+        )
+
+
+async def find_spec(context: NodeContext) -> SignedSpec:
+    """Reads the spec from the directory, or else asks peers until one has it."""
+    node_dir, exchange, provider = context.node_dir, context.exchange, context.provider
+    if kept := node_dir.spec():
+        return kept
+    while True:
+        peers = dict.fromkeys(first_peers(node_dir))
+        if host := context.network.host:
+            with suppress(*Expected):
+                members = await Discovery(host, node_dir.run_id).members()
+                peers |= dict.fromkeys(member.peer for member in members)
+        for peer in peers:
+            try:
+                signed = node_dir.checked(await exchange.spec(peer))
+            except (ExchangeError, PeerError) as error:
+                provider.no_spec = str(error)
+                logger.warning("no spec from %s: %s", peer[-8:], error)
+            else:
+                node_dir.keep_spec(signed)
+                provider.no_spec = None
+                return signed
+        await asyncio.sleep(SPEC_RETRY_S)
+
+
+def first_peers(node_dir: NodeDirectory) -> list[str]:
+    return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
+
+
+@asynccontextmanager
+async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncIterator[asyncio.Event]:
+    """An event of its own, so that a first Ctrl-C during a pause's goodbye is not a second."""
+    stop = asyncio.Event()
+
+    async def relay() -> None:
+        await first_of(signalled.wait(), control.until(lambda: control.must_stop))
+        stop.set()
+
+    async with asyncio.TaskGroup() as tasks:
+        relaying = tasks.create_task(relay(), name="reasons to stop")
+        try:
+            yield stop
+        finally:
+            relaying.cancel()
+
+
+def _host_options(options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None) -> HostOptions:
+    """Port 0 reuses the port from before the restart, where peers still look for this node."""
+    host, port = options.listen
+    if port == 0:
+        port = node_dir.listen_port(host)
+    return HostOptions(
+        identity_path=node_dir.identity_path,
+        listen=(host, port),
+        bootstraps=node_dir.bootstraps,
+        gate=gate,
+    )

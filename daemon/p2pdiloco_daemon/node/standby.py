@@ -1,0 +1,162 @@
+"""A node before it has imported torch: it serves its page, waits out a pause, and then imports."""
+
+import asyncio
+import importlib
+import logging
+import os
+import sys
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from enum import Enum, auto
+from importlib.metadata import version
+
+from aiohttp import web
+
+from p2pdiloco.protocol.names import SHORT_ID_CHARS
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.api_routes import api_error
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.signals import stop_signals
+
+APP = "p2pdiloco_daemon.node.app"
+"""The module that brings torch and hivemind."""
+
+logger = logging.getLogger(__name__)
+
+
+class Next(Enum):
+    RUN = auto()
+    EXEC = auto()
+    EXIT = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standby:
+    inherited: InheritedFds
+    control: Controller
+    node_dir: NodeDirectory
+    peer_id: str
+    attaches: bool
+    supervisor_fd: int | None
+
+    def wait(self) -> Next:
+        """Returns RUN with `APP` imported, and with no other thread left, so that it can fork."""
+        if APP in sys.modules:  # forked from a process that has imported it
+            if self.control.status.pause:
+                return Next.EXEC
+            self._begin()
+            return Next.RUN
+        importing = _Import(APP)
+        step = asyncio.run(self._serve(importing)) or Next.EXIT
+        if step is Next.RUN:
+            importing.join()
+        elif step is Next.EXIT and importing.is_alive():
+            os._exit(0)  # The interpreter cannot shut down around a half-imported torch.
+        return step
+
+    async def _serve(self, importing: "_Import") -> Next | None:
+        """None after a second stop signal."""
+        control, loop = self.control, asyncio.get_running_loop()
+        started, signed = loop.time(), self.node_dir.spec()
+        run = view.Run(id=self.node_dir.run_id, name=signed.spec.name if signed else "")
+
+        def read() -> view.Status:
+            return control.shown(self._status(run, loop.time() - started))
+
+        async def refuse(_request: web.Request) -> web.Response:
+            return web.json_response(api_error(503, read().sentence), status=503)
+
+        with stop_signals(self.supervisor_fd) as signalled:
+            page = build_app(
+                read,
+                take_served=lambda _report: None,  # there is no merge to time by it
+                complete=refuse,
+                act=control.act,
+                goes_on=lambda: not (signalled.is_set() or control.has_left),
+            )
+            async with AsyncExitStack() as stack:
+                await stack.enter_async_context(control.watching())
+                await stack.enter_async_context(serving_page(page, self.inherited.page))
+                if self.attaches:
+                    scripts = ScriptListener(lambda: read().sentence, self.inherited.page_url)
+                    directory = self.node_dir.directory
+                    await stack.enter_async_context(listening_for_scripts(directory, scripts))
+                await first_of(
+                    signalled.wait(),
+                    control.until(lambda: control.must_stop or control.has_left),
+                    self._import_after_pause(importing),
+                )
+            if signalled.is_set() or control.has_left:
+                return Next.EXIT
+            return Next.EXEC if control.must_stop else Next.RUN
+        return None
+
+    async def _import_after_pause(self, importing: "_Import") -> None:
+        control = self.control
+        while pause := control.status.pause:
+            logger.info("%s", pause.sentence)
+            await control.until(lambda: control.status.pause != pause)
+            if control.has_left:
+                return
+        self._begin()
+        importing.start()
+        await asyncio.shield(asyncio.wrap_future(importing.done))
+
+    def _begin(self) -> None:
+        self.control.begin()
+        # torch reads these once, on import, and children are forked after that.
+        os.environ.update(OMP_NUM_THREADS=str(self.control.threads), GOMP_SPINCOUNT="0")
+
+    def _status(self, run: view.Run, uptime_s: float) -> view.Status:
+        is_paused = self.control.status.pause is not None
+        learner = view.LearnerState.STOPPED if is_paused else view.LearnerState.STARTING
+        told = diagnose(Facts(starting="Starting: loading torch."))
+        return view.Status(
+            protocol_version=PROTOCOL_VERSION,
+            app_version=version("p2pdiloco"),
+            peer_id=self.peer_id,
+            node_name=self.control.kept.record.name or self.peer_id[-SHORT_ID_CHARS:],
+            run=run,
+            state=told.state,
+            sentence=told.sentence,
+            findings=told.findings,
+            directory=str(self.node_dir.directory.absolute()),
+            uptime_s=uptime_s,
+            page_url=self.inherited.page_url,
+            learner=view.Learner(state=learner),
+        )
+
+
+async def first_of(*waits: Coroutine[None, None, object]) -> None:
+    """Returns when one has ended, and cancels the others."""
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(wait) for wait in waits]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+
+
+class _Import(threading.Thread):
+    """An import beside the event loop. Unlike an executor's work, nothing waits for it."""
+
+    def __init__(self, module: str) -> None:
+        super().__init__(name=f"importing {module}", daemon=True)
+        self.done: Future[None] = Future()
+        self._module = module
+
+    def run(self) -> None:
+        try:
+            importlib.import_module(self._module)
+        except BaseException as error:
+            self.done.set_exception(error)
+        else:
+            self.done.set_result(None)

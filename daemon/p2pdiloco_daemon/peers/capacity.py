@@ -1,0 +1,84 @@
+"""Carries out the probes that `p2pdiloco.bandwidth.capacity` asks for."""
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from math import inf
+
+from p2pdiloco.bandwidth.capacity import CapacityMeter, Probe
+from p2pdiloco.bandwidth.uplink import DELAY_S, Uplink
+from p2pdiloco.bandwidth.upload_cap import cost_of_writing
+from p2pdiloco.errors import PeerError
+from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
+
+POLL_S = (0.25, 0.75)
+"""The pause is drawn from this range, so that nodes that start together do not probe together."""
+
+logger = logging.getLogger(__name__)
+
+
+async def measure_capacity(
+    exchange: Exchange,
+    uplink: Uplink,
+    members: Callable[[], Sequence[str]],
+    direct_peers: Callable[[], Awaitable[Collection[str]]],
+    announce: Callable[[float], None],
+) -> None:
+    """Keeps measuring the uplink against `members`, and announces each new estimate in MB/s.
+
+    An upload cap bounds the estimate at once. Probes go on under it: the link may be slower still.
+    """
+    announced = 0.0
+
+    def announce_within_cap(estimate: float) -> None:
+        nonlocal announced
+        announced = min(estimate or inf, uplink.allowed or inf)
+        announce(announced / 1e6)
+
+    while True:
+        if uplink.allowed:
+            announce_within_cap(announced)
+        await _measure_under_one_cap(exchange, uplink, members, direct_peers, announce_within_cap)
+
+
+async def _measure_under_one_cap(
+    exchange: Exchange,
+    uplink: Uplink,
+    members: Callable[[], Sequence[str]],
+    direct_peers: Callable[[], Awaitable[Collection[str]]],
+    announce: Callable[[float], None],
+) -> None:
+    """Announces bytes per second, and returns when the cap has changed."""
+    meter, now = CapacityMeter(random.Random()), asyncio.get_running_loop().time
+    allowed = uplink.allowed
+    while uplink.allowed == allowed:
+        await asyncio.sleep(meter.rng.uniform(*POLL_S))
+        if not meter.is_due(now(), uplink.delay_s(now()) > DELAY_S) or not (peers := members()):
+            continue
+        probe, before = meter.begin(peers, await direct_peers(), now()), meter.estimate
+        probe.round_trip_s = min(probe.round_trip_s, uplink.best_round_trip_s(probe.peer))
+        with uplink.probing():
+            await _run(probe, exchange)
+        if uplink.allowed != allowed:
+            return
+        meter.finish(probe, now())
+        is_confirmed = probe.rate is not None and not meter.is_in_doubt
+        if meter.latest and (is_confirmed or not before or meter.estimate != before):
+            uplink.measured(meter.latest)
+        if meter.estimate != before:
+            logger.info(
+                "the uplink carries %.3g Mbit/s", 8e-6 * min(meter.estimate, allowed or inf)
+            )
+            announce(meter.estimate)
+
+
+async def _run(probe: Probe, exchange: Exchange) -> None:
+    try:
+        while (size := probe.next_bytes) is not None:
+            expected = exchange.throttle.written_bytes + cost_of_writing(size)
+            took_s = await exchange.time_upload(probe.peer, size)
+            probe.answered(took_s, max(0.0, exchange.throttle.written_bytes - expected))
+    except (ExchangeError, PeerError) as error:
+        logger.debug("a probe of the uplink failed: %s", error)
+        probe.failed()

@@ -1,0 +1,295 @@
+"""Keeps the node on the network, by starting a new host whenever its p2pd exits.
+
+Training continues meanwhile. To its peers the node looks partitioned for a few seconds, and the
+protocol repeats what matters. `app.py` supplies the `work` that runs on each host.
+
+p2pd can neither cap what it relays nor stop relaying, so it is also replaced when a limit begins
+or ends.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, body_rate
+from p2pdiloco.errors import NetworkError, UserError
+from p2pdiloco_bootstrap.libp2p.control import Stream
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.libp2p.streams import new_session
+from p2pdiloco_bootstrap.membership.addresses import is_relayed
+from p2pdiloco_bootstrap.membership.gate import Gate
+
+HEALTHY_S = 60.0
+"""A p2pd that ran for this long resets the restart backoff."""
+
+DEATHS_MAX = 8
+"""The node gives up after this many consecutive early exits, which take at least half a minute."""
+
+RESTART_DELAY_MAX_S = 8.0
+"""Restarts wait 0, 1, 2, 4, ... seconds, at most this."""
+
+Work = Callable[[Host], Coroutine[Any, Any, None]]
+"""What is done on a host for as long as it lives; it is cancelled when the host ends."""
+
+logger = logging.getLogger(__name__)
+
+
+class Deaths:
+    """Counts deaths in a row; bounds how often a thing is started again."""
+
+    def __init__(self) -> None:
+        self._in_a_row = 0
+
+    def one_more(self, reason: str, lived_s: float) -> float:
+        """Seconds to wait before the next start; NetworkError once there were too many."""
+        self._in_a_row = 1 if lived_s >= HEALTHY_S else self._in_a_row + 1
+        if self._in_a_row >= DEATHS_MAX:
+            raise NetworkError(
+                f"{reason}; that was {self._in_a_row} times in a row, each within "
+                f"{HEALTHY_S:.0f} s of its start, so this one has saved and left; "
+                "see what ends p2pd on this machine, then start again"
+            )
+        return min(2.0 ** (self._in_a_row - 2), RESTART_DELAY_MAX_S) if self._in_a_row > 1 else 0.0
+
+
+def reason_of(error: UserError | OSError) -> str:
+    """In words; a TimeoutError has none."""
+    return str(error) or type(error).__name__
+
+
+def first_start_failed(error: UserError | OSError) -> UserError | NetworkError:
+    """Returns the error to raise if the first host fails to start, which is not retried."""
+    if isinstance(error, UserError):
+        return error
+    return NetworkError(
+        f"the network process p2pd did not come up ({reason_of(error)}); see whether this machine "
+        "has memory left and what ends p2pd there, then start again"
+    )
+
+
+@dataclass(slots=True)
+class _HostSession:
+    """The lifetime of one host."""
+
+    host: Host
+    tasks: asyncio.TaskGroup
+    may_relay: bool
+    ended: asyncio.Future[str | None] = field(
+        default_factory=lambda: asyncio.get_running_loop().create_future()
+    )
+    """Why it is over; None if it only makes room for a host with other settings."""
+    working: asyncio.Task[None] | None = None
+
+    def run(self, call: Awaitable[object], name: str) -> asyncio.Task[None]:
+        """Runs `call`. A network error ends this host, and any other error ends the node."""
+
+        async def until_ended() -> None:
+            try:
+                await call
+            except OSError as error:
+                if not self.ended.done():
+                    self.ended.set_result(reason_of(error))
+
+        return self.tasks.create_task(until_ended(), name=name)
+
+
+class Network:
+    """Made by `running_network`; `session` is good over all hosts."""
+
+    def __init__(self, options: Callable[[], HostOptions], traffic: Traffic | None = None) -> None:
+        """Without `traffic`, nothing is counted and nothing can be capped."""
+        self._traffic = traffic
+        self._throttle = traffic.throttle if traffic else None
+        self._is_traffic_limited = False
+        self.session = new_session(self._open_stream, self._on_silence, self._throttle)
+        self.restarts = 0
+        self.problem: str | None = None
+        """Why there is no host just now."""
+        self.last_error: str | None = None
+        self._options = options
+        self._current: _HostSession | None = None
+        self._gate: Gate | None = None
+        self._work: Work | None = None
+        self._opened = asyncio.Event()
+        self._is_closing = False
+        """A library may swallow the cancellation of `keep` while a host starts or ends."""
+
+    @property
+    def host(self) -> Host | None:
+        """None while p2pd is started again."""
+        return self._current.host if self._current else None
+
+    @property
+    def may_relay(self) -> bool:
+        return not (self._is_traffic_limited or (self._throttle and self._throttle.cap))
+
+    def cap_upload(self, bytes_per_s: float | None) -> None:
+        """Caps all that the node sends, from now on; None lifts the cap."""
+        assert self._traffic, "this network was made without a Traffic"
+        if bytes_per_s is not None and not bytes_per_s >= UPLOAD_CAP_MIN:
+            raise ValueError(f"a cap is at least {UPLOAD_CAP_MIN:.0f} bytes/s, got {bytes_per_s}")
+        self._traffic.throttle.set_cap(bytes_per_s)
+        self._traffic.uplink.allow(bytes_per_s and body_rate(bytes_per_s))
+        self._replace_unfit_host()
+
+    def set_traffic_limited(self, is_limited: bool) -> None:
+        """A node with a traffic limit does not relay: others would decide what it uses up."""
+        self._is_traffic_limited = is_limited
+        self._replace_unfit_host()
+
+    def total_bytes(self) -> int:
+        """Returns all bytes sent and received since the start, as on the wire. It never falls."""
+        assert self._throttle, "this network was made without a Traffic"
+        return self._throttle.sent_bytes + self._throttle.received_bytes
+
+    def isolation_reason(self) -> str | None:
+        """Why we are refused, or no bootstrap peer is connected; None if neither is so."""
+        if self._gate and self._gate.complaint:
+            return self._gate.complaint
+        bootstraps = self._current.host.bootstraps() if self._current else ()
+        if not bootstraps or any(status.connected for status in bootstraps):
+            return None
+        return "; ".join(status.sentence() for status in bootstraps)
+
+    def refusal(self) -> str | None:
+        """Why a member refused this node in the last handshake, if one did."""
+        return self._gate.complaint if self._gate else None
+
+    def reach(self) -> str | None:
+        """How other nodes reach this one, in a sentence; None where there is nothing to say."""
+        return self._current.host.reach() if self._current else None
+
+    def addresses(self) -> Sequence[str]:
+        """The addresses that this node has announced last."""
+        return self._current.host.last_addresses if self._current else ()
+
+    def refusals(self) -> Mapping[str, int]:
+        """Counts the requests of non-members, by reason."""
+        return self._gate.refusals if self._gate else {}
+
+    async def direct_peers(self) -> set[str]:
+        """Returns the peers that are connected without a relay; none while p2pd is down."""
+        try:
+            connected = await self.host.connections() if self.host else {}
+        except OSError:
+            return set()
+        return {peer for peer, found in connected.items() if not all(map(is_relayed, found))}
+
+    @asynccontextmanager
+    async def working(self, work: Work) -> AsyncIterator[None]:
+        """While this is open, `work` runs on the host, and anew on each that takes its place."""
+        assert self._work is None, "one work at a time"
+        self._work = work
+        if self._current:
+            self._start_work(self._current)
+        try:
+            yield
+        finally:
+            self._work = None
+            if self._current and self._current.working:
+                self._current.working.cancel()
+                await asyncio.wait((self._current.working,))
+
+    async def keep(self) -> None:
+        """Runs until the network is closed. NetworkError when p2pd does not stay or did not come
+        up, UserError where a person has to mend something before it can.
+        """
+        deaths, loop = Deaths(), asyncio.get_running_loop()
+        while not self._is_closing:
+            started = loop.time()
+            if (reason := await self._live()) is None or self._is_closing:
+                continue
+            delay_s = deaths.one_more(reason, loop.time() - started)
+            self.restarts += 1
+            self.last_error = reason
+            self.problem = f"{reason}; it is started again"
+            logger.warning("%s in %.0f s; training goes on", self.problem, delay_s)
+            await asyncio.sleep(delay_s)
+
+    def _replace_unfit_host(self) -> None:
+        current = self._current
+        if current and current.may_relay != self.may_relay and not current.ended.done():
+            change = "may relay for others again" if self.may_relay else "stops relaying for others"
+            logger.info("this node %s, so its network process is started anew", change)
+            current.ended.set_result(None)
+
+    async def _live(self) -> str | None:
+        """One host, from start to end; returns why it ended."""
+        try:
+            options = replace(self._options(), throttle=self._throttle, may_relay=self.may_relay)
+            self._gate = options.gate
+            async with open_host(options) as host:
+                return None if self._is_closing else await self._serve(host, options.may_relay)
+        except (UserError, OSError) as error:
+            if not self._opened.is_set():
+                raise first_start_failed(error) from error
+            return reason_of(error)
+
+    async def _serve(self, host: Host, may_relay: bool) -> str | None:
+        async with asyncio.TaskGroup() as tasks:
+            self._current = current = _HostSession(host, tasks, may_relay)
+            watching = current.run(host.watch(), "p2pd")
+            if self._work:
+                self._start_work(current)
+            if self.problem:
+                logger.info("the network is there again")
+            self.problem = None
+            self._opened.set()
+            self._replace_unfit_host()  # a limit may have changed while it started
+            try:
+                return await current.ended
+            finally:
+                self._current = None
+                for task in (watching, current.working):
+                    if task:
+                        task.cancel()
+
+    def _start_work(self, current: _HostSession) -> None:
+        assert self._work
+        current.working = current.run(self._work(current.host), "on the network")
+
+    async def _open_stream(self, peer: str) -> Stream:
+        if self._current is None:
+            raise ConnectionError("the network process p2pd is being started again")
+        return await self._current.host.open_stream(peer)
+
+    def _on_silence(self, peer: str) -> None:
+        if self._current:
+            self._current.host.seek(peer)
+
+
+@asynccontextmanager
+async def running_network(
+    options: Callable[[], HostOptions],
+    on_end: Callable[[], object],
+    traffic: Traffic | None = None,
+    upload_cap: float | None = None,
+    is_traffic_limited: bool = False,
+) -> AsyncIterator[Network]:
+    """A network that is up. If it ends for good, `on_end` is called, and the reason is raised when
+    the context is left. The limits hold from the first byte on.
+    """
+    network = Network(options, traffic)
+    if upload_cap is not None:
+        network.cap_upload(upload_cap)
+    network.set_traffic_limited(is_traffic_limited)
+    keeping = asyncio.create_task(network.keep(), name="network")
+    opening = asyncio.create_task(network._opened.wait(), name="network opens")
+    try:
+        await asyncio.wait((keeping, opening), return_when=asyncio.FIRST_COMPLETED)
+        if not keeping.done():
+            keeping.add_done_callback(lambda _: on_end())
+            yield network
+    finally:
+        network._is_closing = True
+        opening.cancel()
+        keeping.cancel()
+        try:
+            with suppress(asyncio.CancelledError):
+                await keeping
+        finally:
+            await network.session.close()

@@ -1,0 +1,101 @@
+"""How a draft becomes a run: it is built and tried (`preflight`), then signed by its owner.
+
+The first weights are made once, by the owner: torch's random numbers differ between instruction
+sets, so they are data that everybody fetches, not a seed.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco.spec import GenesisSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco.spec.toml import differences
+from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
+from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
+from p2pdiloco_daemon.storage.files import write_whole
+
+SIGNED_SPEC_FILE = "run.spec"
+
+
+class AnyReport(Protocol):
+    """What was found of a draft, for people and for programs."""
+
+    def lines(self) -> list[str]: ...
+
+    def model_dump_json(self) -> str: ...
+
+
+def prepare_run(
+    draft: RunSpec,
+    owner: Identity,
+    directory: Path,
+    base: Path = Path(),
+    on_checked: Callable[[AnyReport], None] = lambda _: None,
+) -> SignedSpec:
+    """The run of this draft in `directory`: the one that is there, or a new one."""
+    existing = read_signed_spec(directory)
+    if existing is not None:
+        _require_same_run(existing, draft, owner, directory)
+        return existing
+    genesis, report = build_draft(TrialRequest(draft=draft, directory=directory, base=base))
+    on_checked(report)
+    spec_bytes = canonical_bytes(draft.with_genesis(genesis))
+    signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
+    write_whole(directory / SIGNED_SPEC_FILE, signed.pack(), ())
+    return signed
+
+
+def build_draft(request: TrialRequest) -> tuple[GenesisSpec, AnyReport]:
+    """Builds the run in the request's directory; UserError if it cannot be trained."""
+    if request.draft.model.module:
+        # imported late: torch takes seconds
+        from p2pdiloco_daemon.preflight.module_run import build_module_run
+
+        return build_module_run(request.draft, request.base, request.directory)
+    checked = check_draft(request)
+    return checked.genesis, checked.report
+
+
+def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
+    """The run's files in the first peer's directory, by digest; UserError if one is gone."""
+    root = RunFiles.in_directory(directory).root
+    for file in listed(spec):
+        path = root / file.name
+        if not path.is_file() or path.stat().st_size != file.num_bytes:
+            raise UserError(
+                f"{path} is missing or damaged; copy it from a member's directory, or start a new "
+                "run with another --dir"
+            )
+    return {file.sha256: root / file.name for file in listed(spec)}
+
+
+def read_signed_spec(directory: Path) -> SignedSpec | None:
+    """The run in a bootstrap peer's directory, verified; None if there is none yet."""
+    path = directory / SIGNED_SPEC_FILE
+    try:
+        return SignedSpec.unpack(path.read_bytes(), verify_with_key)
+    except FileNotFoundError:
+        return None
+    except PeerError as error:
+        raise UserError(
+            f"{path}: {error}; restore it from a backup, or start a new run in another directory"
+        ) from error
+
+
+def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
+    names = ("the run", "the file")
+    run = existing.spec
+    completed = {"genesis": run.genesis, "protocol_version": run.protocol_version}
+    problems = differences(run, draft.model_copy(update=completed), names)
+    if existing.owner != owner.public_key:
+        problems.append(f"owner: the run {existing.owner}, the key file {owner.public_key}")
+    if problems:
+        amend = " (`p2pdiloco amend` sets learning rates and the end)" if run.takes_orders else ""
+        raise UserError(
+            f"{path} holds the run {existing.run_id}, and a run that has started cannot be "
+            f"changed; undo the change{amend}, or start a new run with another --dir:\n  "
+            + "\n  ".join(problems)
+        )

@@ -1,0 +1,62 @@
+"""Verifies peers' episodes with this node's rollout worker.
+
+While the worker is down, only transcripts are checked, which needs no model. The node then delays
+nobody, and relies on the other nodes to find forged tokens.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+
+from p2pdiloco.tasks.rl.checks import RolloutConfig, check_history, check_transcript
+from p2pdiloco.tasks.rl.episodes import unpack
+from p2pdiloco_daemon.rl.worker.interface import (
+    RolloutsBusy,
+)
+from p2pdiloco_daemon.rl.worker.trajectories import LocalWorker
+
+POLICY_WAIT_S = 5.0
+"""How long a check waits for the worker to install the step's policy."""
+RETRY_S = 0.5
+HUNG_S = 120.0
+"""The timeout per episode, after which the worker counts as down."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checker:
+    """`own` returns the local worker, if any. Peers must not be able to predict `rng`."""
+
+    own: Callable[[], LocalWorker | None]
+    rulebook_of: Callable[[int], RolloutConfig]
+    replayed_share: float
+    rng: random.Random
+
+    def replaying_all(self) -> "Checker":
+        return replace(self, replayed_share=1.0)
+
+    def should_replay(self) -> bool:
+        """Decides at random whether an episode's tokens are recomputed."""
+        return self.rng.random() < self.replayed_share
+
+    async def refusals(
+        self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool
+    ) -> Sequence[str | None]:
+        """Returns why each well-formed episode, complete or partial, is invalid, or None."""
+        give_up_at = asyncio.get_running_loop().time() + POLICY_WAIT_S
+        while (own := self.own()) and own.is_ready:
+            try:
+                async with asyncio.timeout(HUNG_S * max(1, len(episodes))):
+                    return await own.check(step, episodes, replayed, ended=ended)
+            except TimeoutError:
+                break
+            except RolloutsBusy:
+                if asyncio.get_running_loop().time() >= give_up_at:
+                    break
+            await asyncio.sleep(RETRY_S)
+        return await asyncio.to_thread(self._transcripts, step, episodes, ended)
+
+    def _transcripts(self, step: int, episodes: Sequence[bytes], ended: bool) -> list[str | None]:
+        rules, check = self.rulebook_of(step), check_transcript if ended else check_history
+        results = (check(unpack(data), rules) for data in episodes)
+        return [str(result) if result else None for result in results]

@@ -1,0 +1,202 @@
+"""Dispatches the rollouts of an rl run while this node is elected.
+
+    wait --elected--> roll out --all have ended--> share --next version--> wait
+                           ^----a forged turn-----|
+
+The core elects a dispatcher for each version. If the dispatcher or the lineage changes in mid-step,
+all state here is dropped: the successor asks workers what they hold and members what they accepted.
+Two nodes that both believe they are elected only duplicate work, since members accept shares by
+their own view of the election (`SwarmView.may_dispatch`).
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from p2pdiloco.protocol.backoff import Backoff
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.dispatch.placement import Rules
+from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
+from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
+from p2pdiloco.tasks.rl.dispatch.turns import Step
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.rl.dispatch.share_receiver import ShareReceiver
+from p2pdiloco_daemon.rl.dispatch.share_sender import ShareSender
+from p2pdiloco_daemon.rl.dispatch.step_rollout import LOAD_S, WORKERS_MAX, StepRollout
+from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.rl.worker.interface import (
+    Worker,
+)
+from p2pdiloco_daemon.shell.interface import Expected
+from p2pdiloco_daemon.status import view
+
+FALSE_ALARM_S, FALSE_ALARM_MAX_S = 600.0, 4 * 3600.0
+"""A peer that disputed a valid share is ignored for this long, because a recheck is expensive."""
+PING_S = 15.0
+"""Every member is pinged this often, several times within its dispatcher timeout."""
+POLL_S = 0.25
+RETRY_S = 5.0
+"""The delay before a step in which no trajectory ended is retried."""
+
+
+class Dispatcher:
+    """`run` never returns."""
+
+    def __init__(
+        self,
+        swarm: SwarmView,
+        worker_of: Callable[[PeerId], Worker],
+        receiver: ShareReceiver,
+        exchange: Exchange,
+        step_of: Callable[[int], Step],
+        rules: Rules,
+        inner_steps: int,
+        checker: Checker,
+    ) -> None:
+        """`step_of` builds the step of a version; it may be slow and runs in a thread."""
+        self._swarm = swarm
+        self._worker_of = worker_of
+        self._receiver = receiver
+        self._exchange = exchange
+        self._step_of = step_of
+        self._rules = rules
+        self._inner_steps = inner_steps
+        self._checker = checker
+        self._reputation = WorkerReputation()
+        self._rollout: StepRollout | None = None
+        self._sender: ShareSender | None = None
+        self._false_alarms = Backoff(FALSE_ALARM_S, FALSE_ALARM_MAX_S)
+        self._redone_version = -1
+        """The last version whose step was restarted because of a forged turn."""
+        self._timeout = DispatcherTimeout()
+        self._num_requests = 0
+
+    def status(self) -> view.Dispatching:
+        rollout, sender = self._rollout, self._sender
+        assignment = sender.assignment if sender else None
+        records = self._reputation.records
+        return view.Dispatching(
+            step=rollout.step.number if rollout else None,
+            phase="sharing" if sender else "rolling out" if rollout else "waiting",
+            trajectories=rollout.stage_counts() if rollout else {},
+            groups_waiting=assignment.num_waiting if assignment else 0,
+            workers=[
+                _worker(peer, records[peer])
+                for peer in sorted(records, key=lambda peer: (-records[peer].turns, peer))
+            ],
+        )
+
+    def on_request(self, peer: PeerId) -> None:
+        """A rollout request from the elected dispatcher shows that it is active."""
+        self._num_requests += peer == self._swarm.dispatcher
+
+    async def run(self) -> None:
+        while True:
+            if own := self._own_step():
+                await self._run_while_elected(*own)
+            else:
+                self._check_timeout()
+            await asyncio.sleep(POLL_S)
+
+    def _check_timeout(self) -> None:
+        """Skips an elected dispatcher that stays idle."""
+        swarm, now = self._swarm, asyncio.get_running_loop().time()
+        has_share = self._receiver.groups(swarm.version) is not None
+        is_waiting = swarm.me in swarm.learners() and not has_share
+        signs = self._num_requests if is_waiting else None
+        if self._timeout.is_over(swarm.version, swarm.dispatcher, signs, now):
+            swarm.skip_synchronizer(
+                f"step {swarm.version} has not been dispatched for {PATIENCE_S:.0f} s"
+            )
+
+    def _own_step(self) -> tuple[int, str | None] | None:
+        """Returns the version and state digest to dispatch for, if this node is elected."""
+        swarm = self._swarm
+        is_mine = swarm.version >= 0 and swarm.dispatcher == swarm.me
+        return (swarm.version, swarm.head) if is_mine else None
+
+    async def _run_while_elected(self, version: int, head: str | None) -> None:
+        task = asyncio.create_task(self._step(version), name=f"dispatch step {version}")
+        try:
+            is_redo = self._redone_version == version
+            while self._own_step() == (version, head) and not task.done():
+                await asyncio.wait((task,), timeout=POLL_S)
+                if not is_redo and self._redone_version == version:
+                    break
+        finally:
+            if not task.done():
+                task.cancel()
+                await asyncio.wait((task,))
+            self._rollout = self._sender = None
+        if task.done() and not task.cancelled():
+            task.result()
+
+    async def _step(self, version: int) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            pings = tasks.create_task(self._ping_all(), name="ping all")
+            await self._dispatch(version)
+            pings.cancel()
+
+    async def _dispatch(self, version: int) -> None:
+        step = await asyncio.to_thread(self._step_of, version)
+        checker = (
+            self._checker.replaying_all() if self._redone_version == version else self._checker
+        )
+        self._rollout = rollout = StepRollout(
+            step, self._rules, self._swarm, self._worker_of, self._reputation, checker
+        )
+        await rollout.run()
+        groups = rollout.buffer.ended()
+        if not groups:
+            self._swarm.note(f"step {version} brought nothing to learn from; it is tried again")
+            await asyncio.sleep(RETRY_S)
+            return
+        recheck = partial(self._recheck, rollout)
+        self._sender = ShareSender(
+            version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange, recheck
+        )
+        await self._sender.run()
+
+    async def _ping_all(self) -> None:
+        while True:
+            await asyncio.sleep(PING_S)
+            workers = self._swarm.workers()
+            for first in range(0, len(workers), WORKERS_MAX):
+                async with asyncio.TaskGroup() as tasks:
+                    for worker in workers[first : first + WORKERS_MAX]:
+                        tasks.create_task(self._ping(worker), name=f"ping {worker}")
+
+    async def _ping(self, worker: PeerId) -> None:
+        """Resets the `DispatcherTimeout` of a member that has no share yet."""
+        with suppress(*Expected):
+            async with asyncio.timeout(LOAD_S):
+                await self._worker_of(worker).load()
+
+    async def _recheck(self, rollout: StepRollout, peer: PeerId, episodes: Sequence[bytes]) -> None:
+        """Replays a whole share in which the peer reported an invalid token."""
+        version, now = rollout.step.number, asyncio.get_running_loop().time()
+        if self._redone_version == version or not self._false_alarms.over(peer, now):
+            return
+        refusals = await self._checker.refusals(version, episodes, range(len(episodes)), ended=True)
+        for data, refusal in zip(episodes, refusals, strict=True):
+            if refusal is not None:
+                await rollout.reject_episode(data, refusal)
+        if any(refusals):
+            self._redone_version = version
+        else:
+            self._false_alarms.begin(peer, now)
+
+
+def _worker(peer: PeerId, record: WorkerRecord) -> view.DispatchedWorker:
+    prompts = record.prompt_tokens
+    return view.DispatchedWorker(
+        peer=peer,
+        turns=record.turns,
+        tokens=record.tokens,
+        cached_share=record.reused / prompts if prompts else None,
+        failures=record.failures,
+        lies=record.lies,
+        last_problem=record.last_problem,
+    )

@@ -1,0 +1,459 @@
+"""Generates one step's episodes on the workers that `Placement` chooses.
+
+One task owns the placement; each placed turn is a task that ends in an event. A result counts only
+if it answers the request, extends its history and has a valid transcript; a random sample is also
+replayed. A worker that fails these checks is suspended, and its turns of this step are regenerated.
+"""
+
+import asyncio
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, assert_never
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
+from p2pdiloco.tasks.rl.dispatch.reputation import WorkerReputation
+from p2pdiloco.tasks.rl.dispatch.trajectories import TrajectoryStage
+from p2pdiloco.tasks.rl.dispatch.turns import (
+    Action,
+    Event,
+    GiveUp,
+    Held,
+    Holding,
+    LoadReported,
+    Place,
+    Step,
+    TimePassed,
+    TrajectoryEnded,
+    TurnFailed,
+    TurnFinished,
+    TurnId,
+    TurnReady,
+    TurnRevoked,
+    Withdraw,
+    WorkerLost,
+)
+from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, grown, until
+from p2pdiloco.tasks.rl.episodes import pack, unpack
+from p2pdiloco_daemon.peers.client import Refused
+from p2pdiloco_daemon.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.rl.worker.interface import (
+    Played,
+    RolloutsBusy,
+    TurnRefused,
+    Worker,
+    WorkerLoad,
+)
+from p2pdiloco_daemon.shell.interface import Expected
+
+WORKERS_MAX = 64
+"""One dispatcher's link and checks can keep up with this many workers."""
+ROWS_MAX = 64
+"""This caps the rows that a worker claims, and so the turns that can wait on it."""
+POLL_S = 0.5
+"""The interval between load requests to a worker."""
+LOAD_S = 4.0
+"""The timeout of a load request."""
+MISSED_POLLS_MAX = 2
+"""A worker is lost after this many unanswered load requests in a row."""
+COLLECT_S = 10.0
+"""A new dispatcher collects held turns for this long, and regenerates the rest."""
+FETCHES_AT_ONCE = 8
+CHECKS_AT_ONCE = 16
+BUSY_S = 0.5
+"""The retry delay for a busy worker. The load requests detect one that is gone."""
+
+logger = logging.getLogger(__name__)
+
+
+class StepRollout:
+    """Call `run` once. `buffer` holds the results so far."""
+
+    def __init__(
+        self,
+        step: Step,
+        rules: Rules,
+        swarm: SwarmView,
+        worker_of: Callable[[PeerId], Worker],
+        reputation: WorkerReputation,
+        checker: Checker,
+    ) -> None:
+        self.step = step
+        self.buffer = EpisodeBuffer(step)
+        self._rules = rules
+        self._swarm = swarm
+        self._worker_of = worker_of
+        self._reputation = reputation
+        self._checker = checker
+        self._placement: Placement | None = None
+        self._inbox: asyncio.Queue[Event] = asyncio.Queue()
+        """Bounded by the requests in flight."""
+        self._present: set[PeerId] = set()
+        self._polling: set[PeerId] = set()
+        self._missed_polls: Counter[PeerId] = Counter()
+        self._turns: dict[tuple[PeerId, TurnId], asyncio.Task[None]] = {}
+        self._verifying: set[tuple[PeerId, TurnId]] = set()
+        """Turns whose result has arrived and is being verified."""
+        self._children: set[asyncio.Task[None]] = set()
+        self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
+        self._given_up: list[GiveUp] = []
+        self._unfetched: defaultdict[PeerId, list[str]] = defaultdict(list)
+        """Why trajectories that a worker claims to hold could not be fetched."""
+        self._invalid_held: defaultdict[PeerId, list[str]] = defaultdict(list)
+        """Why those that were fetched are invalid."""
+
+    async def run(self) -> None:
+        """Returns when every trajectory has ended or been given up."""
+        async with asyncio.TaskGroup() as tasks:
+            found = await self._take_over()
+            self._placement = Placement(self.step, self._rules, self._now())
+            for event in found:
+                self._inbox.put_nowait(event)
+            self._start(tasks, self._watch(tasks), "watch workers")
+            try:
+                await self._event_loop(tasks, self._placement)
+            finally:
+                for child in self._children:
+                    child.cancel()
+        if self._given_up:
+            self._swarm.note(
+                f"step {self.step.number}: {len(self._given_up)} of {self.step.num_trajectories}"
+                f" trajectories given up; the last: {self._given_up[-1].reason}"
+            )
+
+    async def reject_episode(self, data: bytes, refusal: str) -> None:
+        """Rejects the worker responsible for a finished episode that proved invalid."""
+        episode = unpack(data)
+        givers = self.buffer.givers(episode.trajectory)
+        if len(givers) == len(episode.answers):  # Otherwise it is revoked already.
+            self._reject(
+                await self._first_invalid_sender(Grown(episode, data, True), givers), refusal
+            )
+
+    def stage_counts(self) -> dict[str, int]:
+        counts = Counter({TrajectoryStage.WAITING: self.step.num_trajectories})
+        if self._placement:
+            counts = Counter(trajectory.stage for trajectory in self._placement.trajectories)
+        return {stage.value: counts[stage] for stage in TrajectoryStage}
+
+    # ---------------------------------------------------------------- event loop
+
+    async def _event_loop(self, tasks: asyncio.TaskGroup, placement: Placement) -> None:
+        while (deadline := placement.deadline) is not None:
+            event: Event = TimePassed()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    event = await self._inbox.get()
+            for action in placement.handle(event, self._now()):
+                self._execute(tasks, action)
+            await asyncio.sleep(0)  # a full inbox must not keep the loop from other work
+
+    def _execute(self, tasks: asyncio.TaskGroup, action: Action) -> None:
+        match action:
+            case Place(worker, turn):
+                if (worker, turn) in self._verifying:
+                    return  # The earlier result is still being verified, and will answer this.
+                history = self.buffer.history(turn)
+                if history is None or worker not in self._present:
+                    self._inbox.put_nowait(TurnFailed(worker, turn, "it is no longer wanted there"))
+                    return
+                play = self._start(
+                    tasks, self._run_turn(worker, turn, history), f"{turn} at {worker}"
+                )
+                self._turns[worker, turn] = play
+                play.add_done_callback(lambda _: self._turns.pop((worker, turn), None))
+            case Withdraw(worker, turn, reason, is_overdue):
+                if is_overdue and (worker, turn) in self._verifying:
+                    return
+                if pending := self._turns.get((worker, turn)):
+                    pending.cancel()
+                if is_overdue:
+                    self._timed_out(worker, reason)
+            case GiveUp():
+                self._given_up.append(action)
+            case _:
+                assert_never(action)
+
+    def _start(
+        self, tasks: asyncio.TaskGroup, work: Coroutine[Any, Any, None], name: str
+    ) -> asyncio.Task[None]:
+        child = tasks.create_task(work, name=name)
+        self._children.add(child)
+        child.add_done_callback(self._children.discard)
+        return child
+
+    @staticmethod
+    def _now() -> float:
+        return asyncio.get_running_loop().time()
+
+    # ---------------------------------------------------------------- worker liveness
+
+    async def _watch(self, tasks: asyncio.TaskGroup) -> None:
+        while True:
+            workers = self._swarm.workers()[:WORKERS_MAX]
+            for worker in sorted(self._present.difference(workers)):
+                self._lost(worker, "it has left, or is silent")
+            for worker in workers:
+                if worker not in self._polling and self._reputation.may_ask(worker, self._now()):
+                    self._polling.add(worker)
+                    self._start(tasks, self._poll(worker), f"load of {worker}")
+            await asyncio.sleep(POLL_S)
+
+    async def _poll(self, worker: PeerId) -> None:
+        try:
+            async with asyncio.timeout(LOAD_S):
+                status = await self._worker_of(worker).load()
+        except PeerError as error:
+            self._failed(worker, str(error))
+        except (RolloutsBusy, Refused) as error:
+            self._lost(worker, str(error))
+        except Expected as error:
+            self._missed_polls[worker] += 1
+            if self._missed_polls[worker] >= MISSED_POLLS_MAX:
+                self._lost(worker, _describe(error))
+        else:
+            self._missed_polls.pop(worker, None)
+            self._on_load(worker, status)
+        finally:
+            self._polling.discard(worker)
+
+    def _on_load(self, worker: PeerId, status: WorkerLoad) -> None:
+        if status.version != self.step.number:
+            self._lost(worker, f"it has policy {status.version}")
+        elif self._reputation.may_ask(worker, self._now()):
+            self._present.add(worker)
+            self._inbox.put_nowait(_reported(worker, status, ()))
+
+    def _lost(self, worker: PeerId, reason: str) -> None:
+        """Moves the worker's turns to others, until it reports again."""
+        if worker not in self._present:
+            return
+        self._present.discard(worker)
+        for (owner, _turn), play in list(self._turns.items()):
+            if owner == worker and play is not asyncio.current_task():
+                play.cancel()
+        self._inbox.put_nowait(WorkerLost(worker, reason))
+
+    def _failed(self, worker: PeerId, reason: str) -> None:
+        pause_s = self._reputation.failed(worker, reason, self._now())
+        logger.info("%s is not asked for %.0f s: %s", worker[-8:], pause_s, reason)
+        self._lost(worker, reason)
+
+    def _timed_out(self, worker: PeerId, reason: str) -> None:
+        pause_s = self._reputation.timed_out(worker, reason, self._now())
+        self._swarm.note(
+            f"{worker[-8:]} has not given a turn: {reason}; it is not asked for"
+            f" {pause_s / 60:.0f} minutes"
+        )
+        self._lost(worker, reason)
+
+    def _reject(self, worker: PeerId | None, reason: str) -> None:
+        """Regenerates the worker's turns and all that follow them. None means those taken over."""
+        if worker is None:
+            self._swarm.note(f"what was taken over is not true, and is generated again: {reason}")
+        else:
+            pause_s = self._reputation.lied(worker, reason, self._now())
+            self._swarm.note(
+                f"{worker[-8:]} gave a turn that is not true: {reason}; it is not asked for"
+                f" {pause_s / 60:.0f} minutes, and what it gave is generated again"
+            )
+            self._lost(worker, reason)
+        for turn, num_tokens in self.buffer.revoke(worker):
+            self._inbox.put_nowait(TurnRevoked(turn, num_tokens))
+
+    # ---------------------------------------------------------------- turns
+
+    async def _run_turn(self, worker: PeerId, turn: TurnId, history: bytes) -> None:
+        try:
+            played = await self._request_with_retries(worker, turn, history)
+            self._verifying.add((worker, turn))
+            result = await asyncio.to_thread(_parse, history, played, turn)
+        except PeerError as error:
+            self._reject(worker, str(error))
+        except Expected as error:
+            self._failed(worker, _describe(error))
+        else:
+            await self._verify(worker, turn, history, result, played.num_reused)
+        finally:
+            self._verifying.discard((worker, turn))
+
+    async def _request_with_retries(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
+        while True:
+            try:
+                return await self._request(worker, turn, history)
+            except RolloutsBusy as error:
+                logger.debug("%s: %s", worker[-8:], error)
+            await asyncio.sleep(BUSY_S)
+
+    async def _request(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
+        """Omits the history at first if the worker should still hold it."""
+        if history and self.buffer.holder(turn.trajectory) == worker:
+            try:
+                return await self._worker_of(worker).play(turn, b"")
+            except TurnRefused as error:
+                logger.debug("%s: %s", worker[-8:], error)
+        return await self._worker_of(worker).play(turn, history)
+
+    async def _verify(
+        self, worker: PeerId, turn: TurnId, history: bytes, result: Grown, num_reused: int
+    ) -> None:
+        givers = [*self.buffer.givers(turn.trajectory), worker]
+        replay = self._checker.should_replay()
+        refusal = None
+        if worker != self._swarm.me:
+            refusal = await self._refusal(result, replay=replay)
+        if refusal is not None:
+            invalid_sender = await self._first_invalid_sender(result, givers) if replay else worker
+            self._inbox.put_nowait(TurnFailed(worker, turn, refusal))
+            self._reject(invalid_sender, refusal)
+        elif self.buffer.history(turn) == history and self.buffer.take(result, worker):
+            answer = result.episode.answers[-1]
+            new_tokens = answer.end - answer.start
+            self._reputation.gave(worker, new_tokens, answer.start, num_reused)
+            self._inbox.put_nowait(TurnFinished(worker, turn, answer.end, num_reused))
+            self._inbox.put_nowait(_next(turn, result))
+        else:
+            self._inbox.put_nowait(TurnFailed(worker, turn, "it is another turn's time by now"))
+
+    async def _first_invalid_sender(
+        self, result: Grown, givers: Sequence[PeerId | None]
+    ) -> PeerId | None:
+        """Returns the sender of the first turn that fails a replay. That is None for a turn that
+        was taken over, because its holder may have received it from another worker."""
+        if len(set(givers)) > 1:
+            for num_turns in range(1, result.num_turns):
+                part = until(result.episode, num_turns)
+                if await self._refusal(Grown(part, pack(part), False), replay=True):
+                    return givers[num_turns - 1]
+        return givers[-1]
+
+    async def _refusal(self, result: Grown, *, replay: bool) -> str | None:
+        replayed = (0,) if replay else ()
+        async with self._checks:
+            [refusal] = await self._checker.refusals(
+                self.step.number, [result.data], replayed, ended=result.is_ended
+            )
+        return refusal
+
+    # ---------------------------------------------------------------- taking over
+
+    async def _take_over(self) -> list[Event]:
+        """Finds the workers, then fetches and verifies what they already hold of the step."""
+        loads: dict[PeerId, WorkerLoad] = {}
+        kept: dict[PeerId, list[Held]] = {}
+        fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
+        try:
+            async with asyncio.timeout(COLLECT_S):
+                async with asyncio.TaskGroup() as tasks:
+                    for worker in self._swarm.workers()[:WORKERS_MAX]:
+                        tasks.create_task(self._first_poll(worker, loads))
+                async with asyncio.TaskGroup() as tasks:
+                    for trajectory, claims in self._claims(loads).items():
+                        tasks.create_task(self._fetch(trajectory, claims, kept, fetches))
+        except TimeoutError:
+            logger.info("not all that workers hold of step %d could be had", self.step.number)
+        self._log_takeover()
+        self._present.update(loads)
+        return [_reported(worker, load, kept.get(worker, ())) for worker, load in loads.items()]
+
+    async def _first_poll(self, worker: PeerId, loads: dict[PeerId, WorkerLoad]) -> None:
+        try:
+            async with asyncio.timeout(LOAD_S):
+                status = await self._worker_of(worker).load()
+        except Expected as error:
+            logger.debug("no load of %s: %s", worker, error)
+            return
+        is_asked = self._reputation.may_ask(worker, self._now())
+        if status.version == self.step.number and is_asked:
+            loads[worker] = status
+
+    def _claims(self, loads: Mapping[PeerId, WorkerLoad]) -> dict[int, list[tuple[PeerId, Held]]]:
+        """Lists the workers that claim to hold each trajectory, the furthest first."""
+        claims: dict[int, list[tuple[PeerId, Held]]] = {}
+        for worker, status in sorted(loads.items()):
+            for held in status.load.held:
+                turn = held.turn
+                if turn.step == self.step.number and turn.trajectory < self.step.num_trajectories:
+                    claims.setdefault(turn.trajectory, []).append((worker, held))
+        for holders in claims.values():
+            holders.sort(key=lambda claim: _num_turns(claim[1]), reverse=True)
+        return claims
+
+    async def _fetch(
+        self,
+        trajectory: int,
+        claims: Sequence[tuple[PeerId, Held]],
+        kept: dict[PeerId, list[Held]],
+        fetches: asyncio.Semaphore,
+    ) -> None:
+        for worker, held in claims:
+            num_turns = _num_turns(held)
+            if num_turns < 1:
+                return
+            last = replace(held.turn, turn=num_turns - 1)
+            try:
+                async with fetches:
+                    played = await self._worker_of(worker).held(self.step.number, trajectory)
+                    result = await asyncio.to_thread(_parse, b"", played, last)
+                    refusal = await self._refusal(result, replay=self._checker.should_replay())
+            except Expected as error:
+                self._unfetched[worker].append(_describe(error))
+                continue
+            if refusal is None:
+                self.buffer.found(result, worker)
+                kept.setdefault(worker, []).append(_held(last, result))
+                return
+            self._invalid_held[worker].append(refusal)
+
+    def _log_takeover(self) -> None:
+        """Logs once per worker, however many trajectories it claims."""
+        for worker, reasons in self._unfetched.items():
+            logger.info(
+                "%s does not show %d of the trajectories that it says to hold; the last: %s",
+                *(worker[-8:], len(reasons), reasons[-1]),
+            )
+        for worker, reasons in self._invalid_held.items():
+            # Nobody is blamed: only the previous dispatcher knew who sent which turn.
+            self._swarm.note(
+                f"what {worker[-8:]} holds of {len(reasons)} trajectories is not true;"
+                f" the last: {reasons[-1]}"
+            )
+
+
+def _parse(history: bytes, played: Played, turn: TurnId) -> Grown:
+    holding = played.held.holding
+    if holding not in (Holding.READY, Holding.ENDED):
+        raise PeerError(f"asked for {turn}, got one that is {holding.value} still")
+    return grown(history, played.episode, turn, is_ended=holding is Holding.ENDED)
+
+
+def _next(turn: TurnId, result: Grown) -> Event:
+    if result.is_ended:
+        return TrajectoryEnded(turn)
+    return TurnReady(replace(turn, turn=turn.turn + 1), result.num_tokens)
+
+
+def _held(last: TurnId, result: Grown) -> Held:
+    """Describes what a worker sent, which may differ from what it claimed."""
+    if result.is_ended:
+        return Held(last, Holding.ENDED, result.num_tokens)
+    return Held(replace(last, turn=last.turn + 1), Holding.READY, result.num_tokens)
+
+
+def _num_turns(held: Held) -> int:
+    """Counts the completed turns."""
+    return held.turn.turn + (held.holding is Holding.ENDED)
+
+
+def _reported(worker: PeerId, status: WorkerLoad, held: Sequence[Held]) -> LoadReported:
+    load = replace(status.load, num_rows=min(status.load.num_rows, ROWS_MAX), held=tuple(held))
+    return LoadReported(worker, load, status.rtt_s)
+
+
+def _describe(error: BaseException) -> str:
+    return str(error) or type(error).__name__

@@ -1,0 +1,99 @@
+"""The dispatcher's view of the core: the election and the membership.
+
+In an rl run the model is one fragment, so a step is a version of it: whoever makes the next version
+dispatches the rollouts for it.
+"""
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import Member
+from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES, QuorumState
+from p2pdiloco.tasks.rl.dispatch.share_assignment import ShareRecipient
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+
+
+class SwarmView:
+    def __init__(self, shell: NodeShell) -> None:
+        assert isinstance(shell.node.state, QuorumState)
+        self._shell = shell
+        self._state = shell.node.state
+        self._register = shell.node.state.registers[0]
+
+    @property
+    def me(self) -> PeerId:
+        return self._state.me
+
+    @property
+    def version(self) -> int:
+        """Our version of the model, or a negative number without one."""
+        return self._register.version
+
+    @property
+    def head(self) -> str | None:
+        """The digest of our state, or None without one."""
+        return self._register.chain.digest if self._register.chain else None
+
+    @property
+    def dispatcher(self) -> PeerId | None:
+        """The dispatcher for our version, unless it is on another lineage or the run is ending."""
+        if not self._register.chain or self._state.is_ending:
+            return None
+        peer = self._state.synchronizer_of(self._register)[0]
+        member = self._state.membership.members.get(peer) if peer else None
+        return peer if member is None or self._may_share_lineage(member) else None
+
+    def may_dispatch(self, peer: PeerId) -> bool:
+        """Whether the peer is elected in our attempt or a nearby one. Members that timed out at
+        different moments disagree about the attempt; any such share will do, since it is
+        verified."""
+        state, register = self._state, self._register
+        elected, term, attempt = state.synchronizer_of(register)
+        member = state.membership.members.get(peer)
+        if not register.chain or (member and not self._may_share_lineage(member)):
+            return False
+        near = range(max(0, attempt - NUM_DEPUTIES), attempt + NUM_DEPUTIES + 1)
+        drawn = (state.drawing(register.index, term, each).first for each in near)
+        return peer == elected or peer in drawn
+
+    def workers(self) -> list[PeerId]:
+        """Returns the live members that may be given turns, this node first."""
+        state = self._state
+        alive = state.membership.alive(state.now)
+        others = (member.peer for member in alive if self._may_share_lineage(member))
+        return [state.me, *filter(state.cooled_down, others)]
+
+    def learners(self) -> dict[PeerId, ShareRecipient]:
+        """Returns the live members that can contribute to the next version."""
+        state, version = self._state, self.version
+        learners = {
+            member.peer: ShareRecipient(
+                heartbeat.incarnation,
+                heartbeat.local_steps[0] if heartbeat.heads[0].version == version else 0,
+                heartbeat.step_s > 0,
+            )
+            for member, heartbeat in state.membership.ready(state.now)
+            if state.cooled_down(member.peer) and self._may_share_lineage(member)
+        }
+        if state.ready and not state.is_ending:
+            steps = state.local_steps(self._register)
+            learners[state.me] = ShareRecipient(state.config.incarnation, steps, state.step_s > 0)
+        return learners
+
+    def _may_share_lineage(self, member: Member) -> bool:
+        """False for another state of our version, whose honest turns would fail our checks."""
+        head = member.heartbeat.heads[0] if member.heartbeat else None
+        chain = self._register.chain
+        if head is None or chain is None or head.version != chain.version:
+            return True
+        return head.digest == chain.digest
+
+    def blame(self, peer: PeerId, reason: str) -> None:
+        """Reports invalid data. The core avoids the peer for a while and elects another."""
+        self._shell.post(events.WrongBytes(peer, reason))
+
+    def skip_synchronizer(self, reason: str) -> None:
+        """Makes the core elect the next dispatcher."""
+        self._shell.post(events.DispatcherIdle(reason))
+
+    def note(self, text: str) -> None:
+        self._shell.tell(text)

@@ -1,0 +1,143 @@
+"""The response documents of OpenAI's API, whole or as the events of a stream."""
+
+import json
+import secrets
+import time
+from abc import ABC, abstractmethod
+from array import array
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+
+from p2pdiloco_daemon.rl.openai.requests import ChatRequest, CompletionRequest, Request
+from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed
+from p2pdiloco_daemon.status.view import JsonObject
+
+CALL_ID_CHARACTERS = 9
+"""Ids come back in later requests, and Mistral's templates take no other length."""
+
+
+class Reply(ABC):
+    """One response. Its choices are added in order, each part by part up to its end."""
+
+    def __init__(self, body: Request, model: str, seed: int, prefix: str, kind: str) -> None:
+        self._head: JsonObject = {
+            "id": f"{prefix}-{secrets.token_hex(12)}",
+            "object": kind,
+            "created": int(time.time()),
+            "model": model,
+            "seed": seed,
+        }
+        self._choices_per_prompt = body.n
+        self._usage_apart = bool(body.stream_options.get("include_usage"))
+        self._parts: list[Progressed] = []
+        """Those of the open choice."""
+        self._ended: list[tuple[list[Progressed], Finished]] = []
+
+    def add(self, event: Progressed | Finished) -> None:
+        if isinstance(event, Progressed):
+            self._parts.append(event)
+        else:
+            self._ended.append((self._parts, event))
+            self._parts = []
+
+    def document(self) -> JsonObject:
+        choices = [self._choice(index, *ended) for index, ended in enumerate(self._ended)]
+        return self._head | {"choices": choices, "usage": self._usage()}
+
+    def events(self, event: Progressed | Finished, num_choices: int) -> list[JsonObject]:
+        """Adds the event, and returns what a stream says of it. The last one has the usage."""
+        parts, end = ([event], None) if isinstance(event, Progressed) else ([], event)
+        chunk = self._head | {"choices": [self._choice(len(self._ended), parts, end)]}
+        self.add(event)
+        if len(self._ended) < num_choices:
+            return [chunk]
+        if self._usage_apart:
+            return [chunk, self._head | {"choices": [], "usage": self._usage()}]
+        return [chunk | {"usage": self._usage()}]
+
+    def _choice(self, index: int, parts: Sequence[Progressed], end: Finished | None) -> JsonObject:
+        common = {
+            "index": index,
+            "finish_reason": end.reason if end else None,
+            "logprobs": None,
+            "token_ids": [token for part in parts for token in array("i", part.tokens)],
+            "policy_versions": [each for part in parts for each in array("q", part.versions)],
+        }
+        return common | self._content(parts, end)
+
+    @abstractmethod
+    def _content(self, parts: Sequence[Progressed], end: Finished | None) -> JsonObject: ...
+
+    def _usage(self) -> JsonObject:
+        prompt = sum(end.prompt_tokens for _, end in self._ended[:: self._choices_per_prompt])
+        answer = sum(len(part.tokens) // 4 for parts, _ in self._ended for part in parts)
+        return {
+            "prompt_tokens": prompt,
+            "completion_tokens": answer,
+            "total_tokens": prompt + answer,
+        }
+
+
+class CompletionReply(Reply):
+    def __init__(self, body: CompletionRequest, model: str, seed: int) -> None:
+        super().__init__(body, model, seed, "cmpl", "text_completion")
+        self._with_logprobs = body.logprobs is not None
+        self._offset = 0
+        """Where the next token of the open choice begins in its text."""
+
+    def _content(self, parts: Sequence[Progressed], end: Finished | None) -> JsonObject:
+        content: JsonObject = {"text": "".join(part.text for part in parts)}
+        if self._with_logprobs:
+            tokens = list(_spelled(parts))
+            offsets = list(accumulate((len(text) for text, _ in tokens), initial=self._offset))
+            self._offset = 0 if end else offsets[-1]
+            content["logprobs"] = {
+                "tokens": [text for text, _ in tokens],
+                "token_logprobs": [logprob for _, logprob in tokens],
+                "top_logprobs": [{text: logprob} for text, logprob in tokens],
+                "text_offset": offsets[:-1],
+            }
+        return content
+
+
+class ChatReply(Reply):
+    def __init__(self, body: ChatRequest, model: str, seed: int) -> None:
+        kind = "chat.completion.chunk" if body.stream else "chat.completion"
+        super().__init__(body, model, seed, "chatcmpl", kind)
+        self._body = body
+
+    def _content(self, parts: Sequence[Progressed], end: Finished | None) -> JsonObject:
+        text, calls = "".join(part.text for part in parts), self._calls(end) if end else []
+        message: JsonObject = {"content": text or (None if calls else "")}
+        if not (self._body.stream and self._parts):
+            message["role"] = "assistant"
+        content: JsonObject = {"delta" if self._body.stream else "message": message}
+        if calls:
+            message["tool_calls"] = calls
+            content["finish_reason"] = "tool_calls"
+        if self._body.logprobs:
+            content["logprobs"] = {"content": [_chat_token(*each) for each in _spelled(parts)]}
+        return content
+
+    def _calls(self, end: Finished) -> list[JsonObject]:
+        functions = json.loads(end.calls)[: None if self._body.parallel_tool_calls else 1]
+        return [
+            {
+                "id": secrets.token_hex(CALL_ID_CHARACTERS)[:CALL_ID_CHARACTERS],
+                "type": "function",
+                "function": each | {"arguments": json.dumps(each["arguments"], ensure_ascii=False)},
+            }
+            | ({"index": index} if self._body.stream else {})
+            for index, each in enumerate(functions)
+        ]
+
+
+def _spelled(parts: Sequence[Progressed]) -> Iterator[tuple[str, float]]:
+    for part in parts:
+        yield from zip(json.loads(part.token_texts), array("f", part.logprobs), strict=True)
+
+
+def _chat_token(text: str, logprob: float) -> JsonObject:
+    """The bytes of a token that is part of a character are not known here."""
+    encoded = None if "\N{REPLACEMENT CHARACTER}" in text else list(text.encode())
+    return {"token": text, "logprob": logprob, "bytes": encoded, "top_logprobs": []}

@@ -1,0 +1,277 @@
+"""The request bodies of OpenAI's API, and the worker's questions that they stand for.
+
+Null means the default. A parameter that would change the answer and is not supported takes only its
+neutral value, so none is ignored silently.
+"""
+
+import json
+from array import array
+from dataclasses import replace
+from typing import Annotated, Literal, Self
+
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    JsonValue,
+    ValidationError,
+    field_validator,
+    model_validator,
+)
+
+from p2pdiloco_daemon.rl.worker.worker import Question
+from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
+
+CHOICES_MAX = 32
+"""Prompts times `n`. LangChain sends 20 prompts at once, and an idle worker can queue 32."""
+CHAT_TOKENS = 1024
+"""The default limit of a chat's answer. The engine reserves cache for all that may come."""
+TEMPERATURE_MIN = 0.001
+
+TokenIds = list[Annotated[int, Field(ge=0, lt=1 << 31)]]
+StopText = Annotated[str, Field(min_length=1, max_length=256)]
+TokenCount = Annotated[int, Field(ge=1, le=1 << 20)]
+NoPenalty = Annotated[float, Field(ge=0, le=0, description="0, as penalties are not supported")]
+
+
+class _Object(BaseModel):
+    """Clients send back what they got, so unknown keys inside a request are dropped."""
+
+    model_config = ConfigDict(strict=True, allow_inf_nan=False)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_nulls(cls, given: object) -> object:
+        if not isinstance(given, dict):
+            return given
+        return {key: value for key, value in given.items() if value is not None}
+
+
+class Request(_Object):
+    """What completions and chats have in common."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    model: str = ""
+    """Any name: there is one model."""
+    temperature: float = Field(default=1.0, ge=0, le=100)
+    top_p: float = Field(default=1.0, ge=0, le=1)
+    top_k: int = Field(default=0, ge=0, lt=1 << 31)
+    """0 for all."""
+    seed: int | None = Field(default=None, ge=-(1 << 63), lt=1 << 63)
+    """None picks a random seed, which the response reports."""
+    trajectory: str = Field(default="", max_length=256)
+    fit: bool = False
+    """Whether a limit that exceeds the context is lowered instead of refused."""
+    stop: StopText | Annotated[list[StopText], Field(max_length=4)] = Field(
+        default=[], description="a text of 1 to 256 characters, or at most 4 of them"
+    )
+    n: int = Field(default=1, ge=1, le=CHOICES_MAX)
+    stream: bool = False
+    stream_options: dict[str, bool | None] = {}
+    logit_bias: dict[str, float] = Field(
+        default={}, max_length=0, description="no entries, as it is not supported"
+    )
+    presence_penalty: NoPenalty = 0
+    frequency_penalty: NoPenalty = 0
+    user: str = ""
+
+    @field_validator("temperature")
+    @classmethod
+    def _divides(cls, temperature: float) -> float:
+        """Dividing logits by a tiny temperature gives infinity, which JSON cannot encode."""
+        if 0 < temperature < TEMPERATURE_MIN:
+            raise ValueError(f"expected 0, or at least {TEMPERATURE_MIN}")
+        return temperature
+
+    @classmethod
+    def explain(cls, error: ValidationError) -> tuple[str, str | None]:
+        """The first error and its parameter. A union has an error per member, so is described."""
+        first = error.errors(include_url=False, include_input=False)[0]
+        message = first["msg"].removeprefix("Value error, ")
+        if not first["loc"]:
+            return message, None
+        name = str(first["loc"][0])
+        field = cls.model_fields.get(name)
+        if field and field.description and first["type"] not in ("missing", "value_error"):
+            return f"{name}: expected {field.description}", name
+        return f"{'.'.join(map(str, first['loc']))}: {message}", name
+
+    def questions(self, seed: int) -> list[Question]:
+        """One per choice. The choices of a prompt differ in their noise."""
+        common = Question(
+            seed=seed,
+            temperature=self.temperature,
+            top_k=self.top_k if self.top_p else 1,
+            top_p=self.top_p or 1.0,
+            stops=json.dumps([self.stop] if isinstance(self.stop, str) else self.stop),
+            fits=self.fit,
+        )
+        names = [self.trajectory, *(f"{self.trajectory}/{i}" for i in range(1, self.n))]
+        return [replace(each, trajectory=name) for each in self._prompted(common) for name in names]
+
+    def _prompted(self, common: Question) -> list[Question]:
+        raise NotImplementedError
+
+
+class CompletionRequest(Request):
+    prompt: str | TokenIds | list[str] | list[TokenIds] = Field(
+        description="a text, or token ids of 0 and more, or a list of either"
+    )
+    max_tokens: TokenCount = 16
+    logprobs: int | None = Field(default=None, ge=0, le=5)
+    """Any number gives those of the chosen tokens."""
+    best_of: int = 1
+    echo: Literal[False] = Field(default=False, description="false, as it is not supported")
+    suffix: Literal[""] = Field(default="", description="none, as it is not supported")
+
+    @property
+    def prompts(self) -> list[str | list[int]]:
+        if isinstance(self.prompt, str):
+            return [self.prompt]
+        tokens = [each for each in self.prompt if isinstance(each, int)]
+        return [each for each in self.prompt if not isinstance(each, int)] or [tokens]
+
+    @model_validator(mode="after")
+    def _can_be_answered(self) -> Self:
+        if not all(self.prompts):
+            raise ValueError("prompt: it is empty; the model needs one token at least")
+        if len(self.prompts) * self.n > CHOICES_MAX:
+            raise ValueError(f"prompts times n is at most {CHOICES_MAX}; send several requests")
+        if self.best_of not in (1, self.n):
+            raise ValueError("best_of: expected 1 or n, as choices are not ranked")
+        return self
+
+    def _prompted(self, common: Question) -> list[Question]:
+        common = replace(
+            common, num_tokens_max=self.max_tokens, spells_tokens=self.logprobs is not None
+        )
+        return [
+            replace(common, prompt=prompt)
+            if isinstance(prompt, str)
+            else replace(common, prompt_tokens=array("i", prompt).tobytes())
+            for prompt in self.prompts
+        ]
+
+
+class _CalledFunction(_Object):
+    name: str
+    arguments: dict[str, JsonValue] = {}
+
+    @field_validator("arguments", mode="before")
+    @classmethod
+    def _parsed(cls, arguments: object) -> object:
+        """The API has them as JSON text, and templates as an object."""
+        try:
+            return json.loads(arguments or "{}") if isinstance(arguments, str) else arguments
+        except (ValueError, RecursionError):
+            raise ValueError("expected a JSON object") from None
+
+
+class _ToolCall(_Object):
+    type: Literal["function"] = "function"
+    id: str | None = None
+    function: _CalledFunction
+
+
+class _Message(_Object):
+    role: Literal["system", "user", "assistant", "tool"]
+    content: str = ""
+    name: str | None = None
+    tool_calls: list[_ToolCall] | None = None
+    tool_call_id: str | None = None
+
+    @field_validator("role", mode="before")
+    @classmethod
+    def _known_to_templates(cls, role: object) -> object:
+        return "system" if role == "developer" else role
+
+    @field_validator("tool_calls")
+    @classmethod
+    def _none_if_empty(cls, calls: list[_ToolCall]) -> list[_ToolCall] | None:
+        """Some templates only ask whether the key is there."""
+        return calls or None
+
+    @field_validator("content", mode="before")
+    @classmethod
+    def _joined(cls, content: object) -> object:
+        return "\n".join(map(_text_of, content)) if isinstance(content, list) else content
+
+
+class _Function(_Object):
+    name: str = Field(min_length=1)
+    description: str = ""
+    parameters: dict[str, JsonValue] = {"type": "object", "properties": {}}
+
+
+class _Tool(_Object):
+    type: Literal["function"]
+    function: _Function
+
+
+class _TextFormat(_Object):
+    type: Literal["text"]
+
+
+class ChatRequest(Request):
+    messages: list[_Message] = Field(min_length=1)
+    max_completion_tokens: TokenCount | None = None
+    max_tokens: TokenCount | None = None
+    tools: list[_Tool] = []
+    tool_choice: Literal["auto", "none", "required"] | _Tool = Field(
+        default="auto", description='"auto", "none", "required" or a function'
+    )
+    parallel_tool_calls: bool = True
+    logprobs: bool = False
+    top_logprobs: int = Field(default=0, ge=0, le=20)
+    response_format: _TextFormat | None = Field(
+        default=None, description='the type "text", as the format of an answer cannot be enforced'
+    )
+    modalities: list[Literal["text"]] = []
+    # These do not concern the answer.
+    store: bool = False
+    metadata: dict[str, str] = {}
+    service_tier: str = ""
+    safety_identifier: str = ""
+    prompt_cache_key: str = ""
+    prompt_cache_retention: str = ""
+
+    @model_validator(mode="after")
+    def _can_be_answered(self) -> Self:
+        names = [tool.function.name for tool in self.tools]
+        if self._forced is not None and not (self._forced in names if self._forced else names):
+            raise ValueError("tool_choice: it asks for a function that is not among the tools")
+        if len(self._chat().encode()) > MESSAGE_BYTES_MAX // 2:
+            raise ValueError("messages and tools are too large; shorten them")
+        return self
+
+    @property
+    def _forced(self) -> str | None:
+        """The function that must be called; empty for any."""
+        if isinstance(self.tool_choice, _Tool):
+            return self.tool_choice.function.name
+        return "" if self.tool_choice == "required" else None
+
+    def _chat(self) -> str:
+        chat = self.model_dump(include={"messages", "tools"}, exclude_none=True)
+        if self.tool_choice == "none":
+            chat["tools"] = []
+        return json.dumps(chat | {"forced": self._forced}, ensure_ascii=False)
+
+    def _prompted(self, common: Question) -> list[Question]:
+        limit = self.max_completion_tokens or self.max_tokens
+        question = replace(
+            common,
+            chat=self._chat(),
+            num_tokens_max=limit or CHAT_TOKENS,
+            fits=self.fit or limit is None,
+            spells_tokens=self.logprobs,
+        )
+        return [question]
+
+
+def _text_of(part: object) -> str:
+    match part:
+        case {"type": "text", "text": str(text)} | {"type": "refusal", "refusal": str(text)}:
+            return text
+    raise ValueError('expected parts of the type "text"; the model reads nothing else')

@@ -1,0 +1,186 @@
+"""Serves the model in training through OpenAI's API: completions, chats and the list of models.
+
+docs/serving.md lists the parameters and the extensions.
+
+    200    the answer, or with `stream` a stream of server-sent events, ended by `[DONE]`
+    400    invalid request     413   too large     415   not JSON
+    408    the body timed out
+    503    too busy, or the worker is starting; `Retry-After` says when to ask again
+
+A disconnect cancels the request.
+"""
+
+import asyncio
+import json
+import secrets
+import time
+from collections.abc import Awaitable, Sequence
+from contextlib import ExitStack
+
+from aiohttp import web
+from pydantic import ValidationError
+
+from p2pdiloco_daemon.rl.openai.replies import ChatReply, CompletionReply, Reply
+from p2pdiloco_daemon.rl.openai.requests import ChatRequest, CompletionRequest
+from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy
+from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed, Refused
+from p2pdiloco_daemon.rl.worker.worker import Answer, Died, Rollouts
+from p2pdiloco_daemon.status.api_routes import CHAT_PATH, MODELS_PATH, NO_WORKER, api_error
+from p2pdiloco_daemon.status.view import JsonObject
+
+POLL_S = 0.5
+"""How often a waiting handler checks that its client is still connected."""
+READ_TIMEOUT_S = 30.0
+"""The timeout for the request body, which occupies a request slot meanwhile."""
+WRITE_TIMEOUT_S = 10.0
+"""A client that reads nothing for this long is disconnected."""
+RETRY_AFTER_S = 2
+
+_STARTING = "the node is starting; ask again in some seconds"
+
+
+class Unanswered(Exception):
+    """The request ends with this HTTP status."""
+
+    def __init__(self, status: int, message: str, parameter: str | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        self.document = api_error(status, message, parameter)
+
+
+class ClientGone(Exception):
+    """The client has disconnected or stopped reading."""
+
+
+class Completions:
+    """The handler of all of `api_routes`, on the page's port and over the swarm's transport."""
+
+    def __init__(self, *, expects_worker: bool = True) -> None:
+        self.rollouts: Rollouts | None = None
+        """None until the node knows its run."""
+        self.model = ""
+        """The run's name."""
+        self._expects_worker = expects_worker
+        self._created = int(time.time())
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        try:
+            if request.path.startswith(MODELS_PATH):
+                return web.json_response(self._models(request))
+            return await self._answer(request, await _read(request))
+        except Unanswered as error:
+            headers = {"Retry-After": str(RETRY_AFTER_S)} if error.status == 503 else None
+            return web.json_response(error.document, status=error.status, headers=headers)
+        except ClientGone:
+            if request.transport is not None:  # It may be connected but not reading.
+                request.transport.abort()
+            return web.Response(status=499, reason="Client Closed Request")
+
+    def _worker(self) -> Rollouts:
+        if self.rollouts is None:
+            raise Unanswered(503, _STARTING) if self._expects_worker else Unanswered(404, NO_WORKER)
+        return self.rollouts
+
+    def _models(self, request: web.Request) -> JsonObject:
+        chats = self._worker().chats
+        if chats is None:
+            raise Unanswered(503, _STARTING)
+        model = {
+            "id": self.model,
+            "object": "model",
+            "created": self._created,
+            "owned_by": "p2pdiloco",
+            "chats": chats,
+        }
+        return model if "model" in request.match_info else {"object": "list", "data": [model]}
+
+    async def _answer(
+        self, request: web.Request, body: CompletionRequest | ChatRequest
+    ) -> web.StreamResponse:
+        worker = self._worker()
+        seed = secrets.randbits(63) if body.seed is None else body.seed
+        reply = (
+            ChatReply(body, self.model, seed)
+            if isinstance(body, ChatRequest)
+            else CompletionReply(body, self.model, seed)
+        )
+        with ExitStack() as stack:
+            try:
+                answers = [stack.enter_context(worker.answering(q)) for q in body.questions(seed)]
+            except RolloutsBusy as error:
+                raise Unanswered(503, str(error)) from error
+            # A refusal comes first, and must come before the status of a stream is sent.
+            begun = [(await _next(request, answer), answer) for answer in answers]
+            if body.stream:
+                return await _stream(request, reply, begun)
+            for event, answer in begun:
+                reply.add(event)
+                while isinstance(event, Progressed):
+                    reply.add(event := await _next(request, answer))
+            return web.json_response(reply.document())
+
+
+async def _read(request: web.Request) -> CompletionRequest | ChatRequest:
+    if request.content_type != "application/json":
+        raise Unanswered(415, "send the question as application/json")
+    form = ChatRequest if request.path == CHAT_PATH else CompletionRequest
+    try:
+        async with asyncio.timeout(READ_TIMEOUT_S):
+            return form.model_validate_json(await request.read())
+    except TimeoutError as error:
+        late = f"the question did not arrive within {READ_TIMEOUT_S:.0f} s"
+        raise Unanswered(408, late) from error
+    except web.HTTPRequestEntityTooLarge as error:
+        raise Unanswered(413, error.text or "the question is too large") from error
+    except ValidationError as error:
+        raise Unanswered(400, *form.explain(error)) from error
+
+
+async def _stream(
+    request: web.Request, reply: Reply, begun: Sequence[tuple[Progressed | Finished, Answer]]
+) -> web.StreamResponse:
+    """The choices are generated together, and sent one after the other."""
+    response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+    await response.prepare(request)
+    try:
+        for event, answer in begun:
+            while isinstance(event, Progressed):
+                await _write(response, *reply.events(event, len(begun)))
+                event = await _next(request, answer)
+            await _write(response, *reply.events(event, len(begun)))
+        await _write(response, "[DONE]")
+    except Unanswered as error:
+        await _write(response, error.document)
+    await _flush(response.write_eof())
+    return response
+
+
+async def _write(response: web.StreamResponse, *events: JsonObject | str) -> None:
+    for event in events:
+        data = event if isinstance(event, str) else json.dumps(event, separators=(",", ":"))
+        await _flush(response.write(f"data: {data}\n\n".encode()))
+
+
+async def _flush(sending: Awaitable[None]) -> None:
+    """Waits for a write, or raises ClientGone."""
+    try:
+        async with asyncio.timeout(WRITE_TIMEOUT_S):
+            await sending
+    except (ConnectionError, TimeoutError) as error:
+        raise ClientGone from error
+
+
+async def _next(request: web.Request, answer: Answer) -> Progressed | Finished:
+    """Waits for the next event, or raises ClientGone or Unanswered."""
+    while request.transport is not None and not request.transport.is_closing():
+        try:
+            async with asyncio.timeout(POLL_S):
+                event = await answer.get()
+        except TimeoutError:
+            continue
+        if isinstance(event, Refused):
+            raise Unanswered(503 if event.is_busy else 400, event.reason)
+        if isinstance(event, Died):
+            raise Unanswered(503, f"{event.reason}; it is started again: ask again in some seconds")
+        return event
+    raise ClientGone

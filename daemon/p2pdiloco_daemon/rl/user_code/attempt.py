@@ -1,0 +1,146 @@
+"""One trajectory as the user's code sees it. Values are JSON, as they cross the channel."""
+
+import math
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+
+from p2pdiloco_daemon.rl.user_code.conventions import Function, Misuse, UserCode
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class TrainerState:
+    """The part of transformers' class on which all nodes agree."""
+
+    global_step: int
+
+
+class Attempt:
+    """`step` and `finish` return {"reply": text or messages} or {"reward": number}."""
+
+    def __init__(self, code: UserCode, row: Json, global_step: int) -> None:
+        self._code = code
+        self._row = row
+        self._state = TrainerState(global_step)
+        self._environment = code.factory() if code.factory else None
+        self._step = code.step_of(self._environment)
+        self._tools = code.tools_of(self._environment)
+        self._messages: list[Json] = []
+        self._last_text = ""
+        self._tokens: list[int] = []
+        self._rewards: list[float] = []
+        self.prompt: str | list[Json] = self._reset() if code.factory else row["prompt"]
+
+    def step(self, text: str, message: Json, tokens: list[int]) -> Json:
+        self._messages.append(message)
+        self._last_text = text
+        self._tokens += tokens
+        if self._tools and (calls := message.get("tool_calls")):
+            return self._reply([self._use_tool(call) for call in calls])
+        if self._step is None:
+            return self.finish()
+        result = self._code.call(self._step, text)
+        if not isinstance(result, tuple | list) or len(result) != 3:
+            raise Misuse(f"must return (observation, reward, done), got {result!r:.80}", self._step)
+        observation, reward, is_done = result
+        self._add(reward, 1.0, self._step)
+        return self.finish() if is_done else self._reply(_words(observation, self._step))
+
+    def finish(self) -> Json:
+        for function, weight in zip(
+            self._code.reward_funcs, self._code.reward_weights, strict=True
+        ):
+            self._add(_only(self._code.offer(function, self._batch()), function), weight, function)
+        if get_reward := getattr(self._environment, "get_reward", None):
+            self._add(self._code.call(get_reward), 1.0, get_reward)
+        if not self._rewards:
+            return {"reward": None}
+        return {"reward": math.fsum(self._rewards)}
+
+    def _reset(self) -> str | list[Json]:
+        """As in TRL, what `reset` returns is appended to the prompt."""
+        reset = getattr(self._environment, "reset", None)
+        if reset is None:
+            raise Misuse("makes an environment that has no `reset`", self._code.factory)
+        prompt: str | list[Json] | None = self._row.get("prompt")
+        observation = self._code.offer(reset, deepcopy(self._row))
+        if observation is None:
+            if not prompt:
+                raise Misuse("must return the prompt, because the row has none", reset)
+            return prompt
+        words = _words(observation, reset)
+        if not prompt:
+            return words
+        if isinstance(words, list):
+            return [*([_said(prompt)] if isinstance(prompt, str) else prompt), *words]
+        if isinstance(prompt, str):
+            return prompt + words
+        return [*prompt[:-1], {**prompt[-1], "content": prompt[-1]["content"] + words}]
+
+    def _use_tool(self, call: Json) -> Json:
+        """As in TRL, the policy reads the error of a call, since that is usually its own."""
+        name, arguments = call["function"]["name"], call["function"]["arguments"]
+        try:
+            if name not in self._tools:
+                raise ValueError(f"Tool {name} not found.")
+            result = self._code.call(self._tools[name], **deepcopy(arguments))
+        except MemoryError:
+            raise
+        except Exception as error:
+            result = {"error": str(error)}
+        answers = {"tool_call_id": call["id"]} if "id" in call else {}
+        return {"role": "tool", "name": name, "content": str(result), **answers}
+
+    def _reply(self, words: str | list[Json]) -> Json:
+        self._messages += [_said(words)] if isinstance(words, str) else words
+        return {"reply": words}
+
+    def _batch(self) -> Json:
+        """The keywords of a reward function, for a batch of one."""
+        completion = self._last_text if isinstance(self.prompt, str) else self._messages
+        values = {name: value for name, value in self._row.items() if name != "prompt"}
+        values |= {"prompts": self.prompt, "completions": completion}
+        batch: Json = {name: [deepcopy(value)] for name, value in values.items()}
+        batch |= {"completion_ids": [list(self._tokens)], "trainer_state": self._state}
+        batch |= {"log_extra": _ignore, "log_metric": _ignore}
+        return batch | ({"environments": [self._environment]} if self._code.factory else {})
+
+    def _add(self, reward: Any, weight: float, source: Function) -> None:
+        if reward is None:
+            return
+        is_number = hasattr(reward, "__float__") and getattr(reward, "ndim", 0) == 0
+        if not is_number or not math.isfinite(reward):
+            raise Misuse(f"gave the reward {reward!r:.80}; expected a finite number", source)
+        self._rewards.append(weight * float(reward))
+
+
+def _only(rewards: Any, source: Function) -> Any:
+    if hasattr(rewards, "__iter__") and not isinstance(rewards, str | dict):
+        rewards = list(rewards)
+        if len(rewards) == 1:
+            return rewards[0]
+    raise Misuse(f"must return a list with one reward per completion, got {rewards!r:.80}", source)
+
+
+def _words(observation: object, source: Function) -> str | list[Json]:
+    if isinstance(observation, str):
+        return observation
+    if isinstance(observation, list) and observation and all(map(_is_message, observation)):
+        return deepcopy(observation)
+    raise Misuse(f"must give text or a list of messages, got {observation!r:.80}", source)
+
+
+def _is_message(value: object) -> bool:
+    return isinstance(value, dict) and all(
+        isinstance(value.get(key), str) for key in ("role", "content")
+    )
+
+
+def _said(text: str) -> Json:
+    return {"role": "user", "content": text}
+
+
+def _ignore(*_arguments: object, **_keywords: object) -> None:
+    pass

@@ -1,0 +1,194 @@
+"""The `Task` of a run that has code of its own. Whoever opens one must have consent to run it."""
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from copy import copy
+from functools import cached_property
+from pathlib import Path, PurePath
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.records import Message, PromptRow
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.spec import RlSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks.rl.environments import (
+    Completion,
+    Dialogue,
+    Ended,
+    EnvironmentFailed,
+    Failed,
+    Observed,
+    Replied,
+    Task,
+)
+from p2pdiloco.tasks.rl.rules import rl_of, task_of
+from p2pdiloco_daemon.rl.user_code.code_process import Code, CodeProcess
+from p2pdiloco_daemon.rl.user_code.contents import (
+    CONTENTS_FILE,
+    HELD_OUT,
+    TRAINING,
+    Contents,
+    read_row,
+)
+from p2pdiloco_daemon.rl.user_code.reply_cache import History, ReplyCache
+
+NO_REWARD = "every reward is None"
+
+TOLD_AT_ONCE, TELL_EVERY_S = 5, 60.0
+"""After the first few failures, the log gets one in this time."""
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def open_rl_task(spec: RunSpec, files: RunFiles, *, held_out: bool = False) -> Iterator[Task]:
+    """Yields the task of any rl run. With `held_out`, seeds pick the rows that training never
+    draws; a task without rows has only its seeds to tell them apart. Raises UserError."""
+    if spec.code_digest is None:
+        yield task_of(spec)
+        return
+    with closing(OwnTask(rl_of(spec), code_of(spec, files), held_out=held_out)) as task:
+        if held_out and task.contents.num_training_rows and not task.contents.num_held_out_rows:
+            raise UserError("the run has too few prompts to hold any out; give it more")
+        yield task
+
+
+def code_of(spec: RunSpec, files: RunFiles) -> Code:
+    assert spec.code_digest, "the run has no code"
+    return limited(rl_of(spec), files, spec.code_digest)
+
+
+def limited(rl: RlSpec, files: RunFiles, digest: str) -> Code:
+    """The code among these files, with the limits of the spec."""
+    return Code(
+        path=files.code,
+        digest=digest,
+        name=PurePath(rl.code or "").name[:100],
+        timeout_s=rl.code_timeout_s,
+        memory_mb=rl.code_memory_mb,
+        scratch=scratch_of(files),
+    )
+
+
+def scratch_of(files: RunFiles) -> Path:
+    return files.root.parent / "task-scratch"
+
+
+class OwnTask:
+    """Reads no file and starts no process before it is used. Seed s has row s modulo their number.
+
+    `tell` gets the causes of failures, at a limited rate. `on_call` is a sign of life.
+    """
+
+    def __init__(
+        self,
+        rl: RlSpec,
+        code: Code,
+        *,
+        held_out: bool = False,
+        tell: Callable[[str], None] = logger.warning,
+        on_call: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._folder = code.path.parent
+        self._part = HELD_OUT if held_out else TRAINING
+        self._process = CodeProcess(code)
+        self._replies = ReplyCache(self._process, rl.num_groups * (rl.group_size + 1), on_call)
+        self._failures = _FailureLog(tell)
+        self._step = 0
+
+    @cached_property
+    def contents(self) -> Contents:
+        return Contents.model_validate_json((self._folder / CONTENTS_FILE).read_bytes())
+
+    def at_step(self, step: int) -> "OwnTask":
+        """The same task and process, where `trainer_state.global_step` is `step`."""
+        task = copy(self)
+        task._step = step
+        return task
+
+    def begin(self, seed: int) -> Dialogue:
+        try:
+            row = self.row_of(seed)
+            history = History.of({"do": "begin", "row": row, "global_step": self._step, "of": seed})
+            prompt = self._prompt(row, history)
+        except EnvironmentFailed as error:
+            self._failures.add(str(error))
+            raise
+        return _Dialogue(self._replies, self._failures, history, prompt, self.contents.tools)
+
+    def row_of(self, seed: int) -> PromptRow:
+        """It has None in the columns that only other rows fill, as in a dataset."""
+        try:
+            contents, is_held_out = self.contents, self._part == HELD_OUT
+            num_rows = contents.num_held_out_rows if is_held_out else contents.num_training_rows
+            row = read_row(self._folder, self._part, seed % num_rows) if num_rows else {}
+        except (OSError, TypeError, ValueError) as error:
+            cause = f"{self._folder} is damaged ({one_line(error)}); a restart fetches it again"
+            raise EnvironmentFailed(cause) from error
+        return dict.fromkeys(contents.columns) | row
+
+    def close(self) -> None:
+        self._process.close()
+
+    def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
+        has_reset = self.contents.has_environment
+        match self._replies.reply_to(history).reply if has_reset else row.get("prompt"):
+            case str() as text:
+                return text
+            case list() as messages:
+                return [message for message in messages if isinstance(message, dict)]
+        raise self._process.failure("a task has no prompt")
+
+
+class _FailureLog:
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        self._tell = tell
+        self._count = 0
+        self._told_at = 0.0
+
+    def add(self, cause: str) -> None:
+        self._count += 1
+        if self._count <= TOLD_AT_ONCE or time.monotonic() >= self._told_at + TELL_EVERY_S:
+            self._told_at = time.monotonic()
+            self._tell(f"the task's code lost a trajectory ({self._count:,} so far): {cause}")
+
+
+class _Dialogue:
+    def __init__(
+        self,
+        replies: ReplyCache,
+        failures: _FailureLog,
+        history: History,
+        prompt: str | Sequence[Message],
+        tools: Sequence[JsonValue],
+    ) -> None:
+        self.prompt = prompt
+        self.tools = tools
+        self._replies = replies
+        self._failures = failures
+        self._history = history
+
+    def step(self, completion: Completion) -> Observed | Replied | Ended | Failed:
+        answer = {"text": completion.text, "message": completion.message}
+        return self._then({"do": "step", "answer": {**answer, "tokens": completion.tokens}})
+
+    def truncate(self) -> Ended | Failed:
+        outcome = self._then({"do": "finish"})
+        return outcome if isinstance(outcome, Ended | Failed) else Failed(NO_REWARD)
+
+    def _then(self, request: dict[str, object]) -> Observed | Replied | Ended | Failed:
+        self._history = History.of(request, self._history)
+        try:
+            reply = self._replies.reply_to(self._history)
+        except EnvironmentFailed as error:
+            return self._failed(str(error))
+        if reply.reply is not None:
+            return Observed(reply.reply) if isinstance(reply.reply, str) else Replied(reply.reply)
+        return self._failed(NO_REWARD) if reply.reward is None else Ended(reply.reward)
+
+    def _failed(self, cause: str) -> Failed:
+        self._failures.add(cause)
+        return Failed(cause)

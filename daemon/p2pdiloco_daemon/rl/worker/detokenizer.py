@@ -1,0 +1,189 @@
+"""Text into tokens and back, inside the rollout process: prompts, stop strings and tool calls."""
+
+import json
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from pydantic import JsonValue
+from transformers import GenerationConfig
+
+from p2pdiloco.learn.text import ByteTokenizer, Tokenizer
+from p2pdiloco.rollout.prompting import Prompter, end_tokens_of
+from p2pdiloco.rollout.tool_calls import ToolFormat
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.rl.worker.messages import Submit
+
+_NO_CHATS = "the model has no chat template; use /v1/completions, or train an instruct model"
+
+
+@dataclass(frozen=True, slots=True)
+class Calling:
+    """The tools of a chat."""
+
+    format: ToolFormat
+    tools: Sequence[JsonValue]
+    begun: str = ""
+    """The start of a call that the prompt has made for the model."""
+
+    def plain_part(self, text: str) -> str:
+        """The start of an unfinished answer that no call can take back."""
+        mark = "" if self.begun else self.format.mark
+        return text[: _before_partial(text.partition(mark)[0], [mark])].rstrip() if mark else ""
+
+    def split(self, text: str) -> tuple[str, list[JsonValue]]:
+        """The content of a finished answer, and the functions that it calls."""
+        message = self.format.message(self.begun + text, self.tools)
+        calls = message.get("tool_calls")
+        entries = calls if isinstance(calls, list) else []
+        return str(message["content"]), [e["function"] for e in entries if isinstance(e, dict)]
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    tokens: Sequence[int]
+    calling: Calling | None = None
+
+
+@dataclass(frozen=True)
+class Detokenizer:
+    """That of a tokenizer without special tokens, such as bytes."""
+
+    tokenizer: Tokenizer = field(default_factory=ByteTokenizer)
+
+    @property
+    def chats(self) -> bool:
+        return False
+
+    @property
+    def end_tokens(self) -> frozenset[int]:
+        return frozenset()
+
+    def prompt(self, command: Submit) -> Prompt:
+        """ValueError, with the cause, if the model cannot be asked that."""
+        if command.chat:
+            return self._chat(command.chat)
+        if command.prompt:
+            return Prompt(self._encode(command.prompt))
+        return Prompt(array("i", command.prompt_tokens))
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """The text of tokens that follow others, without a last end token."""
+        return self.tokenizer.decode(tokens)
+
+    def _encode(self, text: str) -> list[int]:
+        return [int(token) for token in self.tokenizer.encode(text.encode())]
+
+    def _chat(self, chat: str) -> Prompt:
+        raise ValueError(_NO_CHATS)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelWording(Detokenizer):
+    """That of a model's own tokenizer."""
+
+    prompter: Prompter
+    has_start: bool
+    """Whether texts begin with the start token, as they do in the run's training."""
+
+    @property
+    def chats(self) -> bool:
+        return bool(self.prompter.tokenizer.chat_template)
+
+    @property
+    def end_tokens(self) -> frozenset[int]:
+        return self.prompter.end_tokens
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        return self.prompter.decode(tokens)
+
+    def _encode(self, text: str) -> list[int]:
+        if self.has_start:
+            return self.prompter.text_prompt(text)
+        return list(self.prompter.tokenizer.encode(text, add_special_tokens=False, verbose=False))
+
+    def _chat(self, chat: str) -> Prompt:
+        if not self.chats:
+            raise ValueError(_NO_CHATS)
+        asked = json.loads(chat)
+        tools, forced = asked["tools"], asked["forced"]
+        tokens = self.prompter.chat_prompt(asked["messages"], tools)
+        if not tools:
+            return Prompt(tokens)
+        tool_format = self.prompter.tool_format
+        begun = "" if forced is None else tool_format.opening + forced
+        return Prompt(
+            tokens + self.prompter.continuation(begun), Calling(tool_format, tools, begun)
+        )
+
+
+def wording_of(task: Task, generation: GenerationConfig | None) -> Detokenizer:
+    """A new model's generation settings are its architecture's defaults, and are not used."""
+    spec, manifest = task.spec, task.spec.manifest
+    if spec.data.tokenizer == "bytes":
+        return Detokenizer()
+    signed = manifest.end_tokens if manifest else None
+    ends = signed or end_tokens_of(task.tokenizer, generation if spec.model.checkpoint else None)
+    has_start = manifest is not None and (spec.rl is None or signed is not None)
+    return ModelWording(prompter=Prompter(task.tokenizer, ends), has_start=has_start)
+
+
+class OpenCompletion:
+    """Decodes a completion incrementally, and finds its stop strings and tool calls."""
+
+    def __init__(self, detokenizer: Detokenizer, command: Submit, prompt: Prompt) -> None:
+        self.prompt_tokens = len(prompt.tokens)
+        self.is_stopped = False
+        self.calls: list[JsonValue] = []
+        """Known at the end."""
+        self._decode = detokenizer.decode
+        self._stops: list[str] = json.loads(command.stops)
+        self._spells_tokens = command.spells_tokens
+        self._calling = prompt.calling
+        self._tokens: list[int] = []
+        self._shown = ""
+
+    def extend(self, tokens: Sequence[int], *, is_last: bool) -> tuple[int, str]:
+        """Returns how many of the tokens belong to the completion, and the text to emit."""
+        before = len(self._tokens)
+        self._tokens += tokens
+        text = self._decode(self._tokens)
+        if any(stop in text for stop in self._stops):
+            return self._stop_in(before)
+        return len(tokens), self._finish(text) if is_last else self._show(self._stable(text))
+
+    def token_texts(self, tokens: Sequence[int]) -> list[str]:
+        """Empty unless the request asks for them."""
+        return [self._decode([token]) for token in tokens] if self._spells_tokens else []
+
+    def _stop_in(self, before: int) -> tuple[int, str]:
+        """Cuts at the first token after `before` that completes a stop string."""
+        for end in range(before + 1, len(self._tokens) + 1):
+            text = self._decode(self._tokens[:end])
+            ends = [place for stop in self._stops if (place := text.find(stop)) >= 0]
+            if ends:
+                break
+        self.is_stopped = True
+        return end - before, self._finish(text[: min(ends)])
+
+    def _stable(self, text: str) -> str:
+        """The text without a partial character, a partial stop string or a possible call."""
+        text = text.rstrip("\N{REPLACEMENT CHARACTER}")
+        text = text[: _before_partial(text, self._stops)]
+        return self._calling.plain_part(text) if self._calling else text
+
+    def _finish(self, text: str) -> str:
+        if self._calling:
+            text, self.calls = self._calling.split(text)
+        return self._show(text)
+
+    def _show(self, text: str) -> str:
+        new = text[len(self._shown) :]
+        self._shown += new
+        return new
+
+
+def _before_partial(text: str, marks: Sequence[str]) -> int:
+    """The length of the text without an end that may grow into one of the marks."""
+    starts = (mark[:length] for mark in marks for length in range(1, len(mark)))
+    return len(text) - max((len(start) for start in starts if text.endswith(start)), default=0)

@@ -1,0 +1,402 @@
+"""The rollout process, which generates with the policy that the daemon gives it.
+
+It handles commands between engine steps, and blocks on them when idle. It exits on `Stop`, or when
+the control socket closes. `worker` starts it with the arguments `CONTROL_FD MEMORY_FD`, and sends
+`Start` first.
+"""
+
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from array import array
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import assert_never, get_args
+
+import torch
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.models.presets import has_adapter
+from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
+from p2pdiloco.rollout.sampling import Sampling
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
+from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.rl.user_code.task import OwnTask, code_of
+from p2pdiloco_daemon.rl.worker.detokenizer import Detokenizer, OpenCompletion, wording_of
+from p2pdiloco_daemon.rl.worker.messages import (
+    Cancel,
+    Check,
+    Command,
+    Finished,
+    Installed,
+    InstallWeights,
+    Load,
+    Message,
+    Noted,
+    Play,
+    Progressed,
+    Ready,
+    Refused,
+    Speeds,
+    Start,
+    Stop,
+    Submit,
+)
+from p2pdiloco_daemon.rl.worker.transcripts import Transcriber
+from p2pdiloco_daemon.rl.worker.turns import Turns
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.background import work_in_background
+from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
+
+LOAD_PERIOD_S = 0.2
+SPEEDS_PERIOD_S = 1.0
+_SMOOTHING = 0.1
+"""Weight of a new measurement."""
+READ_BYTES = 1 << 16
+NO_VERSION = -1
+"""The policy version before the first weights."""
+
+Clock = Callable[[], float]
+
+
+class Control:
+    """The process's end of the socket. Sends block, which is safe as the daemon always reads."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
+        self._reader: MessageReader[Command] = MessageReader(get_args(Command))
+
+    def commands(self, *, wait: bool) -> list[Command]:
+        """Returns the received commands. Raises EOFError once the daemon is gone."""
+        if not select.select([self._socket], [], [], None if wait else 0)[0]:
+            return []
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except ConnectionError as error:
+            raise EOFError from error
+        if not data:
+            raise EOFError
+        return self._reader.feed(data)
+
+    def post(self, message: Message) -> None:
+        try:
+            self._socket.sendall(pack(message))
+        except ConnectionError as error:
+            raise EOFError from error
+
+
+class WallClockRatio:
+    """The smoothed ratio of wall time to the engine's clock, which may be CPU time."""
+
+    def __init__(self) -> None:
+        self._wall_s = self._engine_s = 0.0
+
+    def observe(self, wall_s: float, engine_s: float) -> None:
+        self._wall_s += _SMOOTHING * (wall_s - self._wall_s)
+        self._engine_s += _SMOOTHING * (engine_s - self._engine_s)
+
+    @property
+    def factor(self) -> float:
+        return self._wall_s / self._engine_s if self._engine_s else 1.0
+
+
+class RolloutProcess:
+    """The main loop: commands, then a step."""
+
+    def __init__(
+        self,
+        control: Control,
+        memory: SharedTensors,
+        fragments: Sequence[Fragment],
+        engine: Backend,
+        detokenizer: Detokenizer,
+        length_max: int,
+        turns: Turns | None = None,
+        clock: Clock = time.perf_counter,
+    ) -> None:
+        """`length_max` is the sequence length of training. Only rl runs have `turns`."""
+        self._length_max = length_max
+        self._control = control
+        self._memory = memory
+        self._fragments = fragments
+        self._engine = engine
+        self._wording = detokenizer
+        self._turns = turns
+        self._clock = clock
+        self._answers: dict[str, OpenCompletion] = {}
+        """Keyed by request id."""
+        self._num_tokens = 0
+        self._busy_s = 0.0
+        self._wall_ratio = WallClockRatio()
+        self._load_at = self._speeds_at = clock()
+        self._last_load: Load | None = None
+        self._stopping = False
+
+    def run(self) -> None:
+        """Runs until `Stop`, or until the daemon is gone."""
+        try:
+            while not self._stopping:
+                self.turn()
+        except EOFError:
+            pass
+
+    def turn(self) -> None:
+        """Handles commands, waiting for one if idle, then runs one step and one check."""
+        self._report_load()
+        has_checks = self._turns is not None and self._turns.has_checks
+        for command in self._control.commands(wait=not (self._engine.has_work or has_checks)):
+            self._handle(command)
+        if self._engine.has_work:
+            self._step()
+        if self._turns is not None and self._turns.has_checks:
+            self._turns.check_next()
+
+    def _handle(self, command: Command) -> None:
+        match command:
+            case Submit():
+                self._submit(command)
+            case Play() | Check() if self._turns is not None:
+                self._turns.submit(command)
+            case Play() | Check():
+                reason = "the run learns from text; it has no trajectories"
+                self._control.post(Refused(command.id, reason, is_busy=False))
+            case Cancel():
+                if self._answers.pop(str(command.id), None):
+                    self._engine.cancel(str(command.id))
+                elif self._turns is not None:
+                    self._turns.cancel(command.id)
+            case InstallWeights():
+                self._install(command)
+            case Stop():
+                self._stopping = True
+            case Start():
+                raise ChannelError("a worker is started once, got Start again")
+            case _:
+                assert_never(command)
+
+    def _submit(self, command: Submit) -> None:
+        if self._engine.version == NO_VERSION:
+            reason = "the worker has no weights yet; ask again in some seconds"
+            self._control.post(Refused(command.id, reason, is_busy=True))
+            return
+        try:
+            prompt = self._wording.prompt(command)
+            self._engine.submit(self._request(command, tuple(prompt.tokens)))
+        except (QueueFull, ValueError) as error:
+            self._control.post(Refused(command.id, str(error), isinstance(error, QueueFull)))
+        else:
+            self._answers[str(command.id)] = OpenCompletion(self._wording, command, prompt)
+
+    def _request(self, command: Submit, prompt: tuple[int, ...]) -> Request:
+        num_tokens_max = command.num_tokens_max
+        if command.fits:
+            room = min(self._length_max, self._engine.cache_tokens) - len(prompt)
+            num_tokens_max = max(1, min(num_tokens_max, room))
+        if len(prompt) + num_tokens_max > self._length_max:
+            raise ValueError(
+                f"the model is trained on {self._length_max} tokens; the prompt has {len(prompt)}"
+                f" and the answer may get {num_tokens_max}: shorten one of them"
+            )
+        sampling = Sampling(
+            seed=command.seed,
+            temperature=command.temperature,
+            top_k=command.top_k or None,
+            top_p=command.top_p,
+        )
+        return Request(
+            id=str(command.id),
+            trajectory=command.trajectory,
+            prompt=prompt,
+            num_tokens_max=num_tokens_max,
+            sampling=sampling,
+            stop_tokens=self._wording.end_tokens,
+        )
+
+    def _install(self, command: InstallWeights) -> None:
+        started = self._clock()
+        weights = {
+            slot.name: torch.from_numpy(vector[slot.span]).view(slot.shape)
+            for fragment, vector in zip(self._fragments, self._memory.incoming, strict=True)
+            for slot in fragment.slots
+        }
+        is_first = self._engine.version == NO_VERSION
+        self._engine.swap(weights, command.version)
+        if is_first:
+            self._engine.calibrate()
+        if self._turns is not None:
+            self._turns.policy_changed()
+        self._report_speeds()
+        self._control.post(Installed(command.version, self._clock() - started))
+
+    def _step(self) -> None:
+        started, engine_s = self._clock(), self._engine.busy_s
+        for progress in self._engine.step():
+            answer = self._answers.get(progress.id)
+            if answer is not None:
+                self._report_progress(progress, answer)
+            elif self._turns is not None:
+                self._num_tokens += len(progress.tokens)
+                self._turns.take(progress)
+        busy_s = self._clock() - started
+        self._busy_s += busy_s
+        self._wall_ratio.observe(busy_s, self._engine.busy_s - engine_s)
+        if self._clock() >= self._speeds_at + SPEEDS_PERIOD_S:
+            self._report_speeds()
+
+    def _report_progress(self, progress: Progress, answer: OpenCompletion) -> None:
+        """Sends the new tokens up to a stop string, and `Finished` at the end."""
+        number, finish = int(progress.id), progress.finish
+        tokens = [token.token for token in progress.tokens]
+        num_tokens, text = answer.extend(tokens, is_last=finish is not None)
+        self._num_tokens += num_tokens
+        spelled = answer.token_texts(tokens[:num_tokens])
+        self._control.post(_progressed(number, text, progress.tokens[:num_tokens], spelled))
+        if answer.is_stopped and finish is None:
+            self._engine.cancel(progress.id)
+            finish = Finish.STOP
+        if finish is not None:
+            del self._answers[progress.id]
+            reason = Finish.STOP if answer.is_stopped else finish
+            calls = json.dumps(answer.calls, ensure_ascii=False)
+            self._control.post(Finished(number, reason.value, answer.prompt_tokens, calls))
+
+    def _report_load(self) -> None:
+        """Sends a changed load every `LOAD_PERIOD_S`, and before going idle."""
+        now, engine = self._clock(), self._engine
+        if now < self._load_at and engine.has_work:
+            return
+        load = Load(
+            running=engine.num_running,
+            waiting=engine.num_waiting,
+            cache_share=engine.cache_share,
+            version=engine.version,
+            tokens=self._num_tokens,
+            drafted=engine.num_drafted,
+            held=engine.num_held,
+            busy_s=self._busy_s,
+        )
+        if load != self._last_load:
+            self._control.post(load)
+        self._last_load, self._load_at = load, now + LOAD_PERIOD_S
+
+    def _report_speeds(self) -> None:
+        engine, factor = self._engine, self._wall_ratio.factor
+        pace = engine.pace.token_s
+        self._control.post(
+            Speeds(
+                num_rows=engine.num_rows_of(self._length_max),
+                cache_tokens=engine.prefix_tokens,
+                prefill_tokens_per_s=engine.pace.prefill_tokens_per_s / factor,
+                batches=_bytes("i", [batch for batch, _seconds in pace]),
+                token_s=_bytes("f", [seconds * factor for _batch, seconds in pace]),
+            )
+        )
+        self._speeds_at = self._clock()
+
+
+def _progressed(number: int, text: str, tokens: Sequence[Token], spelled: list[str]) -> Progressed:
+    return Progressed(
+        number,
+        text,
+        _bytes("i", [token.token for token in tokens]),
+        _bytes("f", [token.logprob for token in tokens]),
+        _bytes("q", [token.version for token in tokens]),
+        json.dumps(spelled),
+    )
+
+
+def _bytes(kind: str, numbers: Sequence[float]) -> bytes:
+    column = array(kind, numbers)
+    if sys.byteorder == "big":
+        column.byteswap()
+    return column.tobytes()
+
+
+def main(control_fd: int, memory_fd: int) -> None:
+    """Runs one worker; returns when it was told to leave or the daemon is gone."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    for fd in (control_fd, memory_fd):
+        os.set_inheritable(fd, False)
+    control = Control(socket.socket(fileno=control_fd))
+    try:
+        process = _build(_receive_start(control), control, memory_fd)
+    except EOFError:
+        return
+    work_in_background()
+    process.run()
+
+
+def _receive_start(control: Control) -> Start:
+    while not (commands := control.commands(wait=True)):
+        pass
+    match commands:
+        case [Start() as start]:
+            return start
+    raise ChannelError(f"expected Start and nothing else, got {commands!r:.80}")
+
+
+def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
+    quiet_libraries()
+    torch.set_num_threads(start.threads)
+    files = RunFiles.in_directory(Path(start.directory))
+    task = open_task(RunSpec.model_validate_json(start.spec), files)
+    spec = task.spec
+    fragments = fragments_of(spec)
+    model = task.model(device=start.device)
+    limits = Limits(
+        cache_bytes=start.cache_bytes,
+        num_rows_max=start.rows_max,
+        num_waiting_max=start.waiting_max,
+    )
+    engine = _backend(start.backend, model, limits, spec.data.sequence_length)
+    memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
+    detokenizer, turns = wording_of(task, model.generation_config), None
+    if spec.rl is not None:
+        own = _own_task(spec, files, control) if spec.code_digest else None
+        transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
+        turns = Turns(engine, partial(rulebook_of, spec, start.run_id, task=own), transcriber.post)
+    control.post(Ready(start.device, detokenizer.chats))
+    length_max = spec.data.sequence_length
+    return RolloutProcess(control, memory, fragments, engine, detokenizer, length_max, turns)
+
+
+def _own_task(spec: RunSpec, files: RunFiles, control: Control) -> OwnTask:
+    """A node starts its worker only after its member has agreed to the code."""
+
+    def note(text: str = "") -> None:
+        control.post(Noted(text))
+
+    return OwnTask(rl_of(spec), code_of(spec, files), tell=note, on_call=note)
+
+
+def _backend(name: str, model: PreTrainedModel, limits: Limits, length_max: int) -> Backend:
+    on_cpu = model.device.type == "cpu"
+    clock = time.process_time if on_cpu else time.perf_counter
+    if name == TORCH:
+        return Engine(model, limits, clock, drafter=SuffixDrafter(), version=NO_VERSION)
+    if has_adapter(model):
+        raise UserError("vLLM cannot follow an adapter here; use --rollout-backend torch")
+    from p2pdiloco.rollout.vllm_engine import VllmEngine  # vLLM is optional.
+
+    return VllmEngine(model, limits, clock, length_max=length_max, version=NO_VERSION)
+
+
+if __name__ == "__main__":
+    try:
+        main(int(sys.argv[1]), int(sys.argv[2]))
+    except P2PDilocoError as error:
+        sys.exit(str(error))

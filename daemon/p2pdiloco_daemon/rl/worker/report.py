@@ -1,0 +1,85 @@
+"""Accumulates the rollout worker's events for the status and for pacing, across its restarts."""
+
+from collections import Counter, deque
+from dataclasses import dataclass, field
+
+from p2pdiloco.pacing.completions import CompletionLog
+from p2pdiloco_daemon.rl.worker.messages import (
+    Finished,
+    Installed,
+    Load,
+    Played,
+    Progressed,
+    Ready,
+    Refused,
+)
+from p2pdiloco_daemon.rl.worker.worker import Asked, Died, RolloutEvent
+from p2pdiloco_daemon.status import view
+
+RATE_OVER_S = 10.0
+INSTALLS_KEPT = 4
+TOKEN_BYTES = 4
+
+
+@dataclass
+class RolloutReport(view.Rollouts):
+    completions: CompletionLog = field(default_factory=CompletionLog)
+    installs: deque[tuple[float, float]] = field(
+        default_factory=lambda: deque(maxlen=INSTALLS_KEPT)
+    )
+    """From when to when new weights were installed, until pacing takes note."""
+    death: str | None = None
+    """Why the worker died, until a new one serves."""
+    _totals: Counter[str] = field(default_factory=Counter)
+    _before_restart: Counter[str] = field(default_factory=Counter)
+    """The totals when the worker last died; its own counts start from zero again."""
+    _samples: deque[tuple[float, int]] = field(default_factory=deque)
+    """(when, tokens so far) of the last seconds."""
+
+    def take(self, event: RolloutEvent, now: float) -> None:
+        match event:
+            case Ready():
+                self.state = view.RolloutState.WAITING
+            case Installed():
+                self.state, self.death = view.RolloutState.SERVING, None
+                self.policy_version = event.version
+                self.installs.append((now - event.seconds, now))
+            case Asked():
+                self.completions.asked(event.id, now)
+            case Progressed():
+                self.completions.progressed(event.id, len(event.tokens) // TOKEN_BYTES, now)
+            case Finished():
+                self.completions.finished(event.id, event.prompt_tokens, now)
+                self.served += 1
+            case Played():
+                self.served += 1
+            case Refused():
+                self.refused += 1
+            case Load():
+                self._take_load(event, now)
+            case Died():
+                self.state, self.last_error = view.RolloutState.RESTARTING, event.reason
+                self.death = event.reason
+                self.restarts += 1
+                self.policy_version, self.running, self.waiting = None, 0, 0
+                self._before_restart = self._totals
+            case _:
+                pass
+
+    def status(self, now: float) -> view.Rollouts:
+        self._forget(now)
+        recent = self.tokens - (self._samples[0][1] if self._samples else 0)
+        return view.snapshot(view.Rollouts, self, tokens_per_s=recent / RATE_OVER_S)
+
+    def _take_load(self, load: Load, now: float) -> None:
+        self.running, self.waiting = load.running, load.waiting
+        counts = Counter(tokens=load.tokens, drafted=load.drafted, accepted=load.held)
+        self._totals = self._before_restart + counts
+        self.tokens, drafted = self._totals["tokens"], self._totals["drafted"]
+        self.draft_acceptance = self._totals["accepted"] / drafted if drafted else None
+        self._samples.append((now, self.tokens))
+        self._forget(now)
+
+    def _forget(self, now: float) -> None:
+        while len(self._samples) > 1 and self._samples[1][0] <= now - RATE_OVER_S:
+            self._samples.popleft()

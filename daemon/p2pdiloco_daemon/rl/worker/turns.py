@@ -1,0 +1,119 @@
+"""Plays turns and checks episodes inside the rollout process.
+
+A policy change aborts the turns in progress, whose tokens would otherwise mix two policies.
+
+Verified episodes feed the drafter: the dispatcher's worker sees all episodes of a step, and every
+other worker its learner's share.
+"""
+
+from collections import deque
+from collections.abc import Callable
+
+import torch
+
+from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.request import Progress, QueueFull
+from p2pdiloco.tasks.rl.checks import Refusal, RolloutConfig, check_history, check_transcript
+from p2pdiloco.tasks.rl.dispatch.turns import TurnId
+from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
+from p2pdiloco.tasks.rl.playing import Player, Turned
+from p2pdiloco.tasks.rl.replay import replay
+from p2pdiloco_daemon.rl.worker.messages import Check, Checked, Message, Play, Played, Refused
+
+
+class Turns:
+    """Answers `Play` and `Check`. `rollout_config` gives the rules of a step."""
+
+    def __init__(
+        self,
+        engine: Backend,
+        rollout_config: Callable[[int], RolloutConfig],
+        post: Callable[[Message], None],
+    ) -> None:
+        self._engine = engine
+        self._rulebook = rollout_config
+        self._post = post
+        self._player: Player | None = None
+        """None before the first policy."""
+        self._checks: deque[Check] = deque()
+
+    @property
+    def has_checks(self) -> bool:
+        return bool(self._checks)
+
+    def submit(self, command: Play | Check) -> None:
+        """Checks are queued, and run one per engine step so that they do not stall generation."""
+        if isinstance(command, Check):
+            self._checks.append(command)
+            return
+        if self._player is None or command.step > self._engine.version:
+            self._post(Refused(command.id, _not_yet(command.step), is_busy=True))
+            return
+        turn = TurnId(command.step, command.trajectory, command.turn)
+        try:
+            self._player.begin(command.id, turn, command.history)
+        except (QueueFull, P2PDilocoError, ValueError) as error:
+            self._post(Refused(command.id, str(error), is_busy=isinstance(error, QueueFull)))
+
+    def cancel(self, number: int) -> None:
+        """Unknown numbers are ignored."""
+        self._checks = deque(check for check in self._checks if check.id != number)
+        if self._player is not None:
+            self._player.withdraw(number)
+
+    def policy_changed(self) -> None:
+        version = self._engine.version
+        if self._player is not None:
+            for number in self._player.withdraw_all():
+                reason = f"the policy has changed, it is that of step {version} now"
+                self._post(Refused(number, reason, is_busy=False))
+        self._player = Player(self._engine, self._rulebook(version))
+
+    def take(self, progress: Progress) -> None:
+        """Records the engine's progress on a request, if that is a turn."""
+        completed = self._player.take(progress) if self._player else None
+        if completed is not None:
+            self._post(_played(completed))
+
+    def check_next(self) -> None:
+        command = self._checks.popleft()
+        if self._player is None or command.step > self._engine.version:
+            self._post(Refused(command.id, _not_yet(command.step), is_busy=True))
+            return
+        try:
+            episode = unpack(command.episode)
+            refusal = self._refusal(command, episode)
+        except (PeerError, ValueError) as error:
+            self._post(Checked(command.id, str(error)))
+            return
+        self._post(Checked(command.id, "" if refusal is None else str(refusal)))
+        if refusal is None and command.ended:
+            for answer in episode.answers:
+                self._engine.learn(episode.tokens[answer.start : answer.end])
+
+    @torch.inference_mode()
+    def _refusal(self, command: Check, episode: Episode) -> Refusal | None:
+        rules = self._rulebook(command.step)
+        refusal = (check_transcript if command.ended else check_history)(episode, rules)
+        if refusal is None and command.replayed:
+            models = {self._engine.version: self._engine.model}
+            refusal = replay(episode, rules, models, self._engine.referee.margin)
+        return refusal
+
+
+def _not_yet(step: int) -> str:
+    return f"the worker has no policy of step {step} yet; ask again in some seconds"
+
+
+def _played(completed: Turned) -> Played:
+    conversation = completed.conversation
+    ended = conversation.episode
+    return Played(
+        id=completed.number,
+        turn=conversation.turn if ended is None else conversation.turn - 1,
+        has_ended=ended is not None,
+        num_tokens=len(conversation.tokens),
+        num_reused=completed.num_reused,
+        episode=pack(conversation.so_far() if ended is None else ended),
+    )

@@ -1,0 +1,277 @@
+"""Supervises the rollout process, keeps its policy current, and relays completions.
+
+The process is restarted when it dies or hangs, for example in an environment that never returns.
+Pending requests then fail, and are not retried. Turns of rl runs are in `trajectories`.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor
+from contextlib import AbstractAsyncContextManager, contextmanager
+from dataclasses import dataclass, replace
+from typing import get_args
+
+import numpy as np
+
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.limits.backends import TORCH, cache_bytes, rollout_device
+from p2pdiloco_daemon.rl.worker.interface import (
+    RolloutsBusy,
+)
+from p2pdiloco_daemon.rl.worker.messages import (
+    Cancel,
+    Command,
+    Finished,
+    Installed,
+    InstallWeights,
+    Message,
+    Noted,
+    Progressed,
+    Ready,
+    Refused,
+    Start,
+    Stop,
+    Submit,
+)
+from p2pdiloco_daemon.rl.worker.trajectories import ROWS_MAX, TURNS_MAX, LocalWorker
+from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
+from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
+
+WAITING_MAX = 32
+"""Completions that may queue behind the running ones. More are refused as busy."""
+
+REFRESH_S = 5.0
+"""The shortest time between policy updates, each of which clears the KV cache."""
+REFRESH_SHARE_MAX = 0.05
+"""The fraction of time that policy updates may take."""
+POLL_S = 0.5
+"""The interval between checks for a newer policy."""
+RL_POLL_S = 0.1
+"""An rl run generates nothing until the newest policy is installed, so it checks more often."""
+
+HUNG_S = 300.0
+"""A process that has work and sends nothing for this long is hung. It sends after each step, check
+and policy update, but on a busy machine a float64 replay or a large model's first calibration takes
+minutes, and killing it then would repeat forever."""
+HUNG_POLLS = 30
+"""The number of watchdog polls within `HUNG_S`."""
+
+STOP_ASKED_S = 1.0
+"""How long a stop waits for the current step before SIGTERM."""
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """A whole model, as one immutable float32 vector per fragment."""
+
+    version: int
+    """The sum of the fragments' versions."""
+    values: Sequence[Vector]
+
+    def is_same(self, other: "Policy") -> bool:
+        """Vectors are never changed, so the same objects are the same weights."""
+        return all(a is b for a, b in zip(self.values, other.values, strict=True))
+
+
+@dataclass(frozen=True, slots=True)
+class Died:
+    """The process exited unexpectedly, and all pending requests failed."""
+
+    reason: str
+    restart_in_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Asked:
+    """A completion was sent to the process."""
+
+    id: int
+
+
+Question = Submit
+"""A completion request; `Rollouts.answering` assigns its id."""
+AnswerEvent = Progressed | Finished | Refused | Died
+Answer = asyncio.Queue[AnswerEvent]
+"""Any event but `Progressed` is the last, so the requested tokens bound the queue."""
+
+RolloutEvent = Message | Died | Asked
+OnEvent = Callable[[RolloutEvent], None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RolloutOptions:
+    """`newest` gives the policy to serve, or None while there is none."""
+
+    spec: RunSpec
+    run_id: str
+    fragments: tuple[Fragment, ...]
+    newest: Callable[[], Policy | None]
+    device: str = "cpu"
+    threads: int = 1
+    backend: str = TORCH
+    forkserver: Forkserver | None = None
+    directory: str = ""
+    """The node's directory, which holds the run's files."""
+
+
+def running_rollouts(
+    options: RolloutOptions, on_event: OnEvent, executor: Executor
+) -> AbstractAsyncContextManager["Rollouts"]:
+    """Runs a worker for the duration of the block. `executor` copies the weights."""
+    return kept_alive(
+        lambda memory_fd: Rollouts(options, on_event, executor, memory_fd),
+        [fragment.size for fragment in options.fragments],
+    )
+
+
+class Rollouts(Supervisor[Command, Message], LocalWorker):
+    """The supervised rollout worker; made by `running_rollouts`."""
+
+    name = "the rollout worker"
+    module = "p2pdiloco_daemon.rl.worker.process"
+    messages = get_args(Message)
+    goodbye = Stop()
+    asked_s = STOP_ASKED_S
+
+    def __init__(
+        self, options: RolloutOptions, on_event: OnEvent, executor: Executor, memory_fd: int
+    ) -> None:
+        Supervisor.__init__(self, options.threads, memory_fd, options.forkserver)
+        LocalWorker.__init__(self)
+        self.chats: bool | None = None
+        """Whether the model has a chat template; None until the process is ready."""
+        self._options = options
+        self._on_event = on_event
+        self._executor = executor
+        self._memory = SharedTensors(memory_fd, [f.size for f in options.fragments])
+        self._answers: dict[int, Answer] = {}
+        self._policy: Policy | None = None
+        """The last installed policy, kept across restarts."""
+        self._installed: asyncio.Queue[Installed] = asyncio.Queue()
+        self._is_installing = False
+        self._got_message = False
+        """Reset by each poll of `_watchdog`."""
+
+    @contextmanager
+    def answering(self, question: Question) -> Iterator[Answer]:
+        """Streams a completion, or raises RolloutsBusy. Leaving the block cancels it."""
+        child = self._serving_child()
+        if len(self._answers) >= ROWS_MAX + WAITING_MAX:
+            raise RolloutsBusy(f"{len(self._answers)} requests are in work; ask again later")
+        number = next(self._ids)
+        self._answers[number] = answer = Answer()
+        child.send(replace(question, id=number))
+        self._on_event(Asked(number))
+        try:
+            yield answer
+        finally:
+            if self._answers.pop(number, None) is not None:
+                child.send(Cancel(number))
+
+    def _serving_child(self) -> Child[Command]:
+        if self._child is None or self.version is None:
+            raise RolloutsBusy("the rollout worker is starting; ask again in some seconds")
+        return self._child
+
+    def _report_crash(self, reason: str, restart_in_s: float) -> None:
+        logger.warning("%s; started again in %.0f s", reason, restart_in_s)
+        self._on_event(Died(reason, restart_in_s))
+
+    def _start_command(self) -> Start:
+        return Start(
+            spec=self._options.spec.model_dump_json(),
+            run_id=self._options.run_id,
+            device=rollout_device(self._options.device),
+            threads=self._options.threads,
+            rows_max=ROWS_MAX,
+            waiting_max=WAITING_MAX + TURNS_MAX,
+            cache_bytes=cache_bytes(self._options.spec),
+            backend=self._options.backend,
+            directory=self._options.directory,
+        )
+
+    def _on_exit(self, reason: str) -> None:
+        self._fail_pending(reason)
+        for answer in self._answers.values():
+            answer.put_nowait(Died(reason, 0.0))
+        self._answers.clear()
+
+    async def _deliver(self, child: Child[Command], message: Message) -> None:
+        self._got_message = True
+        match message:
+            case Progressed():
+                if answer := self._answers.get(message.id):
+                    answer.put_nowait(message)
+            case Finished() | Refused():
+                if answer := self._answers.pop(message.id, None):
+                    answer.put_nowait(message)
+            case Installed():
+                self._installed.put_nowait(message)
+            case Noted() if message.text:
+                logger.warning("%s", message.text)
+            case Ready():
+                child.is_ready, self.chats = True, message.chats
+            case _:
+                pass
+        self._on_message(message)
+        self._on_event(message)
+
+    async def _run_alongside(self, child: Child[Command]) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._renew_policy(child), name=f"{self.name}: policies")
+            tasks.create_task(self._watchdog(child), name=f"{self.name}: watchdog")
+
+    async def _watchdog(self, child: Child[Command]) -> None:
+        """Kills the process after `HUNG_POLLS` polls at which it had work and was silent.
+
+        Withdrawn work does not reset the count, because callers time out sooner. Counting polls
+        instead of seconds keeps a suspended daemon from blaming the process.
+        """
+        num_silent = 0
+        while num_silent < HUNG_POLLS:
+            self._got_message = False
+            await asyncio.sleep(HUNG_S / HUNG_POLLS)
+            if self._got_message:
+                num_silent = 0
+            elif self._answers or self._waiting or self._is_installing:
+                num_silent += 1
+        reason = f"{self.name} hung: it had work and said nothing for {HUNG_S:.0f} s"
+        self._give_up(child, f"{reason}, so its node killed it")
+
+    async def _renew_policy(self, child: Child[Command]) -> None:
+        """Installs the newest policy, at a limited rate."""
+        self._installed, self._is_installing = asyncio.Queue(), False
+        served: Policy | None = None
+        is_rl = self._options.spec.rl is not None
+        poll_s = RL_POLL_S if is_rl else POLL_S
+        while True:
+            policy = self._options.newest() if child.is_ready else None
+            pause_s = poll_s
+            if policy is not None and (served is None or not policy.is_same(served)):
+                self._invalidate_on_fork(policy)
+                loop = asyncio.get_running_loop()
+                await loop.run_in_executor(self._executor, self._copy, policy)
+                child.send(InstallWeights(policy.version))
+                self._is_installing = True
+                installed = await self._installed.get()
+                self._is_installing = False
+                served = self._policy = policy
+                if not is_rl:
+                    pause_s = max(REFRESH_S, installed.seconds / REFRESH_SHARE_MAX)
+            await asyncio.sleep(pause_s)
+
+    def _invalidate_on_fork(self, policy: Policy) -> None:
+        """Different weights with the same version belong to another lineage."""
+        before = self._policy
+        if before and before.version == policy.version and not policy.is_same(before):
+            self._invalidate()
+
+    def _copy(self, policy: Policy) -> None:
+        for target, source in zip(self._memory.incoming, policy.values, strict=True):
+            np.copyto(target, source)

@@ -1,0 +1,166 @@
+"""Fetches records, snapshots and merge payloads from donors, and applies them to the replica."""
+
+from collections.abc import Sequence
+
+from p2pdiloco.errors import P2PDilocoError, PayloadError, PeerError
+from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Record, unpack_record
+from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, state_path
+from p2pdiloco_daemon.peers.client import Check, FetchFailed, check_payload
+from p2pdiloco_daemon.peers.download import Download
+from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
+from p2pdiloco_daemon.storage.part_files import PartInfo
+from p2pdiloco_daemon.storage.replica import (
+    Buffer,
+    FragmentState,
+    unpack_state,
+)
+
+SNAPSHOTS_MAX = 8
+"""A donor may offer this many snapshots of a fragment; ours offer at most five."""
+
+
+class DivergedError(P2PDilocoError):
+    """The same merge led to another state here than at its synchronizer."""
+
+
+class CatchUpHandlers:
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self._storage = shell.storage
+
+    async def fetch_records(self, peer: PeerId, fragment: int, after_version: int) -> None:
+        try:
+            records, snapshots = await self._records_of(peer, fragment, after_version)
+            begun = await self._storage.disk.run(self._storage.arrivals.begun, fragment)
+        except Expected as error:
+            self._shell.post(events.RecordsFailed(peer, fragment, reason_of(error)))
+        else:
+            self._shell.post(events.RecordsFetched(peer, fragment, records, snapshots, begun))
+
+    async def catch_up(self, action: actions.CatchUp) -> None:
+        try:
+            await self._load_snapshot(action)
+            for record in action.records:
+                await self._apply(action, record)
+        except Expected as error:
+            self._shell.report_damage(error)
+            self._shell.post(
+                events.CatchUpFailed(
+                    action.fragment, reason_of(error), diverged=isinstance(error, DivergedError)
+                )
+            )
+
+    async def _records_of(
+        self, peer: PeerId, fragment: int, after_version: int
+    ) -> tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]:
+        if peer == self._shell.node.state.me:
+            snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
+            return self._shell.node.records_after(fragment, after_version), snapshots
+        return unpack_page(await self._shell.exchange.records(peer, fragment, after_version))
+
+    async def _load_snapshot(self, action: actions.CatchUp) -> None:
+        info, p = action.snapshot, action.fragment
+        if info is None:
+            return
+        state = await self._storage.read_state(p, info.version, info.state_digest)
+        if state is None:
+            state = await self._fetch_state(p, info, action.donors)
+        chain = self._shell.node.state.registers[p].chain
+        before = chain.weight if chain else None
+        self._storage.load(state, action.vouching, action.records, before, action.rolls_back)
+        self._shell.post(events.StateReached(p, info.version, info.state_digest, None))
+
+    async def _fetch_state(
+        self, fragment: int, info: events.SnapshotInfo, donors: Sequence[str]
+    ) -> FragmentState:
+        """Downloads a snapshot, resuming an earlier partial download. The momentum of version 0 is
+        zero, so only the bytes before it are asked for."""
+        replica = self._storage.replica
+        size = replica.fragments[fragment].size
+        part = PartInfo(info.version, info.state_digest, replica.state_bytes(fragment))
+        num_zeros = 4 * size if replica.stores_momentum and info.version == 0 else 0
+        body = await self._storage.arrivals.gathering(fragment, part, num_zeros)
+        checked: list[FragmentState] = []
+
+        def check(data: bytearray | memoryview, digest: str) -> None:
+            state = unpack_state(data, fragment, size, digest)
+            if state.version != info.version:  # its digest was named for another one
+                raise PayloadError(f"a state of v{state.version}; expected v{info.version}")
+            checked.append(state)
+
+        try:
+            await fetch_checked(
+                self._shell,
+                donors,
+                state_path(fragment, info.version, info.state_digest),
+                part.num_bytes,
+                info.state_digest,
+                check,
+                body,
+            )
+        except FetchFailed:
+            if body.is_whole:  # and wrong
+                self._storage.arrivals.drop(fragment)
+            raise
+        return checked[-1]
+
+    async def _apply(self, action: actions.CatchUp, record: Record) -> None:
+        p, version, digest = record.fragment, record.version, record.payload_digest
+        if record.payload_bytes > self._storage.replica.payload_bytes_max(p):
+            raise PeerError(f"a merge payload of {record.payload_bytes} bytes is too large")
+        payload: Buffer | None = await self._storage.merge_payload(p, version, digest)
+        if payload is None:
+            payload = await fetch_checked(
+                self._shell,
+                action.donors,
+                merge_path(p, version, digest),
+                record.payload_bytes,
+                digest,
+                check_payload,
+            )
+        state = await self._storage.apply(record, payload)
+        if state.digest != record.state_digest:
+            raise DivergedError(
+                f"v{version} gives state {state.digest[:8]} here, {record.state_digest[:8]} at "
+                f"{record.synchronizer[-8:]}"
+            )
+        self._shell.merged()
+        self._shell.post(events.StateReached(p, version, state.digest, record))
+
+
+async def fetch_checked(
+    shell: Shell,
+    donors: Sequence[str],
+    path: str,
+    num_bytes: int,
+    digest: str,
+    check: Check,
+    body: Download | None = None,
+) -> bytearray | memoryview:
+    """Downloads from several donors, and reports those that sent invalid bytes."""
+    try:
+        fetched = await shell.exchange.fetch(
+            donors, path, num_bytes, digest, check=check, body=body
+        )
+    except FetchFailed as error:
+        _accuse(shell, error.invalid_senders)
+        raise
+    _accuse(shell, fetched.invalid_senders)
+    return fetched.data
+
+
+def _accuse(shell: Shell, invalid_senders: Sequence[str]) -> None:
+    for sender in invalid_senders:
+        shell.post(events.WrongBytes(PeerId(sender), "it sent bytes of another digest"))
+
+
+def unpack_page(
+    page: RecordsPage,
+) -> tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]:
+    """Raises PeerError unless the records are well-formed and the snapshots few."""
+    if (num_snapshots := len(page.snapshots)) > SNAPSHOTS_MAX:
+        raise PeerError(f"{num_snapshots} snapshots are too many; at most {SNAPSHOTS_MAX} are kept")
+    snapshots = tuple(events.SnapshotInfo(*snapshot) for snapshot in page.snapshots)
+    return tuple(unpack_record(record) for record in page.records), snapshots

@@ -1,0 +1,55 @@
+"""What the handlers of actions may use of the `NodeShell` that runs them."""
+
+from collections.abc import Coroutine, Sequence
+from typing import Any, Protocol
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.node import Node
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.spans import Span
+from p2pdiloco_daemon.learner.learner import Snapshot, Weights
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.replica import (
+    Vector,
+)
+
+Expected = (OSError, TimeoutError, P2PDilocoError)
+"""What a network, a peer or a disk may do to a handler."""
+
+
+class LearnerCommands(Protocol):
+    """What the shell asks of a learner; see `p2pdiloco_daemon.learner.learner.Learner`."""
+
+    def install(self, fragment: int, version: int, values: Vector) -> bool: ...
+    def rebase(
+        self, fragment: int, version: int, start: Weights, keep: float, offered: Snapshot | None
+    ) -> bool: ...
+    def follow(self, step: int) -> None: ...
+    def amend(self, amendment: Amendment) -> None: ...
+    def steer(self, rate_factor: float, batch_factor: int) -> None: ...
+    def deal(self, spans: Sequence[Span]) -> None: ...
+    def pause(self) -> None: ...
+    def resume(self) -> None: ...
+    def last_snapshot(self, fragment: int, base_version: int) -> Snapshot | None: ...
+    def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int: ...
+    def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool: ...
+    def blend(self, fragment: int, version: int, change: Vector) -> bool: ...
+
+
+class Shell(Protocol):
+    node: Node
+    storage: NodeStorage
+    exchange: Exchange
+    learner: LearnerCommands | None
+
+    def post(self, event: events.Event) -> None: ...
+    def start(self, work: Coroutine[Any, Any, None], name: str) -> None: ...
+    def report_damage(self, error: BaseException) -> None: ...
+    def merged(self) -> None: ...
+
+
+def reason_of(error: BaseException) -> str:
+    text = str(error) or type(error).__name__
+    return text if len(text) <= 180 else text[:177] + "..."

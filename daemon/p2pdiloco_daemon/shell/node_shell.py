@@ -1,0 +1,221 @@
+"""The shell around `p2pdiloco.node`: one task owns the core, and handlers carry out its actions.
+
+The owner takes an event from the inbox, or wakes at the core's deadline, and starts a task for each
+action that takes time. A handler catches only the `Expected` errors, and posts the event that
+answers its action. Any other error ends the daemon with a traceback.
+"""
+
+import asyncio
+import logging
+from collections import Counter, deque
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+from p2pdiloco.node import Node
+from p2pdiloco.protocol import actions, events, wire
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.orders import Order
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.shell.catch_up import CatchUpHandlers
+from p2pdiloco_daemon.shell.interface import Expected, LearnerCommands, Shell
+from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
+from p2pdiloco_daemon.storage.replica import StateDamagedError
+
+INBOX_MAX = 512
+"""Messages of peers that may wait; more are answered with 503. Our own events always find room:
+there is at most one for each action, and the learner's steps come one at a time."""
+SENDS_PER_PEER_MAX = 16
+"""Further messages to a slow peer are dropped; the next heartbeat repeats what matters."""
+NOTES_KEPT = 200
+
+
+logger = logging.getLogger(__name__)
+
+
+SAVED_NODE = "node"
+"""Name under which the node's own state is kept in its directory."""
+
+
+class NodeShell:
+    """Owns the core. `run` and all handlers run in the task group `tasks`."""
+
+    def __init__(
+        self,
+        node: Node,
+        storage: NodeStorage,
+        exchange: Exchange,
+        tasks: asyncio.TaskGroup,
+        strategy: Callable[[Shell], StrategyHandlers],
+    ) -> None:
+        self.node = node
+        self.notes: deque[tuple[float, str]] = deque(maxlen=NOTES_KEPT)
+        self.dropped_sends: Counter[str] = Counter()
+        self.first_merge_at: float | None = None
+        self.learner: LearnerCommands | None = None
+        self.finished = asyncio.Event()
+        """Set while the run is finished."""
+        self.storage = storage
+        self.exchange = exchange
+        self._tasks = tasks
+        self._inbox: asyncio.Queue[events.Event] = asyncio.Queue()
+        self._sending: Counter[PeerId] = Counter()
+        self._running: set[asyncio.Task[None]] = set()
+        self._orders_saved = 0
+        self._gone = asyncio.Event()
+        self._all_sent = asyncio.Event()
+        self._all_sent.set()
+        self._catch_up = CatchUpHandlers(self)
+        self.strategy = strategy(self)
+
+    async def run(self) -> None:
+        """Feeds events to the core until the node has left."""
+        loop = asyncio.get_running_loop()
+        while (deadline := self.node.deadline) is not None:
+            event: events.Event = events.Woke()
+            try:
+                async with asyncio.timeout_at(deadline):
+                    event = await self._inbox.get()
+            except TimeoutError:
+                pass
+            for action in self.node.handle(event, loop.time()):
+                self._carry_out(action)
+            if isinstance(event, events.StateReached) and event.record is None:
+                self.save()  # a lineage was adopted: an older ledger would not fit it
+            if self.node.ending.is_finished:
+                self.finished.set()
+            else:
+                self.finished.clear()
+            await asyncio.sleep(0)  # a full inbox must not keep the loop from its transfers
+        self._gone.set()
+
+    async def leave(self, timeout_s: float) -> None:
+        """Tells the peers, waits up to `timeout_s` for the messages, and cancels all handlers."""
+        self.post(events.LeaveAsked())
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._gone.wait()
+                await self._all_sent.wait()
+        except TimeoutError:
+            logger.info("left without telling everybody")
+        finally:
+            for task in self._running:
+                task.cancel()
+
+    def save(self) -> None:
+        """Saves, in the background, what this node needs after a restart."""
+        self.storage.save_json(SAVED_NODE, saved(self.node))
+        self._save_orders()
+
+    def _save_orders(self) -> None:
+        """Writes the log if it differs from the file, so that a failed write is tried again."""
+        log = self.node.state.orders
+        if log and log.checksum != self._orders_saved:
+            self.storage.disk.save("orders", self._write_orders, tuple(log.orders), log.checksum)
+
+    def _write_orders(self, orders: tuple[Order, ...], checksum: int) -> None:
+        write_orders(self.storage.store.directory / ORDERS_FILE, orders)
+        self._orders_saved = checksum
+
+    def post(self, event: events.Event) -> None:
+        self._inbox.put_nowait(event)
+
+    def take_orders(self, orders: Sequence[Order]) -> None:
+        """Queues unverified orders unless the inbox is full. Heartbeats bring them again."""
+        if self._inbox.qsize() < INBOX_MAX:
+            self.post(events.OrdersFound(tuple(orders)))
+
+    def take_message(self, peer: str, body: bytes) -> bool:
+        """Queues a peer's message unless the inbox is full. Raises PeerError if it is malformed."""
+        if self._inbox.qsize() >= INBOX_MAX:
+            return False
+        self.post(events.MessageArrived(PeerId(peer), wire.unpack(body)))
+        return True
+
+    def _carry_out(self, action: actions.Action) -> None:
+        match action:
+            case actions.Send(peer, message):
+                self._send(peer, message)
+            case actions.Note(text):
+                self.tell(text)
+            case actions.FetchRecords(peer, fragment, after_version):
+                self.start(
+                    self._catch_up.fetch_records(peer, fragment, after_version), "fetch records"
+                )
+            case actions.CatchUp():
+                self.start(self._catch_up.catch_up(action), f"catch up fragment {action.fragment}")
+            case actions.SaveOrders():
+                self._save_orders()
+            case actions.InstallFragment():
+                self.strategy.install(action)
+            case actions.SteerLearner(rate_factor, batch_factor):
+                if self.learner:
+                    self.learner.steer(rate_factor, batch_factor)
+            case actions.PauseLearner() | actions.AmendLearner() | actions.DealBlocks():
+                self._command_learner(action)
+            case _:
+                self.strategy.carry_out(action)
+
+    def _command_learner(
+        self, action: actions.PauseLearner | actions.AmendLearner | actions.DealBlocks
+    ) -> None:
+        """The core repeats these for each learner that starts."""
+        if self.learner is None:
+            return
+        if isinstance(action, actions.AmendLearner):
+            self.learner.amend(action.amendment)
+        elif isinstance(action, actions.DealBlocks):
+            self.learner.deal(action.spans)
+        elif action.is_paused:
+            self.learner.pause()
+        elif not self.node.state.settling:
+            self.learner.resume()
+
+    def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        task = self._tasks.create_task(work, name=name)
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+
+    def _send(self, peer: PeerId, message: wire.Message) -> None:
+        if self._sending[peer] >= SENDS_PER_PEER_MAX:
+            self.dropped_sends[message.kind] += 1
+            return
+        self._sending[peer] += 1
+        self._all_sent.clear()
+        self.start(self._deliver(peer, wire.pack(message)), f"{message.kind} to {peer}")
+
+    async def _deliver(self, peer: PeerId, body: bytes) -> None:
+        try:
+            await self.storage.written()  # what it says of merges must outlive this process
+            await self.exchange.send(peer, body)
+        except Expected as error:
+            logger.debug("a message to %s did not arrive: %s", peer, error)
+        finally:
+            self._sending[peer] -= 1
+            if not self._sending[peer]:
+                del self._sending[peer]
+            if not self._sending:
+                self._all_sent.set()
+
+    def tell(self, text: str) -> None:
+        """Adds a line to the log and the status page."""
+        self.notes.append((asyncio.get_running_loop().time(), text))
+        logger.info("%s", text)
+
+    def merged(self) -> None:
+        if self.first_merge_at is None:
+            self.first_merge_at = asyncio.get_running_loop().time()
+
+    def report_damage(self, error: BaseException) -> None:
+        """Tells the core of a corrupt state, unless that state has been replaced meanwhile."""
+        if isinstance(error, StateDamagedError):
+            damaged = error.state
+            logger.warning("%s", error)
+            if self.storage.replica.state(damaged.fragment) is damaged:
+                self.post(events.StateDamaged(damaged.fragment, damaged.version))
+
+
+def saved(node: Node) -> dict[str, Any]:
+    """What is kept of a node, as plain data."""
+    return {"incarnation": node.state.config.incarnation, "core": node.save()}

@@ -1,0 +1,245 @@
+"""Measures the machine's load once a second, for the pacer.
+
+It covers other programs' CPU use, the uplink, queued disk writes, and served requests. A local
+server may report its latencies (`POST /api/served`), from which the node learns the cost of a sync.
+While none does, the node learns from the completions of its own rollout worker.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from dataclasses import dataclass, replace
+from typing import Annotated, NamedTuple, Protocol
+
+import psutil
+from pydantic import Field, TypeAdapter, ValidationError
+
+from p2pdiloco.bandwidth.uplink import DELAY_S
+from p2pdiloco.errors import UserError
+from p2pdiloco.pacing.calibration import LatencySample
+from p2pdiloco.pacing.completions import CompletionLog
+from p2pdiloco.pacing.pacer import Served
+from p2pdiloco.pacing.policies import Pressure
+from p2pdiloco.protocol import events
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+
+LOOK_S = 0.25
+"""Transfers and the worker thread are sampled at this interval."""
+LOOKS = 4
+"""The pacer is updated after this many samples."""
+SPANS_KEPT = 240
+"""This is one minute of samples; answers that are reported later count as undisturbed."""
+SILENT_S = 10.0
+"""A local server that reports nothing for this long counts as gone."""
+ANSWERS_MAX = 1000
+"""One report holds at most this many answers, more than a machine gives in a second."""
+_NOT_BODIES = ("message", "records", "spec")
+"""Kinds of traffic that go on all the time."""
+
+logger = logging.getLogger(__name__)
+
+Duration = Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)]
+Load = Annotated[float, Field(ge=0, le=1e6, allow_inf_nan=False)]
+
+
+class ServedAnswer(NamedTuple):
+    """A request that was answered `seconds_ago`; `load` was what was asked of the server when it
+    came, best in requests per second over some seconds.
+    """
+
+    seconds_ago: Duration
+    latency_s: Duration
+    load: Load
+
+
+@dataclass(frozen=True, slots=True)
+class ServedReport:
+    """What a program that serves on this machine posts, about once a second: how long an answer
+    should take at most, the load now, and the answers since its last report.
+    """
+
+    target_s: Duration
+    load: Load
+    answers: Annotated[tuple[ServedAnswer, ...], Field(max_length=ANSWERS_MAX)]
+
+
+_REPORT = TypeAdapter(ServedReport)
+
+
+class ServedLog:
+    """Keeps what was reported until the pacer is told. `busy` is how many seconds of answers were
+    given per second.
+
+    Reports come about once a second, and the pacer is told as often, but not in step: a second
+    without a report is as busy as the last one with one.
+    """
+
+    def __init__(self) -> None:
+        self._target_s = self._load = 0.0
+        self._answers: deque[tuple[float, ServedAnswer]] = deque(maxlen=ANSWERS_MAX)
+        """(when it was answered, answer)"""
+        self._heard_at: float | None = None
+        self._reported = False
+        self._passed_s = 0.0
+        """Since the pacer was last told of a report."""
+        self._rate = self.busy = 0.0
+
+    def take(self, body: bytes) -> None:
+        """A report in JSON; UserError for anything else."""
+        try:
+            report = _REPORT.validate_json(body)
+        except ValidationError as error:
+            first = error.errors()[0]
+            where = ".".join(str(part) for part in first["loc"]) or "report"
+            raise UserError(f"{where}: {first['msg']}") from error
+        now = asyncio.get_running_loop().time()
+        self._target_s, self._load, self._heard_at = report.target_s, report.load, now
+        self._reported = True
+        self._answers.extend((now - answer.seconds_ago, answer) for answer in report.answers)
+
+    def since_last(self, now: float, spent_s: float, syncs: "SyncSpans") -> Served | None:
+        """What was served in the last `spent_s`; None when nobody serves here."""
+        if self._heard_at is None or now > self._heard_at + SILENT_S:
+            self._answers.clear()
+            self._passed_s = self._rate = self.busy = 0.0
+            return None
+        answers = tuple(
+            LatencySample(a.latency_s, a.load, syncs.overlap(at - a.latency_s, at))
+            for at, a in self._answers
+        )
+        self._answers.clear()
+        self._passed_s += spent_s
+        if self._reported:
+            self._rate = len(answers) / self._passed_s
+            self.busy = sum(answer.latency_s for answer in answers) / self._passed_s
+            self._reported, self._passed_s = False, 0.0
+        return Served(self._target_s, self._load, self._rate, answers)
+
+
+class SyncSpans:
+    """When a transfer or merge of this node was in flight, as far as regular looks tell."""
+
+    def __init__(self) -> None:
+        self._spans: deque[tuple[float, float]] = deque(maxlen=SPANS_KEPT)
+        self._before: tuple[int, int] | None = None
+        self._looked_at = 0.0
+
+    def look(self, now: float, moved: int, computed: int, *, computing: bool) -> None:
+        """`moved` bytes of bodies and `computed` jobs of the worker, in all so far."""
+        seen = moved, computed
+        if computing or (self._before is not None and seen != self._before):
+            self.add(self._looked_at, now)
+        self._before, self._looked_at = seen, now
+
+    def add(self, start: float, end: float) -> None:
+        self._spans.append((start, end))
+
+    def overlap(self, start: float, end: float) -> bool:
+        return any(began < end and start < ended for began, ended in self._spans)
+
+
+class Processors:
+    """Share of this machine's processors that other programs use."""
+
+    def __init__(self) -> None:
+        self._own = psutil.Process()
+        self._before = self._read()
+
+    def share_of_others(self) -> float:
+        """Since the last call; 0 if the machine does not tell."""
+        try:
+            before, self._before = self._before, self._read()
+        except OSError as error:  # no file can be opened
+            logger.debug("the use of the processors is not known: %s", error)
+            return 0.0
+        total_s, idle_s, own_s = (b - a for a, b in zip(before, self._before, strict=True))
+        if total_s <= 0:
+            return 0.0
+        return min(1.0, max(0.0, (total_s - idle_s - own_s) / total_s))
+
+    def _read(self) -> tuple[float, float, float]:
+        """Returns CPU seconds: total, idle, and of this daemon with its live and ended children."""
+        times = psutil.cpu_times()
+        own_s = 0.0
+        for process in (self._own, *self._own.children(recursive=True)):
+            try:
+                used = process.cpu_times()
+            except psutil.Error:  # it has just ended
+                continue
+            own_s += used.user + used.system + used.children_user + used.children_system
+        return sum(times[:8]), times.idle + getattr(times, "iowait", 0.0), own_s
+
+
+class Saves(Protocol):
+    """Tells whether the learner is writing its checkpoint."""
+
+    saving: bool
+
+
+class Serves(Protocol):
+    """Tells what the rollout worker has in progress, and what it has done."""
+
+    running: int
+    waiting: int
+    completions: CompletionLog
+    installs: deque[tuple[float, float]]
+
+
+async def measure_machine(
+    served: ServedLog,
+    storage: NodeStorage,
+    shell: NodeShell,
+    traffic: Traffic,
+    learner: Saves,
+    rollouts: Serves | None = None,
+    token_target_s: float | None = None,
+) -> None:
+    """Posts measurements until cancelled. The mean number of active requests has the unit of
+    `ServedLog.busy`, so the two add up."""
+    loop, spans, processors = asyncio.get_running_loop(), SyncSpans(), Processors()
+    told_at = loop.time()
+    while True:
+        saving, in_work = False, 0
+        for _ in range(LOOKS):
+            await asyncio.sleep(LOOK_S)
+            saving |= learner.saving or storage.disk.is_waiting
+            in_work += rollouts.running + rollouts.waiting if rollouts else 0
+            moved = _bodies(traffic)
+            spans.look(loop.time(), moved, storage.num_computed, computing=storage.is_computing)
+        now = loop.time()
+        own = _own_answers(rollouts, spans, told_at, now, token_target_s) if rollouts else None
+        if answers := served.since_last(now, now - told_at, spans) or own:
+            answers = replace(answers, syncing=spans.overlap(told_at, now))
+        owner = await asyncio.to_thread(processors.share_of_others)  # it looks at all processes
+        pressure = Pressure(
+            link=_link(traffic, now),
+            serving=min(1.0, served.busy + in_work / LOOKS),  # 1 for more than one at once
+            checkpoint=1.0 if saving else 0.0,
+            owner=owner,
+        )
+        shell.post(events.MachineMeasured(pressure, answers))
+        told_at = now
+
+
+def _own_answers(
+    rollouts: Serves, spans: SyncSpans, told_at: float, now: float, target_s: float | None
+) -> Served | None:
+    """The worker stalls while it installs merged weights, so that counts as part of a sync."""
+    while rollouts.installs:
+        spans.add(*rollouts.installs.popleft())
+    own = rollouts.completions.since_last(now, now - told_at, spans.overlap, target_s)
+    return own and replace(own, active=rollouts.running + rollouts.waiting)
+
+
+def _bodies(traffic: Traffic) -> int:
+    both = (traffic.up, traffic.down)
+    return sum(each.total() - sum(each[kind] for kind in _NOT_BODIES) for each in both)
+
+
+def _link(traffic: Traffic, now: float) -> float:
+    """Returns the uplink's utilization, from our throughput or from the delay of messages."""
+    uplink = traffic.uplink
+    used = uplink.sent_per_s(now) / uplink.carried if uplink.carried else 0.0
+    return min(1.0, max(used, uplink.delay_s(now) / DELAY_S))

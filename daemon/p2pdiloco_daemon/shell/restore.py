@@ -1,0 +1,134 @@
+"""Restores the core of a node from its verified spec and its directory."""
+
+import logging
+import random
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pdiloco.node import Node
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Chain, Signer
+from p2pdiloco.protocol.names import SHORT_ID_CHARS
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.protocol.state import NodeConfig
+from p2pdiloco.spec.files import deck_of
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco.strategies.gossip.settings import (
+    gossip_autoscales,
+    gossip_plan,
+    mixes_below_quorum,
+)
+from p2pdiloco.strategies.settings import payloads_of, step_tokens_max, sync_times_of
+from p2pdiloco_bootstrap.membership import identity as identities
+from p2pdiloco_bootstrap.membership.addresses import split_peer
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.shell.node_shell import SAVED_NODE, saved
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+
+INCARNATION_MAX = 1 << 53
+"""No clock or restart count comes near this, so a larger saved value is corrupt."""
+
+logger = logging.getLogger(__name__)
+
+
+class _Signer:
+    """The core's view of the node's key and of the keys in peer ids."""
+
+    def __init__(self, identity: Identity) -> None:
+        self._identity = identity
+
+    def sign(self, data: bytes) -> bytes:
+        return self._identity.sign(data)
+
+    def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool:
+        return identities.verify(peer, data, signature)
+
+
+def restore_node(
+    storage: NodeStorage,
+    signed: SignedSpec,
+    identity: Identity,
+    node_dir: NodeDirectory,
+    now: float,
+    orders: OrderLog | None = None,
+    is_observer: bool = False,
+    name: str | None = None,
+    wants_credit: bool = False,
+) -> Node:
+    """Builds the core from what is on disk. This blocks. `name` is from `checked_name`."""
+    spec, signer = signed.spec, _Signer(identity)
+    assert spec.genesis
+    storage.me = PeerId(identity.peer_id)
+    plan = gossip_plan(spec, signed.run_id)
+    chains = storage.resume(
+        signed.run_id, spec.genesis.state_digests, signer, unvouched=plan is not None
+    )
+    kept = storage.load_json(SAVED_NODE)
+    if not isinstance(kept, dict):
+        if kept is not None:
+            logger.warning("the kept ledger is damaged (%.80r); a new one begins", kept)
+        kept = {}
+    overlaps = spec.sync.strategy == "quorum" and not spec.rl
+    config = NodeConfig(
+        run_id=signed.run_id,
+        me=PeerId(identity.peer_id),
+        name=name or identity.peer_id[-SHORT_ID_CHARS:],
+        incarnation=next_incarnation(kept.get("incarnation"), time.time()),
+        genesis_digests=spec.genesis.state_digests,
+        genesis_donors=tuple(
+            dict.fromkeys(PeerId(split_peer(address)[1]) for address in node_dir.bootstraps)
+        ),
+        times=sync_times_of(spec),
+        term_merges=spec.sync.term_merges,
+        pacing=spec.sync.pacing,
+        pacing_tokens=spec.sync.pacing_tokens,
+        contributors_max=spec.limits.max_contributors,
+        gossip=plan,
+        mixes_below_quorum=mixes_below_quorum(spec),
+        blocks=spec.sync.strategy == "diloco",
+        rolls_out=spec.rl is not None,
+        protocol_version=spec.protocol_version,
+        adaptive=payloads_of(spec) if overlaps and spec.sync.adaptive else None,
+        keep_in_flight=float(spec.sync.keep_in_flight) if overlaps else 0.0,
+        follows_progress=spec.sync.adaptive,
+        is_observer=is_observer,
+        wants_credit=wants_credit,
+        is_robust=spec.security.robust,
+        step_tokens_max=step_tokens_max(spec),
+        deck=deck_of(spec, identity.peer_id),
+        end_tokens=spec.end_tokens,
+        pretrains=not spec.model.checkpoint and spec.data_format != "images",
+        decays=spec.inner.schedule == "linear",
+        autoscales=spec.autoscales or gossip_autoscales(spec),
+    )
+    node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
+    storage.store.save_json(SAVED_NODE, saved(node))
+    return node
+
+
+def next_incarnation(before: object, now: float) -> int:
+    """Returns a number above the saved one, `before`. The wall clock `now` covers a lost file,
+    since peers ignore an incarnation older than the last that they saw."""
+    match before:
+        case int(last) if 0 <= last < INCARNATION_MAX:
+            return max(last + 1, int(now))
+        case _:
+            return int(now)
+
+
+def _restore_ledger(
+    config: NodeConfig,
+    signer: Signer,
+    now: float,
+    chains: Sequence[Chain | None],
+    core: Mapping[str, Any] | None,
+    orders: OrderLog | None,
+) -> Node:
+    """Builds the core with the saved ledger, or with a new one if that cannot be read."""
+    try:
+        return Node(config, signer, random.Random(), now, chains, core, orders)
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+        logger.warning("the kept ledger is damaged (%r); a new one begins", error)
+        return Node(config, signer, random.Random(), now, chains, orders=orders)

@@ -1,0 +1,105 @@
+"""Keeps the average of recent merged models on disk while the run has no end.
+
+It is for scores and exports. Training never reads it, and peers never exchange it. Its readers add
+the newest state themselves, so the files may lag, and need no last write when the run ends.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from p2pdiloco.node import Node
+from p2pdiloco.optim.averaging import GROWTH, Position
+from p2pdiloco_daemon.storage.average_files import (
+    Averaged,
+    AverageFiles,
+    Label,
+    digest_of,
+    with_newest,
+)
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.replica import FragmentState
+
+LOOK_S = 1.0
+DUTY_CYCLE = 0.02
+"""The share of the time that samples may take, so a large model is sampled less often."""
+DECAY_MIN = GROWTH**4
+"""An end that is closer than this factor to the last sample leaves no time for a decay."""
+
+logger = logging.getLogger(__name__)
+
+
+class RunningAverage:
+    """For a run that `is_averaged`."""
+
+    def __init__(self, node: Node, storage: NodeStorage) -> None:
+        self._node, self._storage = node, storage
+        self._files = AverageFiles(storage.store.directory, storage.store.scratch)
+        self._labels: dict[int, Label] = {}
+
+    async def run(self) -> None:
+        fragments = [fragment.index for fragment in self._storage.replica.fragments]
+        for p in fragments:
+            if label := await self._storage.disk.run(self._files.label, p):
+                self._labels[p] = label
+        while True:
+            await asyncio.sleep(LOOK_S)
+            for p in fragments:
+                self._drop_if_decaying()
+                await asyncio.sleep(await self._sample_if_due(p) / DUTY_CYCLE)
+
+    def can_add(self, states: Sequence[FragmentState]) -> bool:
+        """False for the moment in which the core has not yet learnt of one of these states."""
+        return all(map(self._position, states))
+
+    async def up_to(self, states: Sequence[FragmentState]) -> list[Averaged] | None:
+        """The average of each fragment with these held states added; None if there is none."""
+        self._drop_if_decaying()
+        placed = [(state, position) for state in states if (position := self._position(state))]
+        if not self._labels or len(placed) < len(states):
+            return None
+        return [await self._with(state, position) for state, position in placed]
+
+    def _drop_if_decaying(self) -> None:
+        end, labels = self._node.state.end_tokens, self._labels
+        if end and labels and end > DECAY_MIN * max(label.tokens for label in labels.values()):
+            logger.info("the run has an end now, so the average of its models is dropped")
+            self._storage.disk.save("average", self._remove, list(labels))
+            labels.clear()
+
+    def _remove(self, fragments: Sequence[int]) -> None:
+        for p in fragments:
+            self._files.remove(p)
+
+    async def _sample_if_due(self, fragment: int) -> float:
+        """Returns the seconds that it took."""
+        storage, now = self._storage, asyncio.get_running_loop().time
+        state, before = storage.replica.state(fragment), self._labels.get(fragment)
+        if self._node.state.end_tokens or storage.disk.is_busy or not (state and state.version):
+            return 0.0
+        position = self._position(state)
+        if position is None or (before and not before.average.is_due(position)):
+            return 0.0
+        started, tokens = now(), self._node.strategy.tokens_merged
+        averaged = await self._with(state, position)
+        digest = await storage.compute(digest_of, averaged.values)
+        label = self._labels[fragment] = Label(averaged.average, tokens)
+        write = self._files.write
+        if writing := storage.disk.save("average", write, fragment, label, averaged.values, digest):
+            await asyncio.wrap_future(writing)
+        return now() - started
+
+    async def _with(self, state: FragmentState, position: Position) -> Averaged:
+        storage = self._storage
+        before = await storage.disk.run(self._files.read, state.fragment)
+        scratch = storage.store.scratch
+        return await storage.compute(with_newest, before, position, state.anchor, scratch)
+
+    def _position(self, state: FragmentState) -> Position | None:
+        core = self._node.state
+        if core.config.gossip or not state.version:
+            return Position(state.version, state.digest)
+        chain = core.registers[state.fragment].chain
+        if chain and chain.head and chain.head.state_digest == state.digest:
+            return Position(state.version, state.digest, tuple(chain.records))
+        return None

@@ -1,0 +1,82 @@
+"""What the daemon needs of a strategy: handlers for its actions and for the learner's events."""
+
+import asyncio
+from abc import ABC, abstractmethod
+
+from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.spans import unpacked
+from p2pdiloco_bootstrap.http.peer_api import (
+    GossipSource,
+)
+from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner.rollout_speed import RolloutSpeed
+from p2pdiloco_daemon.shell.interface import Shell
+from p2pdiloco_daemon.status import view
+
+
+class StrategyHandlers(ABC):
+    served: GossipSource | None = None
+    """What peers may fetch of this strategy, beside the node's storage."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self._storage = shell.storage
+        self._offered: dict[int, learners.Snapshot] = {}
+        """By fragment, the newest snapshot that a merge may contain. Later work can be kept."""
+        self._speed: RolloutSpeed | None = None
+        """Only for a learner that has waited for rollouts."""
+
+    @abstractmethod
+    def carry_out(self, action: actions.Action) -> None:
+        """Starts one of the strategy's actions. Its answer is posted as an event."""
+
+    def install(self, action: actions.InstallFragment) -> None:
+        p, learner = action.fragment, self._shell.learner
+        state, offered = self._storage.replica.state(p), self._offered.pop(p, None)
+        assert state, f"fragment {p} is not held"
+        if learner is None:
+            return
+        if action.progress is not None:
+            learner.follow(action.progress)
+        # A kept difference could make a variance negative.
+        keep = 0.0 if self._storage.replica.fragments[p].holds_buffers else action.keep
+        if (lookahead := self._storage.lookahead(p)) or keep:
+            start = learners.Weights(state.anchor, lookahead)
+            learner.rebase(p, state.version, start, keep, offered)
+        else:
+            learner.install(p, state.version, state.anchor)
+
+    def on_learner(self, event: learners.LearnerEvent) -> None:
+        """Posts what the core has to know. Counters must reach it in their order."""
+        post = self._shell.post
+        match event:
+            case learners.Ready():
+                post(events.LearnerStarted())
+            case learners.StepsDone():
+                step_s = event.step_s / event.steps
+                speed = self._speed.after(event.tokens, _now()) if self._speed else None
+                blocks = unpacked(event.blocks)
+                post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
+            case learners.BatchesSeen(tag):
+                post(events.BatchesSeen(tag))
+            case learners.Idle() | learners.ShareQueued():
+                self._speed = self._speed or RolloutSpeed(_now())
+            case learners.Installed(fragment, version, _, tokens, kept_steps, kept_tokens):
+                post(events.FragmentInstalled(fragment, version, tokens, kept_steps, kept_tokens))
+            case learners.RoundLeft():
+                post(events.FragmentInstalled(event.fragment, event.version, event.tokens))
+            case learners.Detached() if event.is_first:
+                pass
+            case learners.Died():
+                post(events.LearnerStopped(event.reason))
+
+    async def run(self) -> None:  # noqa: B027
+        """Does the strategy's background work, if it has any, until it is cancelled."""
+
+    def disagreement(self) -> view.Disagreement | None:
+        """None where replicas are identical."""
+        return None
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

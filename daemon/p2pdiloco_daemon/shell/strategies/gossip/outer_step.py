@@ -1,0 +1,148 @@
+"""The arithmetic that ends a round of gossip. It runs in the worker thread."""
+
+from math import sqrt
+
+import numpy as np
+
+from p2pdiloco.compress.codec import decode, encode
+from p2pdiloco.compress.error_feedback import candidate_of
+from p2pdiloco.optim.merge import norm
+from p2pdiloco.optim.mixing import (
+    Continuation,
+    WorkerState,
+    finish_round,
+    mix_gradients,
+    mix_parameters,
+)
+from p2pdiloco.protocol.actions import FinishRound
+from p2pdiloco.protocol.ids import MixId, PeerId
+from p2pdiloco_bootstrap.http.peer_api import MixVector
+from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings, Swap, Vectors
+from p2pdiloco_daemon.storage.replica import (
+    FragmentState,
+    Replica,
+    StaleBaseError,
+    Vector,
+    make_finite_state,
+    verify_digest,
+)
+
+
+class GossipOuterStep:
+    """A round ends by `continuation` and `finish`, or with a Mix2 by `cut` and `finish_cut`."""
+
+    def __init__(self, replica: Replica, vectors: Vectors, settings: MixSettings) -> None:
+        self._replica = replica
+        self._vectors = vectors
+        self._settings = settings
+        self._cuts: dict[int, tuple[Vector, Vector | None]] = {}
+        """Of rounds that were cut: our outer gradient, less what was sent if we keep the rest, and
+        the next error buffer."""
+        self._errors: dict[int, tuple[int, Vector]] = {}
+        """By fragment: the version that our last Mix2 led to, and the rest that is still unsent.
+        That rest does not apply to another version, such as one fetched from a partner."""
+        self._distances: dict[int, tuple[float, float]] = {}
+        """By fragment: squared distance to partners, mean, and own squared length."""
+
+    @property
+    def distance(self) -> tuple[float, float] | None:
+        """The root mean square distance to the latest partners, and its ratio to our norm."""
+        if not self._distances:
+            return None
+        apart, length = map(sum, zip(*list(self._distances.values()), strict=True))
+        return sqrt(apart), sqrt(apart / length) if length else 0.0
+
+    def continuation(self, action: FinishRound) -> Continuation:
+        state, mixed = self._mixed_start(action)
+        settings = self._settings
+        rate = (action.outer_learning_rate or settings.learning_rate) * settings.unmixed_scale
+        return Continuation.of(_worker(state), mixed, rate, settings.momentum)
+
+    def finish(
+        self, action: FinishRound, continuation: Continuation, local: Vector
+    ) -> FragmentState:
+        state = self._base(action)
+        after = continuation.finish(_worker(state), local, self._settings.momentum)
+        return make_finite_state(action.fragment, action.version, after.start, after.momentum)
+
+    def cut(self, mix: MixId, local: Vector, partners: tuple[PeerId, ...]) -> Swap:
+        """Encodes the outer gradient. We mix it as decoded, so that the whole group agrees."""
+        start = self._vectors.offered(MixId(mix.fragment, mix.round, "start")).own
+        wire = self._settings.outer_wire
+        part = self._settings.outer_parts[mix.fragment]
+        gradient = start - local
+        candidate = self._with_error(mix, part.take(gradient))
+        payload = encode(candidate, wire, self._settings.density)
+        own = decode(payload, part.layout.size, wire)
+        if self._settings.keeps_rest:
+            gradient = part.put(gradient, candidate - own)
+        self._cuts[mix.fragment] = gradient, candidate - own if self._settings.error_decay else None
+        swap = Swap(mix, own, partners)
+        swap.coded[self._settings.me] = None, (MixVector(None, payload), own)
+        return swap
+
+    def finish_cut(self, action: FinishRound) -> FragmentState:
+        p, settings = action.fragment, self._settings
+        state, mixed = self._mixed_start(action)
+        swap = self._vectors.offered(MixId(p, action.round, "outer"))
+        assert action.outers
+        part, mine = self._settings.outer_parts[p], {settings.me: swap.own}
+        mixed_part = mix_gradients(
+            settings.me, mine | swap.theirs, action.outers, part.layout, settings.merge_rule
+        )
+        unmixed, error = self._cuts.pop(p)
+        unmixed *= np.float32(settings.unmixed_scale)
+        if settings.keeps_rest:
+            mixed_part += part.take(unmixed)
+        gradient = part.put(unmixed, mixed_part)
+        rate = action.outer_learning_rate or settings.learning_rate
+        after = finish_round(_worker(state), mixed, gradient, rate, settings.momentum)
+        finished = make_finite_state(p, action.version, after.start, after.momentum)
+        if error is not None:
+            self._errors[p] = action.version, error
+        return finished
+
+    def average(self, action: FinishRound) -> FragmentState:
+        """The mean of the last mix. Vectors add as decoded and in the order of names, so that all
+        who have the same ones get the same bits."""
+        state, wire = self._base(action), self._settings.last_wire
+        verify_digest(state)
+        assert wire
+        theirs = self._vectors.offered(MixId(action.fragment, 0, "local")).payloads
+        if not theirs.keys() >= action.starts.partners.keys():
+            raise StaleBaseError(f"the last mix of fragment {action.fragment} is kept no more")
+        payloads = {**theirs, self._settings.me: encode(state.anchor, wire)}
+        members = sorted([self._settings.me, *action.starts.partners])
+        mean = np.zeros(state.anchor.size, np.float32)
+        for member in members:
+            mean += decode(payloads[member], mean.size, wire)
+        mean /= np.float32(len(members))
+        return make_finite_state(action.fragment, action.version, mean, np.zeros_like(mean))
+
+    def _with_error(self, mix: MixId, gradient: Vector) -> Vector:
+        match self._errors.get(mix.fragment):
+            case (version, error) if version == mix.round:
+                return candidate_of(error, gradient, self._settings.error_decay)
+        return gradient
+
+    def _mixed_start(self, action: FinishRound) -> tuple[FragmentState, Vector]:
+        state = self._base(action)
+        exchanged = self._vectors.offered(MixId(action.fragment, action.round, "start")).exchanged()
+        verify_digest(state)
+        counted = [exchanged[peer] for peer in action.starts.partners if peer in exchanged]
+        if counted:
+            apart = sum(norm(link.theirs - link.mine) ** 2 for link in counted) / len(counted)
+            self._distances[action.fragment] = apart, norm(state.anchor) ** 2
+        return state, mix_parameters(
+            state.anchor, action.starts, exchanged, self._settings.mix_step
+        )
+
+    def _base(self, action: FinishRound) -> FragmentState:
+        state = self._replica.state(action.fragment)
+        if state is None or state.version != action.round:
+            raise StaleBaseError(f"fragment {action.fragment} is no longer in round {action.round}")
+        return state
+
+
+def _worker(state: FragmentState) -> WorkerState:
+    return WorkerState(state.anchor, state.momentum)

@@ -1,0 +1,274 @@
+"""Serves this node's vectors to its partners, and fetches theirs.
+
+Coding runs in the worker thread, which alone changes what partners were sent. The rest changes on
+the event loop.
+
+Partners that come back are sent the difference to what they hold of ours (`compress/difference`),
+at the cost of three vectors per partner; that pays where the topology names the same few again and
+again. The `RETURNING_MAX` newest are remembered, and none where partners are drawn anew. A whole
+vector travels in 8 bits at least: in 4 it would be a tenth of its length off.
+"""
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Self, TypeAlias, TypeVar
+
+import numpy as np
+
+from p2pdiloco.compress.codec import decode, encode, max_encoded_bytes
+from p2pdiloco.compress.difference import Sent, decode_difference
+from p2pdiloco.compress.quantize import WireFormat
+from p2pdiloco.errors import PeerError
+from p2pdiloco.optim.merge import MergeRule
+from p2pdiloco.optim.mixing import (
+    Exchanged,
+    Part,
+)
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.ids import MixId, PeerId
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.strategies.gossip.settings import (
+    RETURNING_MAX,
+    follows_links,
+    last_wire,
+    mix_step,
+    outer_parts,
+    partners_return,
+    unmixed_scale,
+    whole_wire,
+)
+from p2pdiloco_bootstrap.http.peer_api import MixVector
+from p2pdiloco_daemon.shell.interface import Expected, Shell
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.replica import (
+    Buffer,
+    StaleBaseError,
+    Vector,
+)
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MixSettings:
+    """The settings of the run spec that mixing needs."""
+
+    me: PeerId
+    learning_rate: float
+    momentum: float
+    start_wire: WireFormat
+    outer_wire: WireFormat
+    merge_rule: MergeRule
+    outer_parts: tuple[Part, ...]
+    """The tensors of each fragment that Mix2 covers."""
+    partners_return: bool
+    """Whether the topology names the same partners again and again."""
+    density: float | None = None
+    error_decay: float = 0.0
+    """The share of what Mix2 did not send that enters the next round; 0 for a dense codec."""
+    mix_step: float = 1.0
+    unmixed_scale: float = 1.0
+    keeps_rest: bool = False
+    """Whether what Mix2 did not send enters our own outer step, instead of a later Mix2."""
+    last_wire: WireFormat | None = None
+    """The codec of the last mix, in a run that has one."""
+
+    @classmethod
+    def of(cls, spec: RunSpec, me: PeerId) -> Self:
+        adapts = follows_links(spec)
+        return cls(
+            me=me,
+            learning_rate=spec.outer.learning_rate,
+            momentum=spec.outer.momentum,
+            start_wire=spec.sync.mix_wire,
+            outer_wire=spec.sync.wire,
+            merge_rule=spec.sync.merge,
+            outer_parts=outer_parts(spec),
+            partners_return=partners_return(spec),
+            density=spec.sync.density,
+            error_decay=spec.sync.error_decay if spec.sync.wire == "sparse" and not adapts else 0.0,
+            mix_step=mix_step(spec),
+            unmixed_scale=unmixed_scale(spec),
+            keeps_rest=adapts,
+            last_wire=last_wire(spec) if adapts else None,
+        )
+
+
+Coded: TypeAlias = tuple[MixVector, Vector]
+"""What is sent, and what the partner holds after that."""
+
+
+@dataclass(slots=True)
+class Swap:
+    """One vector of ours, and those of the partners that it is swapped with."""
+
+    mix: MixId
+    own: Vector
+    partners: tuple[PeerId, ...]
+    coded: dict[PeerId, tuple[int | None, Coded]] = field(default_factory=dict)
+    """By partner: the round that it last said it held, and what it was sent for that."""
+    arrived: dict[PeerId, Vector] = field(default_factory=dict)
+    """Our vector as each partner decoded it."""
+    theirs: dict[PeerId, Vector] = field(default_factory=dict)
+    payloads: dict[PeerId, Buffer] = field(default_factory=dict)
+    """In the last mix, which has many partners, their vectors stay encoded."""
+    density: float | None = None
+
+    def exchanged(self) -> dict[PeerId, Exchanged]:
+        """A partner may have fetched ours before our restart; `own` then stands in for that."""
+        return {
+            peer: Exchanged(theirs, self.arrived.get(peer, self.own))
+            for peer, theirs in self.theirs.items()
+        }
+
+
+class Vectors:
+    def __init__(self, storage: NodeStorage, settings: MixSettings) -> None:
+        self._storage = storage
+        self._replica = storage.replica
+        self._settings = settings
+        self._swaps: dict[tuple[int, str], Swap] = {}
+        self._sent: list[OrderedDict[PeerId, Sent]] = [
+            OrderedDict() for _ in self._replica.fragments
+        ]
+        self._held: list[OrderedDict[PeerId, tuple[int, Vector]]] = [
+            OrderedDict() for _ in self._replica.fragments
+        ]
+        self.predictions: bytes | None = None
+        """What the learner predicted on the probe when it was last evaluated."""
+
+    def open(self, mix: MixId, partners: Sequence[PeerId], density: float | None = None) -> None:
+        state = self._replica.state(mix.fragment)
+        assert state and state.version == mix.round, mix
+        self._swaps[mix.fragment, "start"] = Swap(
+            mix, state.anchor, tuple(partners), density=density
+        )
+        self._swaps.pop((mix.fragment, "outer"), None)
+        self._swaps.pop((mix.fragment, "local"), None)
+
+    def open_last(self, mix: MixId, partners: Sequence[PeerId]) -> None:
+        """What returning partners hold is forgotten, which makes room for the last mix."""
+        state = self._replica.state(mix.fragment)
+        assert state, mix
+        self._sent[mix.fragment], self._held[mix.fragment] = OrderedDict(), OrderedDict()
+        self.offer(Swap(mix, state.anchor, tuple(partners)))
+
+    def offer(self, swap: Swap) -> None:
+        self._swaps[swap.mix.fragment, swap.mix.part] = swap
+
+    async def fetch(self, shell: Shell, mix: MixId, peer: PeerId) -> None:
+        """Carries out FetchMix."""
+        held, most = self.held(mix, peer), self.bytes_max(mix)
+        number = held[0] if held else None
+        answer: events.Event = events.MixFetched(mix, peer)
+        try:
+            vector = await shell.exchange.pull_vector(
+                peer, mix.part, mix.fragment, mix.round, number, most
+            )
+            await self.take(mix, peer, vector, held)
+        except PeerError as error:
+            answer = events.MixFailed(mix, peer, str(error), hostile=True)
+        except Expected as error:
+            shell.report_damage(error)
+            answer = events.MixFailed(mix, peer, str(error) or type(error).__name__)
+        shell.post(answer)
+
+    async def vector_for(self, peer: PeerId, mix: MixId, held: int | None) -> MixVector | None:
+        """Returns our vector to a partner of that round, and None to anybody else."""
+        await self._storage.written()  # what a partner gets must outlive this process
+        swap = self._swap(mix)
+        if swap is None or peer not in swap.partners:
+            return None
+        to, base = (peer, held) if mix.part == "start" else (self._settings.me, None)
+        if to not in swap.coded or swap.coded[to][0] != base:
+            swap.coded[to] = base, await self._storage.compute(self._encode, swap, to, base)
+        vector, swap.arrived[peer] = swap.coded[to][1]
+        return vector
+
+    def held(self, mix: MixId, peer: PeerId) -> tuple[int, Vector] | None:
+        """The newest round of which we hold the partner's start, and it."""
+        return self._held[mix.fragment].get(peer) if mix.part == "start" else None
+
+    def bytes_max(self, mix: MixId) -> int:
+        size = self._replica.fragments[mix.fragment].size
+        wires: tuple[WireFormat, ...] = (
+            "int8",
+            self._settings.start_wire,
+            self._settings.outer_wire,
+            self._settings.last_wire or "int8",
+        )
+        return max(max_encoded_bytes(size, wire) for wire in wires)
+
+    async def take(
+        self, mix: MixId, peer: PeerId, vector: MixVector, held: tuple[int, Vector] | None
+    ) -> None:
+        """Decodes and checks a partner's vector; PayloadError if it is not what it should be.
+        `held` is what it was told that we hold: it may be kept no more.
+        """
+        p, base = mix.fragment, held[1] if held and vector.held is not None else None
+        theirs = await self._storage.compute(self._decode, mix, vector.payload, base)
+        if (swap := self._swap(mix)) and self._last_wire(mix):
+            swap.payloads[peer] = vector.payload
+        elif swap:
+            swap.theirs[peer] = theirs
+        if mix.part == "start" and self._settings.partners_return:
+            _remember(self._held[p], peer, (mix.round, theirs))
+
+    def _swap(self, mix: MixId) -> Swap | None:
+        swap = self._swaps.get((mix.fragment, mix.part))
+        return swap if swap and swap.mix == mix else None
+
+    def offered(self, mix: MixId) -> Swap:
+        """StaleBaseError if the state that it was of has been replaced meanwhile."""
+        if swap := self._swap(mix):
+            return swap
+        raise StaleBaseError(f"the values of {mix} are kept no more")
+
+    def _encode(self, swap: Swap, peer: PeerId, held: int | None) -> Coded:
+        mix, settings = swap.mix, self._settings
+        if mix.part == "outer":
+            payload = encode(swap.own, settings.outer_wire, settings.density)
+            return MixVector(None, payload), swap.own
+        if wire := self._last_wire(mix):
+            return MixVector(None, encode(swap.own, wire)), swap.own
+        if mix.part == "local" or not settings.partners_return:
+            local, p = mix.part == "local", mix.fragment
+            own = self._replica.near_anchor(p, swap.own) if local else swap.own
+            payload = encode(own, self._wire(None))
+            return MixVector(None, payload), decode(payload, swap.own.size, self._wire(None))
+        sent = self._sent[mix.fragment].get(peer)
+        if sent is None:
+            sent = Sent(np.zeros_like(swap.own))
+            _remember(self._sent[mix.fragment], peer, sent)
+        base = held if sent.knows(held) else None
+        payload, arrived = sent.encode(mix.round, swap.own, base, self._wire(base), swap.density)
+        return MixVector(base, payload), arrived
+
+    def _decode(self, mix: MixId, payload: Buffer, base: Vector | None) -> Vector:
+        p, size = mix.fragment, self._replica.fragments[mix.fragment].size
+        if mix.part == "outer":
+            delta = decode(
+                payload, self._settings.outer_parts[p].layout.size, self._settings.outer_wire
+            )
+            self._replica.check_outer_gradient(p, delta)
+            return delta
+        wire = self._last_wire(mix) or self._wire(None if base is None else 0)
+        known = np.zeros(size, np.float32) if base is None else base
+        theirs = decode_difference(bytes(payload), known, wire)
+        self._replica.check_partner(p, theirs)
+        return theirs
+
+    def _wire(self, held: int | None) -> WireFormat:
+        wire = self._settings.start_wire
+        return whole_wire(wire) if held is None else wire
+
+    def _last_wire(self, mix: MixId) -> WireFormat | None:
+        return self._settings.last_wire if mix.part == "local" else None
+
+
+def _remember(kept: OrderedDict[PeerId, T], peer: PeerId, value: T) -> None:
+    kept[peer] = value
+    kept.move_to_end(peer)
+    while len(kept) > RETURNING_MAX:
+        kept.popitem(last=False)

@@ -1,0 +1,102 @@
+"""Fetches the contributions that a merge record names, and recomputes the merge."""
+
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Record
+from p2pdiloco_bootstrap.http.peer_api import audit_path
+from p2pdiloco_daemon.peers.client import check_payload
+from p2pdiloco_daemon.peers.download import Download
+from p2pdiloco_daemon.shell.catch_up import fetch_checked
+from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
+from p2pdiloco_daemon.storage.replica import Buffer
+
+FETCHES_MAX = 4
+"""Payloads that one audit downloads at once, with as many chunks in flight. It has slots of its
+own, so that no merge queues behind it."""
+
+
+class _Wanted(NamedTuple):
+    author: PeerId
+    digest: str
+    num_bytes: int
+
+
+class Audits:
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self._storage = storage = shell.storage
+        if storage.replica.is_robust:
+            proofs = {record.digest for record in shell.node.state.proofs.values()}
+            storage.disk.save("audit files", storage.audit_files.clean, proofs)
+
+    def drop_proof(self, digest: str) -> None:
+        self._storage.disk.save("proofs", self._storage.audit_files.drop_proof, digest)
+
+    async def audit(self, action: actions.AuditMerge) -> None:
+        record, storage, post = action.record, self._storage, self._shell.post
+        own = _Wanted(record.synchronizer, record.payload_digest, record.payload_bytes)
+        inputs = [_Wanted(p.peer, *p.attestation[:2]) for p in record.contributors if p.attestation]
+        if len(inputs) < len(record.contributors):
+            post(events.MergeAudited(record, "it lists a contribution that is not signed"))
+            return
+        bytes_max = storage.replica.payload_bytes_max(record.fragment)
+        if any(each.num_bytes > bytes_max for each in (own, *inputs)):
+            post(events.MergeAudited(record, "it lists a payload that is too large"))
+            return
+        try:
+            found = await self._collect(action, [own, *inputs])
+        except Expected as error:
+            post(events.AuditFailed(record, reason_of(error), self._is_owed(action)))
+            return
+        payloads = [found[each.digest] for each in inputs]
+        flaw = await storage.compute(storage.replica.audit, record, found[own.digest], payloads)
+        if flaw:
+            storage.disk.save("proofs", storage.audit_files.keep_proof, record.digest, found)
+        post(events.MergeAudited(record, flaw))
+
+    def _is_owed(self, action: actions.AuditMerge) -> bool:
+        """Whether the synchronizer was asked, and should still have had the inputs."""
+        record = action.record
+        register = self._shell.node.state.registers[record.fragment]
+        age = max(register.version, register.newest_seen) - record.version
+        return record.synchronizer in action.donors and age < ROLLBACK_MAX - 1
+
+    async def _collect(
+        self, action: actions.AuditMerge, wanted: Sequence[_Wanted]
+    ) -> dict[str, Buffer]:
+        """Returns the payloads by digest, or raises the first failure."""
+        found: dict[str, Buffer] = {}
+        waiting, slots = iter(wanted), asyncio.Semaphore(FETCHES_MAX)
+
+        async def work() -> None:
+            for each in waiting:
+                found[each.digest] = await self._get(action.record, each, action.donors, slots)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(FETCHES_MAX):
+                    group.create_task(work(), name="inputs of an audit")
+        except* Expected as errors:
+            raise errors.exceptions[0] from None
+        return found
+
+    async def _get(
+        self, record: Record, wanted: _Wanted, donors: Sequence[PeerId], slots: asyncio.Semaphore
+    ) -> Buffer:
+        storage, node = self._storage, self._shell.node.state
+        key = record.fragment, record.version, wanted.digest
+        kept = await storage.disk.run(storage.audit_files.read, wanted.digest)
+        if payload := kept or await storage.merge_payload(*key):
+            return payload
+        authors = [wanted.author] if node.is_alive(wanted.author) else []
+        asked = [peer for peer in dict.fromkeys([*authors, *donors]) if peer != node.me]
+        body = Download(wanted.num_bytes)
+        body.slots = slots
+        path, num_bytes = audit_path(*key), wanted.num_bytes
+        return await fetch_checked(
+            self._shell, asked, path, num_bytes, wanted.digest, check_payload, body
+        )

@@ -1,0 +1,170 @@
+"""Prepares this node's contributions; at the synchronizer, pulls, merges and commits them."""
+
+from collections import Counter
+
+from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.lineage import describe
+from p2pdiloco.strategies.quorum.contributor import NO_NEW_STEP
+from p2pdiloco_bootstrap.http.peer_api import Contribution
+from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
+from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
+from p2pdiloco_daemon.shell.strategies.quorum.audits import Audits
+from p2pdiloco_daemon.shell.strategies.quorum.screening import Screener
+
+
+class QuorumHandlers(StrategyHandlers):
+    def __init__(self, shell: Shell, shares_data: bool = True) -> None:
+        """`shares_data`: all members train on the same data."""
+        super().__init__(shell)
+        self._screener = Screener(shell, shares_data)
+        self._audits = Audits(shell)
+        self._snapshots: dict[int, actions.PrepareContribution] = {}
+        self._num_installs: Counter[int] = Counter()
+
+    def carry_out(self, action: actions.Action) -> None:  # noqa: C901 (one case for each action)
+        match action:
+            case actions.PrepareContribution():
+                self._ask_for_snapshot(action)
+            case actions.DropContribution(fragment):
+                self._storage.drop_contribution(fragment)
+            case actions.PullContribution(round_id, peer):
+                self._storage.open_round(round_id)
+                self._shell.start(self._pull(round_id, peer), f"pull {round_id} of {peer}")
+            case actions.MergeRound():
+                self._shell.start(self._merge(action), f"merge {action.round}")
+            case actions.MergeGroup():
+                self._shell.start(self._merge_group(action), f"merge a group of {action.round}")
+            case actions.ScreenContributions(round_id, parts):
+                self._screener.start(action, self._storage.pulled(round_id, parts))
+            case actions.AuditMerge(record):
+                self._shell.start(self._audits.audit(action), f"audit {describe(record)}")
+            case actions.DropProof(digest):
+                self._audits.drop_proof(digest)
+            case actions.DropRound(round_id):
+                self._storage.drop_round(round_id)
+            case actions.CommitRecord(record):
+                self._storage.commit(record)
+                self._shell.merged()
+            case _:
+                raise AssertionError(action)
+
+    def install(self, action: actions.InstallFragment) -> None:
+        self._num_installs[action.fragment] += 1
+        super().install(action)
+
+    def on_learner(self, event: learners.LearnerEvent) -> None:
+        match event:
+            case learners.Snapshot() if asked := self._snapshots.pop(event.request_id, None):
+                self._start_encoding(asked, event)
+            case learners.SnapshotRefused() if asked := self._snapshots.pop(event.request_id, None):
+                self._shell.post(events.ContributionFailed(asked.round, event.reason))
+            case learners.Died():
+                for asked in self._snapshots.values():
+                    self._shell.post(events.ContributionFailed(asked.round, "the learner died"))
+                self._snapshots.clear()
+        super().on_learner(event)
+
+    def _ask_for_snapshot(self, action: actions.PrepareContribution) -> None:
+        learner, p, base = self._shell.learner, action.round.fragment, action.round.version - 1
+        if learner is None:
+            self._shell.post(events.ContributionFailed(action.round, "the learner is not running"))
+        elif not action.at_once:
+            self._snapshots[learner.snapshot(p, base, hold=action.hold)] = action
+        elif last := learner.last_snapshot(p, base):
+            self._start_encoding(action, last)
+        else:
+            self._shell.post(events.ContributionFailed(action.round, NO_NEW_STEP))
+
+    def _start_encoding(
+        self, action: actions.PrepareContribution, taken: learners.Snapshot
+    ) -> None:
+        encoding = self._encode(action, taken, self._num_installs[taken.fragment])
+        self._shell.start(encoding, f"encode {action.round}")
+
+    async def _encode(
+        self, action: actions.PrepareContribution, taken: learners.Snapshot, num_installs: int
+    ) -> None:
+        round_id, counters = action.round, (taken.steps, taken.tokens)
+        try:
+            num_bytes = await self._storage.prepare(
+                round_id, taken.values, *counters, action.density
+            )
+            own = self._storage.contribution(round_id)
+            assert own
+            digest = await self._storage.publish(own)
+            if self._shell.node.state.config.keep_in_flight:
+                if num_installs != self._num_installs[taken.fragment]:
+                    raise P2PDilocoError("the fragment was installed anew in the meantime")
+                self._offered[taken.fragment] = taken
+        except P2PDilocoError as error:
+            self._shell.report_damage(error)
+            self._shell.post(events.ContributionFailed(round_id, str(error)))
+        else:
+            self._shell.post(events.ContributionPrepared(round_id, *counters, num_bytes, digest))
+
+    async def _pull(self, round_id: RoundId, peer: PeerId) -> None:
+        try:
+            got = await self._contribution(round_id, peer)
+            digest = await self._storage.take_in(round_id, peer, got.payload)
+        except PeerError as error:
+            self._shell.post(events.PullFailed(round_id, peer, str(error), hostile=True))
+        except Expected as error:
+            self._shell.report_damage(error)
+            self._shell.post(events.PullFailed(round_id, peer, reason_of(error)))
+        else:
+            size = len(got.payload) if digest else 0
+            self._shell.post(
+                events.ContributionPulled(round_id, peer, got.steps, got.tokens, digest, size)
+            )
+
+    async def _contribution(self, round_id: RoundId, peer: PeerId) -> Contribution:
+        """Our own does not go over the network."""
+        if peer == self._shell.node.state.me:
+            own = self._storage.contribution(round_id)
+            if own is None:
+                raise P2PDilocoError("our own contribution is gone")
+            return Contribution(own.steps, own.tokens, own.payload)
+        return await self._shell.exchange.pull_contribution(
+            peer,
+            round_id.fragment,
+            round_id.version,
+            round_id.term,
+            round_id.attempt,
+            self._storage.replica.payload_bytes_max(round_id.fragment),
+        )
+
+    async def _merge_group(self, action: actions.MergeGroup) -> None:
+        try:
+            merged = await self._storage.aggregate(action.round, action.parts, action.density)
+        except P2PDilocoError as error:
+            self._shell.post(events.MergeFailed(action.round, str(error)))
+        else:
+            digest = await self._storage.publish(merged)
+            self._shell.post(events.GroupMerged(action.round, len(merged.payload), digest))
+
+    async def _merge(self, action: actions.MergeRound) -> None:
+        try:
+            merge = await self._storage.merge(
+                action.round,
+                action.parts,
+                action.density,
+                action.norm_limit,
+                action.outer_learning_rate,
+            )
+        except P2PDilocoError as error:
+            self._shell.report_damage(error)
+            self._shell.post(events.MergeFailed(action.round, str(error)))
+        else:
+            self._shell.post(
+                events.RoundMerged(
+                    action.round,
+                    merge.digest,
+                    len(merge.payload),
+                    merge.state.digest,
+                    merge.norm,
+                    merge.discounted,
+                )
+            )

@@ -1,0 +1,52 @@
+"""Processes that end with the one that started them, whatever happens to either.
+
+    python -P -m p2pdiloco_daemon.system.processes.bound PARENT_PID MODULE ARGUMENTS...
+
+runs a module as `python -m` does. It binds itself first, because the parent may be killed during
+the import of torch, which takes minutes on a busy machine. On Linux the kernel then kills it with
+its parent; elsewhere the module itself must check.
+"""
+
+import ctypes
+import os
+import runpy
+import signal
+import sys
+
+_PR_SET_PDEATHSIG = 1
+
+
+def bound_command(module: str, *arguments: str) -> list[str]:
+    """Returns the command that runs `module` in a child that does not outlive this process.
+
+    The starting thread must live as long as the child, because the kernel tracks the thread.
+    """
+    return [
+        sys.executable,
+        "-P",  # a torch.py in the working directory is not torch
+        *("-m", "p2pdiloco_daemon.system.processes.bound", str(os.getpid())),
+        *(module, *arguments),
+    ]
+
+
+def bind_to(parent: int) -> bool:
+    """Makes this process die with its parent. Returns False if the parent is already gone."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    return os.getppid() == parent
+
+
+def unbind() -> None:
+    """Undoes `bind_to`, for a process that detects its parent's exit and then cleans up."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, 0, 0, 0, 0)
+
+
+def main() -> None:
+    parent, module, *arguments = sys.argv[1:]
+    if bind_to(int(parent)):
+        sys.argv = [module, *arguments]
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,161 @@
+"""Starts and stops a child process that has a control socket and shared memory.
+
+It runs in its own session, so that Ctrl-C in the terminal reaches only the daemon, and it is killed
+together with its descendants. `keeper` restarts it.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from p2pdiloco_daemon.system.processes.bound import bound_command
+from p2pdiloco_daemon.system.processes.channel import pack
+from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+STOP_TERMINATED_S = 0.8
+"""How long a stop waits for the process after SIGTERM."""
+
+EXIT_S = 10.0
+"""How long a process may take to end after it closed its socket; torch is slow to go, too."""
+
+STDERR_TAIL_BYTES = 8192
+"""How much of the end of stderr is kept; a traceback through torch is about 4 KB."""
+
+C = TypeVar("C", bound="DataclassInstance")
+"""The commands that it takes."""
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, kw_only=True)
+class Connection(Generic[C]):
+    """The daemon's end of a control socket."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    is_ready: bool = False
+    installing: set[int] = field(default_factory=set)
+    """Fragments whose `incoming` vector the process has yet to read."""
+
+    @property
+    def num_unsent(self) -> int:
+        """The bytes of commands in the socket's write buffer."""
+        return self.writer.transport.get_write_buffer_size()
+
+    def send(self, command: C) -> None:
+        if not self.writer.is_closing():
+            self.writer.write(pack(command))
+
+
+@dataclass(slots=True)
+class Child(Connection[C]):
+    """A process, the connection to it, and the tail of its stderr."""
+
+    name: str
+    """The subject of log messages, such as "the learner process"."""
+    process: asyncio.subprocess.Process | ForkedProcess
+    was_killed_here: bool = False
+    stderr_tail: bytes = b""
+
+    async def read_stderr(self) -> None:
+        assert self.process.stderr is not None
+        while data := await self.process.stderr.read(STDERR_TAIL_BYTES):
+            logger.debug("%s: %s", self.name, data.decode(errors="replace").rstrip())
+            self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
+
+    def describe_exit(self) -> str:
+        """Describes how the process ended, with the last lines of its stderr."""
+        code = self.process.returncode
+        if code is not None and code < 0:
+            how = f"killed by {_signal_name(-code)}"
+            if self.was_killed_here:
+                how += f" by its node, which it had left {EXIT_S:.0f} s before"
+            elif -code == signal.SIGKILL:
+                how += " (out of memory?)"
+        else:
+            how = f"exit code {code}"
+        lines = self.stderr_tail.decode(errors="replace").strip().splitlines()[-5:]
+        return "; ".join([f"{self.name} ended: {how}", *map(str.strip, lines)])
+
+    async def ends_within(self, timeout_s: float) -> bool:
+        try:
+            await asyncio.wait_for(self.process.wait(), timeout_s)
+        except TimeoutError:
+            return False
+        return True
+
+    async def end(self, asked_s: float) -> None:
+        """Gives the process `asked_s` to exit, then terminates it, then kills it."""
+        if not await self.ends_within(asked_s):
+            with suppress(ProcessLookupError):
+                self.process.terminate()
+            if not await self.ends_within(STOP_TERMINATED_S):
+                self.kill()
+
+    def kill(self) -> None:
+        """Kills the whole process group."""
+        with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+
+def _signal_name(number: int) -> str:
+    """Most real-time signals have no name, and are given by number."""
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return f"signal {number}"
+
+
+async def start_child(
+    name: str, module: str, threads: int, memory_fd: int, forkserver: Forkserver | None
+) -> Child[C]:
+    """Runs MODULE CONTROL_FD MEMORY_FD in a bound child, forked if possible. Raises OSError."""
+    ours, theirs = socket.socketpair()
+    reader, writer = await asyncio.open_unix_connection(sock=ours)
+    try:
+        with theirs:
+            fds = (theirs.fileno(), memory_fd)
+            forked = await _forked(name, module, fds, forkserver)
+            process = forked or await _executed(module, threads, fds)
+            return Child(name, process, reader=reader, writer=writer)
+    except BaseException:
+        writer.close()
+        raise
+
+
+async def _forked(
+    name: str, module: str, fds: Sequence[int], forkserver: Forkserver | None
+) -> ForkedProcess | None:
+    if forkserver is None:
+        return None
+    read_end, stderr_end = socket.socketpair()
+    stderr = await reading(read_end)
+    try:
+        with stderr_end:
+            process = await forkserver.fork(module, stderr_end.fileno(), fds)
+        process.stderr = stderr
+        return process
+    except OSError as error:
+        logger.warning("%s is executed, since it cannot be forked: %s", name, error)
+        return None
+
+
+async def _executed(module: str, threads: int, fds: Sequence[int]) -> asyncio.subprocess.Process:
+    return await asyncio.create_subprocess_exec(
+        *bound_command(module, *map(str, fds)),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.PIPE,
+        pass_fds=fds,
+        start_new_session=True,
+        env={**os.environ, "OMP_NUM_THREADS": str(threads), "GOMP_SPINCOUNT": "0"},
+    )

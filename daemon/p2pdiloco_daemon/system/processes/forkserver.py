@@ -1,0 +1,251 @@
+"""A process that preloads a child's imports and forks on request, so that children start at once.
+
+Importing torch and transformers takes a core 5 s or more at each start. The forkserver is forked
+from the daemon before that has a loop or sockets, and imports what the daemon has not.
+
+It forks twice, and Linux reparents the orphan to the daemon, a *subreaper*, which waits for it as
+for any child. On other systems, or once the forkserver has died, `child` uses exec instead.
+"""
+
+import asyncio
+import ctypes
+import gc
+import importlib
+import os
+import runpy
+import select
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import NoReturn
+
+from setproctitle import setproctitle
+
+from p2pdiloco_daemon.system.processes.bound import bind_to
+from p2pdiloco_daemon.system.processes.pidfd import has_pidfds, pidfd_open
+
+FORK_S = 120.0
+"""How long a fork may take, with the imports before it, on a busy machine."""
+
+PRELOADED = ("p2pdiloco_daemon.learner.process", "transformers.models.llama.modeling_llama")
+"""Each node has a learner, and most learn a model of this family, which transformers would import
+once it is built."""
+
+COMMANDS = (
+    *PRELOADED,
+    "p2pdiloco_daemon.node.app",
+    "p2pdiloco_daemon.rl.worker.process",
+    "p2pdiloco_daemon.cli.forked",
+    "p2pdiloco_daemon.first_peer.app",
+)
+"""The modules to preload for forking whole nodes and first peers."""
+
+_PR_SET_CHILD_SUBREAPER = 36
+_ORDER_BYTES = 256
+_PID_BYTES = 16
+_FDS_MAX = 8
+
+
+class ForkedProcess:
+    """A forked process with the interface of `asyncio.subprocess.Process`."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self.stdout: asyncio.StreamReader | None = None
+        self.stderr: asyncio.StreamReader | None = None
+        self.returncode: int | None = None
+        self._pidfd = pidfd_open(pid)
+        self._ended = asyncio.Event()
+        asyncio.get_running_loop().add_reader(self._pidfd, self._on_end)
+
+    async def wait(self) -> int | None:
+        await self._ended.wait()
+        return self.returncode
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+    def send_signal(self, number: int) -> None:
+        if self.returncode is None:  # else its id may be another's
+            os.kill(self.pid, number)
+
+    def _on_end(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._pidfd)
+        os.close(self._pidfd)
+        _pid, status = os.waitpid(self.pid, 0)
+        self.returncode = os.waitstatus_to_exitcode(status)
+        self._ended.set()
+
+
+class Forkserver:
+    """The daemon's side; made by `running_forkserver`."""
+
+    def __init__(self, orders: socket.socket, pid: int) -> None:
+        self.pid = pid
+        self._orders = orders
+
+    async def fork(self, module: str, stderr_fd: int, fds: Sequence[int]) -> ForkedProcess:
+        """Runs MODULE FDS... in a new process with its own session, or raises OSError."""
+        reply, pid_end = socket.socketpair()
+        with reply:
+            with pid_end:
+                order(self._orders, module, [pid_end.fileno(), stderr_fd, *fds])
+            reply.setblocking(False)
+            try:
+                async with asyncio.timeout(FORK_S):
+                    pid = await asyncio.get_running_loop().sock_recv(reply, _PID_BYTES)
+            except TimeoutError:
+                self._orders.close()  # it is not asked again: each would wait as long
+                raise TimeoutError(f"not done within {FORK_S:.0f} s") from None
+        if not pid:
+            raise ConnectionError("the forkserver has ended")
+        return ForkedProcess(int(pid))
+
+
+async def reading(source: socket.socket) -> asyncio.StreamReader:
+    """Returns a reader of the socket, which is closed at EOF."""
+    reader = asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, source)
+    return reader
+
+
+def order(orders: socket.socket, module: str, fds: Sequence[int]) -> None:
+    """Asks `serve` to fork. `fds` are a socket for the pid, stderr, and the child's arguments."""
+    assert len(module) <= _ORDER_BYTES and len(fds) <= _FDS_MAX
+    socket.send_fds(orders, [module.encode()], fds)
+
+
+@contextmanager
+def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkserver | None]:
+    """Yields a forkserver, or None if there can be none. Children inherit files already open."""
+    if not has_pidfds():
+        yield None
+        return
+    adopt_orphans()
+    me = os.getpid()
+    sys.stdout.flush()  # or each child would write it again
+    ours, theirs = order_sockets()
+    with ours:
+        with theirs:
+            pid = _fork_if_possible()
+            if pid == 0:
+                ours.close()
+                run_and_exit(partial(serve, theirs, me, preloaded))
+        if pid is None:
+            yield None
+            return
+        ours.setblocking(False)
+        try:
+            yield Forkserver(ours, pid)
+        finally:
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+
+
+def _fork_if_possible() -> int | None:
+    """Returns None at the process limit; the error is reported when a child is needed."""
+    with suppress(OSError):
+        return os.fork()
+    return None
+
+
+def adopt_orphans() -> None:
+    """Makes this process the subreaper of its descendants."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def order_sockets() -> tuple[socket.socket, socket.socket]:
+    """Returns a socket pair that keeps message boundaries."""
+    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
+    """Forks children for `parent` until it exits or closes the socket."""
+    os.setsid()
+    if not bind_to(parent):
+        return
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for fd in range(3):
+        os.dup2(nothing, fd)
+    os.close(nothing)
+    setproctitle("p2pdiloco forkserver")
+    for module in preloaded:
+        _import(module)
+    while True:
+        message, fds, _flags, _address = socket.recv_fds(orders, _ORDER_BYTES, _FDS_MAX)
+        if not message:
+            return
+        module = message.decode()
+        _import(module)
+        gc.freeze()  # the children's collector skips these objects, so their pages stay shared
+        if os.fork() == 0:
+            orders.close()
+            _fork_for_adoption(partial(_run_child, parent, os.getpid(), module, *fds))
+        os.wait()
+        for fd in fds:
+            os.close(fd)
+
+
+def _import(module: str) -> None:
+    with suppress(Exception):  # the child gets the same error and reports it
+        importlib.import_module(module)
+
+
+def _fork_for_adoption(run: Callable[[], None]) -> NoReturn:
+    """Forks and exits at once, so that the subreaper adopts the child."""
+    if os.fork() == 0:
+        run_and_exit(run)
+    os._exit(0)
+
+
+def _run_child(
+    parent: int, middle: int, module: str, pid_fd: int, stderr_fd: int, *fds: int
+) -> None:
+    """What `python -m` does, once `parent` has adopted this process."""
+    os.setsid()
+    _until_ended(middle)
+    if not bind_to(parent):
+        return
+    os.dup2(stderr_fd, 2)
+    os.close(stderr_fd)
+    sys.argv = [module, *map(str, fds)]
+    setproctitle(" ".join([sys.executable, "-m", *sys.argv]))
+    os.write(pid_fd, str(os.getpid()).encode())
+    os.close(pid_fd)
+    sys.modules.pop(module, None)  # it has been imported, not run
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+def _until_ended(pid: int) -> None:
+    with suppress(ProcessLookupError):
+        pidfd = pidfd_open(pid)
+        select.select([pidfd], [], [])
+        os.close(pidfd)
+
+
+def run_and_exit(run: Callable[[], None]) -> NoReturn:
+    """Calls `run` and exits with the code and output that the interpreter would give."""
+    code = 1
+    try:
+        run()
+        code = 0
+    except SystemExit as error:
+        if isinstance(error.code, str):
+            sys.stderr.write(f"{error.code}\n")
+        else:
+            code = error.code or 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        with suppress(OSError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(code)

@@ -1,0 +1,208 @@
+"""Supervises a child process, and restarts it with backoff until it is stopped.
+
+The subclasses in `learner` and `rollouts` define the messages.
+"""
+
+import asyncio
+import os
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader
+from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+RESTART_DELAY_MAX_S = 60.0
+"""Restarts wait 1, 2, 4, ... seconds, at most this; imports alone keep a core busy for 4 s."""
+
+HEALTHY_S = 60.0
+"""A process that has run this long was no crash at the start: the next delay is 1 s again."""
+
+CRASH_LOOP_DEATHS = 3
+"""From so many deaths in a row on, the reason says that it is a crash loop."""
+
+REAP_PERIOD_S = 0.05
+REAP_S = 3.0
+"""How long the killed processes of a child's group may take to give back their memory."""
+
+READ_BYTES = 1 << 16
+
+C = TypeVar("C", bound="DataclassInstance")
+"""The commands that it takes."""
+M = TypeVar("M", bound="DataclassInstance")
+"""The messages that it sends."""
+K = TypeVar("K", bound="Supervisor")  # type: ignore[type-arg]
+
+
+class Supervisor(ABC, Generic[C, M]):
+    """Runs one process at a time. After `goodbye` it has `asked_s` to exit before SIGTERM."""
+
+    name: str
+    """The subject of log messages, such as "the learner process"."""
+    module: str
+    messages: Sequence[type[M]]
+    goodbye: C
+    asked_s: float
+
+    def __init__(self, threads: int, memory_fd: int, forkserver: Forkserver | None) -> None:
+        self._threads = threads
+        self._memory_fd = memory_fd
+        self._forkserver = forkserver
+        self._child: Child[C] | None = None
+        self._kill_reason: str | None = None
+        """Why the daemon killed the current process."""
+        self._stopping = asyncio.Event()
+        self._ended = asyncio.Event()
+
+    @property
+    def pid(self) -> int | None:
+        return self._child.process.pid if self._child else None
+
+    async def keep_alive(self) -> None:
+        """Runs and restarts the process until `stop`."""
+        deaths, delay_s, loop = 0, 0.0, asyncio.get_running_loop()
+        try:
+            while not self._stopping.is_set():
+                started = loop.time()
+                reason = await self._live()
+                if self._stopping.is_set():
+                    break
+                deaths = 1 if loop.time() - started >= HEALTHY_S else deaths + 1
+                delay_s = min(1.0 if deaths == 1 else 2 * delay_s, RESTART_DELAY_MAX_S)
+                if deaths >= CRASH_LOOP_DEATHS:
+                    reason = f"crash loop, {deaths} deaths in a row: {reason}"
+                self._report_crash(reason, delay_s)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._stopping.wait(), delay_s)
+        finally:
+            self._ended.set()
+
+    async def stop(self) -> None:
+        """Ends the process for good: asked, then terminated, then killed."""
+        self._stopping.set()
+        try:
+            if child := self._child:
+                child.send(self.goodbye)
+                await child.end(asked_s=self.asked_s if child.is_ready else 0.0)
+            await self._ended.wait()
+        finally:
+            if self._child:
+                self._child.kill()
+
+    def _give_up(self, child: Child[C], reason: str) -> None:
+        """Kills a hung process, and reports `reason` as the cause of its death."""
+        self._kill_reason = reason
+        child.kill()
+
+    @abstractmethod
+    def _start_command(self) -> C:
+        """The first command to a new process."""
+
+    @abstractmethod
+    async def _deliver(self, child: Child[C], message: M) -> None:
+        """Handles a message from the process."""
+
+    @abstractmethod
+    async def _run_alongside(self, child: Child[C]) -> None:
+        """Runs beside the process; cancelled when it ends."""
+
+    @abstractmethod
+    def _report_crash(self, reason: str, restart_in_s: float) -> None:
+        """Reports an exit that `stop` did not cause."""
+
+    @abstractmethod
+    def _on_exit(self, reason: str) -> None:
+        """Cleans up after any exit of the process."""
+
+    async def _live(self) -> str:
+        """Runs the process once, and returns why it ended."""
+        try:
+            child = await self._started()
+        except OSError as error:
+            return f"{self.name} could not be started: {error}"
+        reason = f"{self.name} was left"
+        if child is None:
+            return reason
+        self._child, self._kill_reason = child, None
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(child.read_stderr(), name=f"{self.name}: stderr")
+                beside = tasks.create_task(self._run_alongside(child), name=f"{self.name}: beside")
+                child.send(self._start_command())
+                if self._stopping.is_set():
+                    child.kill()
+                problem = await self._receive(child)
+                beside.cancel()
+                if problem is None:
+                    child.was_killed_here = not await child.ends_within(EXIT_S)
+                child.kill()
+            await child.process.wait()
+            await _reap_group(child.process.pid)
+            reason = self._kill_reason or problem or await self._cause_of_death(child)
+        finally:
+            child.kill()
+            self._child = None
+            child.writer.close()
+            self._on_exit(reason)
+        return reason
+
+    async def _cause_of_death(self, child: Child[C]) -> str:
+        return child.describe_exit()
+
+    async def _started(self) -> Child[C] | None:
+        """None if `stop` came first."""
+        starting: asyncio.Task[Child[C]] = asyncio.create_task(
+            start_child(self.name, self.module, self._threads, self._memory_fd, self._forkserver)
+        )
+        stopping = asyncio.create_task(self._stopping.wait())
+        try:
+            await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            return starting.result() if starting.done() else None
+        finally:
+            starting.cancel()
+            stopping.cancel()
+
+    async def _receive(self, child: Child[C]) -> str | None:
+        """Delivers messages until the socket closes. Returns the error if one is invalid."""
+        reader: MessageReader[M] = MessageReader(self.messages)
+        try:
+            while data := await child.reader.read(READ_BYTES):
+                for message in reader.feed(data):
+                    await self._deliver(child, message)
+        except ChannelError as error:
+            return f"{self.name} sent garbage: {error}"
+        except ConnectionError:
+            pass
+        return None
+
+
+async def _reap_group(leader: int) -> None:
+    """A dead child's own children, such as a learner's ranks, fall to the daemon as subreaper."""
+    with suppress(ChildProcessError, TimeoutError):  # none is left, or one is stuck in a driver
+        async with asyncio.timeout(REAP_S):
+            while True:
+                if not os.waitpid(-leader, os.WNOHANG)[0]:  # noqa: ASYNC222 (it never waits)
+                    await asyncio.sleep(REAP_PERIOD_S)
+
+
+@asynccontextmanager
+async def kept_alive(make: Callable[[int], K], sizes: Sequence[int]) -> AsyncIterator[K]:
+    """Runs the keeper that `make` builds from a shared memory file for vectors of these sizes. An
+    exception in the block or in an event handler is raised as an ExceptionGroup."""
+    memory_fd = open_memory_file(memory_bytes(sizes))
+    try:
+        keeper = make(memory_fd)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(keeper.keep_alive(), name=keeper.name)
+            try:
+                yield keeper
+            finally:
+                await keeper.stop()
+    finally:
+        os.close(memory_fd)

@@ -1,0 +1,284 @@
+"""A token bucket for HTTP bodies, so that control messages are never stuck behind them.
+
+The uplink's capacity may change, so the rate follows the round trips of our own messages. While
+they stay within `DELAY_S` of the best, the rate grows. Once they do not, the link is saturated, and
+the rate is set below the recent throughput. LEDBAT (RFC 6817) does the same with one-way delays;
+round trips suffice here, because our own bodies fill the link.
+
+Once the capacity has been measured (`capacity.py`), bodies leave in short turns and only as fast as
+the link drains, so the router's queue stays short for everybody who shares it. Bulk bodies such as
+states take the turns that a round's bodies leave. A slow link cannot be kept that responsive, and
+lets a small payload go at once.
+
+The caller owns clock and sockets, and waits for `wait_s` before it writes.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from math import inf
+
+from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+
+DELAY_S = 0.15
+"""This is above a busy machine's jitter, and far below the 3 s timeout of a member."""
+PACED_DELAY_S = 0.04
+"""It replaces `DELAY_S` where our turns alone would keep the queue shorter than this."""
+PACED_HEADROOM = 0.9
+"""A delay between the two lowers the rate only to this share, since it may be jitter."""
+HEADROOM = 0.75
+"""Bodies get this share of the measured capacity; the rest is for messages and the backlog."""
+GROWTH_MIN, GROWTH_MAX, GROWTH_S = 0.005, 0.05, 30.0
+"""The rate's relative growth per second while the bucket limits and nothing queues. It starts
+slowly, since the link was saturated at little more, and speeds up over `GROWTH_S`."""
+RATE_MIN = 16 * 1024.0
+"""Bytes per second. Delays push the rate no lower, or no lower than half of a slower link."""
+BURST_S = 0.25
+"""The bucket holds what leaves in so much time."""
+WRITE_S = 0.1
+"""With writes this short, each of 100 concurrent bodies moves within the receiver's 10 s timeout.
+"""
+MEASURED_S = 3.0
+"""Throughput is measured over this long, and a new rate gets as long to take effect."""
+TRIPS = 3
+"""Several round trips are judged together, because one delay may be the peer's."""
+TRIPS_KEPT_S = 5.0
+"""Older ones say nothing of the link as it is now."""
+BEST_KEPT_S = 300.0
+"""The best round trip to a peer is looked for among those of five minutes: routes change."""
+BEST_MAX_S = 0.5
+"""A longer round trip is no baseline: the link was saturated from the start."""
+PEERS_MAX = 256
+
+LIGHT_SHARE = 0.5
+"""While bodies use less of the link than this, a short delay is due to a burst or a busy CPU."""
+CAPACITY_ASSUMED = 256 * 1024.0
+"""This decides what is light use of a link that was never measured or full."""
+DANGEROUS_S = 1.0
+"""A delay this long threatens heartbeats, so it lowers the rate even if little is sent."""
+RECOVERY = 1.5
+"""A rate far below the measured capacity grows by this factor each second that nothing queues."""
+BODY_SHARE = 0.9
+"""Bodies fill the link up to this share of its measured capacity."""
+TURN_S, TURN_BYTES_MIN = 0.015, 1400
+"""One write takes this much of the link, or a packet."""
+QUEUE_S = 0.025
+"""A round's write leaves when this much is left in front of it, so a timer may be as late without
+idling the link. With the write itself, the queue stays below the 50 ms that a ping may rise."""
+BULK_WAIT_TURNS = 10
+"""A bulk write waits at most this long. Bulk bodies therefore keep a tenth of the link."""
+PROBE_WAIT_MAX_S = 1.5
+"""A write waits at most this long for a probe, or its receiver would ask another donor."""
+SLOW_LINK = 100e3
+"""Below 0.8 Mbit/s one packet is more than a turn, and a few take as long as a ping may rise."""
+SLOW_QUEUE_BYTES, SLOW_QUEUE_MAX_S = 32 * 1024, 2.0
+"""On such a link, the bodies of rounds may queue up to the lesser of these."""
+
+
+@dataclass(slots=True)
+class _Best:
+    """The shortest round trip to a peer, and when it was seen."""
+
+    took_s: float
+    at: float
+
+
+@dataclass
+class Uplink:
+    """`rate` in bytes per second; None as long as the link was never full."""
+
+    rate: float | None = None
+    carried: float | None = None
+    """The throughput in bytes per second when the link was last saturated."""
+    _tokens: float = 0.0
+    _filled_at: float = 0.0
+    _held_back: bool = False
+    _looked_at: float = -inf
+    _lowered_at: float = -inf
+    _sent: deque[tuple[float, int]] = field(default_factory=deque)
+    _best: dict[str, _Best] = field(default_factory=dict)
+    """The peer that answered last comes last."""
+    _delays: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=TRIPS))
+    """When a message was answered, and how much later than the best one to that peer."""
+    capacity: float | None = None
+    """The measured capacity in bytes per second, in runs that measure it."""
+    allowed: float | None = None
+    """What a person's upload cap leaves for bodies. `upload_cap.py` enforces it."""
+    _prompt_at: float = -inf
+    """When a message was last answered without delay."""
+    _drained_at: float = -inf
+    """When the link will have carried all that was written."""
+    _is_probing: bool = False
+
+    # ---------------------------------------------------------------- probes
+
+    @contextmanager
+    def probing(self) -> Iterator[None]:
+        """Makes bodies yield to a probe. Its delays are disregarded."""
+        self._is_probing = True
+        try:
+            yield
+        finally:
+            self._is_probing = False
+            self._delays.clear()
+
+    def measured(self, capacity: float) -> None:
+        """Takes a measurement, which replaces what delays have suggested."""
+        self.capacity = capacity
+        if self.rate is not None:
+            self.carried = capacity
+            self.rate = BODY_SHARE * capacity if capacity < CAPACITY_MAX else None
+
+    def allow(self, allowed: float | None) -> None:
+        """Takes a new upload cap, and forgets what was measured under the old one."""
+        if allowed != self.allowed:
+            self.allowed = allowed
+            self.rate = self.carried = self.capacity = None
+
+    # ---------------------------------------------------------------- bodies that yield
+
+    def must_yield(self, is_bulk: bool) -> bool:
+        """Whether a body lines up behind others, by `yield_bytes` and `yield_s`."""
+        return self._is_paced and (is_bulk or self._is_probing)
+
+    def yield_bytes(self, most: int) -> int:
+        """How much to write in one turn."""
+        return int(min(most, max(TURN_BYTES_MIN, self._drain_rate() * TURN_S)))
+
+    def yield_s(self, since: float, now: float) -> float:
+        """How long a write, first in line `since` then, waits before it asks again; 0 to go."""
+        turn_s = max(TURN_S, TURN_BYTES_MIN / self._drain_rate())
+        if self._is_probing:
+            return max(0.0, min(turn_s, since + PROBE_WAIT_MAX_S - now))
+        return max(0.0, min(self._drained_at - TURN_S, since + BULK_WAIT_TURNS * turn_s) - now)
+
+    @property
+    def _is_paced(self) -> bool:
+        return self.capacity is not None and self._drain_rate() < inf
+
+    @property
+    def _queue_s(self) -> float:
+        """How long a queue the bodies of rounds may build. An upload cap that is as tight as the
+        link paces them by itself."""
+        if not self.capacity or self.capacity > HEADROOM * (self.allowed or inf):
+            return inf
+        if self.capacity < SLOW_LINK:
+            return min(SLOW_QUEUE_MAX_S, SLOW_QUEUE_BYTES / self.capacity)
+        return QUEUE_S
+
+    def _drain_rate(self) -> float:
+        if self.capacity is None or self.capacity >= CAPACITY_MAX:
+            return self.rate or inf
+        return min(self.rate or inf, BODY_SHARE * self.capacity)
+
+    # ---------------------------------------------------------------- bodies
+
+    def write_bytes(self, most: int) -> int:
+        """How much to write at once."""
+        if self._queue_s < inf:
+            return int(
+                min(most, max(self.yield_bytes(most), self._drain_rate() * self._queue_s / 4))
+            )
+        return int(min(most, min(self.rate or inf, self.allowed or inf) * WRITE_S))
+
+    def wait_s(self, num_bytes: int, now: float) -> float:
+        """Books so many bytes, and returns the seconds after which they may leave."""
+        self._sent.append((now, num_bytes))
+        self._forget(now)
+        ahead_s = max(0.0, self._drained_at - now)
+        self._drained_at = now + ahead_s + num_bytes / self._drain_rate()
+        if self._queue_s < inf:
+            return max(0.0, ahead_s - self._queue_s)
+        self._drained_at = min(self._drained_at, now + MEASURED_S)
+        if self.rate is None:
+            return 0.0
+        grown = self._tokens + self.rate * (now - self._filled_at)
+        self._tokens = min(grown, self.rate * BURST_S) - num_bytes
+        self._filled_at = now
+        if self._tokens >= 0:
+            return 0.0
+        self._held_back = True
+        return -self._tokens / self.rate
+
+    # ---------------------------------------------------------------- messages
+
+    def round_trip(self, peer: str, took_s: float, now: float) -> None:
+        """A message to `peer` was answered, or given up after so long."""
+        best = self._best.pop(peer, None)
+        if best is None or took_s <= best.took_s or now > best.at + BEST_KEPT_S:
+            best = _Best(min(took_s, BEST_MAX_S), now)
+        self._best[peer] = best
+        if len(self._best) > PEERS_MAX:
+            del self._best[next(iter(self._best))]
+        intended_s = 1.25 * self._queue_s if QUEUE_S < self._queue_s < inf else 0.0
+        delay_s = max(0.0, took_s - best.took_s - intended_s)
+        self._delays.append((now, delay_s))
+        if delay_s <= DELAY_S:
+            self._prompt_at = now
+        if now >= self._looked_at + 1.0 and not self._is_probing:
+            self._adapt(now)
+            self._looked_at = now
+
+    def best_round_trip_s(self, peer: str) -> float:
+        return best.took_s if (best := self._best.get(peer)) and best.took_s < BEST_MAX_S else inf
+
+    def delay_s(self, now: float) -> float:
+        """Returns the queueing delay, beyond what a slow link is meant to have. It is the least of
+        the newest, since a peer may itself be slow."""
+        delays = [delay_s for at, delay_s in self._delays if at > now - TRIPS_KEPT_S]
+        return min(delays) if len(delays) == TRIPS else 0.0
+
+    def sent_per_s(self, now: float) -> float:
+        """Returns the recent throughput of bodies in bytes per second."""
+        self._forget(now)
+        return sum(num for _, num in self._sent) / MEASURED_S
+
+    def _forget(self, now: float) -> None:
+        while self._sent and self._sent[0][0] < now - MEASURED_S:
+            self._sent.popleft()
+
+    def _adapt(self, now: float) -> None:
+        is_strict = self._is_paced and self._queue_s == QUEUE_S
+        if self.delay_s(now) <= (PACED_DELAY_S if is_strict else DELAY_S):
+            self._grow(now)
+        elif now >= self._lowered_at + MEASURED_S and self._is_saturated(now):
+            self._lower(now)
+        self._held_back = False
+
+    def _is_saturated(self, now: float) -> bool:
+        """Whether our own bodies explain the delay."""
+        sent = self.sent_per_s(now)
+        if sent <= self._rate_min:
+            return False
+        if sent >= LIGHT_SHARE * (self.rate or self.capacity or CAPACITY_ASSUMED):
+            return True
+        lasts, is_dangerous = now >= self._prompt_at + MEASURED_S, self.delay_s(now) > DANGEROUS_S
+        return (lasts and is_dangerous) if self.capacity else (lasts or is_dangerous)
+
+    @property
+    def _rate_min(self) -> float:
+        return min(RATE_MIN, LIGHT_SHARE * (self.capacity or inf))
+
+    def _lower(self, now: float) -> None:
+        carried = min(self.sent_per_s(now), self.rate or inf)
+        if self.capacity and self.delay_s(now) <= DANGEROUS_S:
+            # The average of bursts is less than what the link carries.
+            at_least = min(self.capacity, max(self.rate or inf, LIGHT_SHARE * self.capacity))
+            carried = max(carried, at_least)
+        self.carried = carried
+        lowered = HEADROOM * carried
+        if self.delay_s(now) <= DELAY_S:
+            lowered = max(lowered, PACED_HEADROOM * self._drain_rate())
+        self.rate = min(self.rate or inf, max(self._rate_min, lowered))
+        self._tokens, self._filled_at, self._lowered_at = 0.0, now, now
+
+    def _grow(self, now: float) -> None:
+        if self.rate is None:
+            return
+        capacity = self.capacity or 0.0
+        if self.rate < LIGHT_SHARE * capacity:
+            self.rate = min(RECOVERY * self.rate, LIGHT_SHARE * capacity)
+        elif self._held_back or self.rate < BODY_SHARE * capacity:
+            share = min(1.0, (now - self._lowered_at) / GROWTH_S)
+            self.rate *= 1.0 + GROWTH_MIN + share * (GROWTH_MAX - GROWTH_MIN)

@@ -1,0 +1,136 @@
+"""Takes a model over for the engine, or refuses it.
+
+Architectures can mix tokens in ways that the packed pass does not see. So a few sequences are
+prefilled and decoded together, and their logits must be those of the unmodified model.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.learn.inner_loop import is_out_of_memory
+from p2pdiloco.rollout.fused_llama import Pass, lean_pass
+from p2pdiloco.rollout.packed import (
+    ATTENTION,
+    Segment,
+    forward,
+    in_pass_order,
+    num_positions,
+    prepare,
+)
+from p2pdiloco.rollout.routing import RouterTies
+from p2pdiloco.rollout.rows import Rows
+from p2pdiloco.rollout.verify import TieBreaker, plain_logits
+
+TOLERANCE = 1e-3
+"""Relative to the largest logit. Float32 rounding stays below 1e-4, and a lost context is far
+above."""
+_ROUNDINGS = 16
+"""The tolerance of weights in half precision, in their epsilons."""
+_ENDS = ((33, 34, 37, 38), (2, 3, 4, 5))
+"""The length of each sequence after each pass: prompts, a token each, a draft, a token each."""
+_LAYER_TYPES = frozenset({"full_attention", "sliding_attention"})
+_MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
+
+@torch.no_grad()
+def take_over(model: PreTrainedModel) -> tuple[Pass, TieBreaker]:
+    """Prepares the model in place. UserError unless the engine computes what the model does."""
+    _require_supported(model)
+    try:
+        sequences = _sequences(model)
+        expected = _unmodified_logits(model, sequences)
+        prepare(model)
+        passing = lean_pass(model) or partial(forward, model)
+        for wanted_TV, got_TV in zip(expected, _decoded(model, passing, sequences), strict=True):
+            _require_same(model, wanted_TV, got_TV[: len(wanted_TV)])
+        return passing, TieBreaker(model, partial(_logits_alone, model, passing))
+    except UserError:
+        raise
+    except _MODEL_ERRORS as error:
+        if is_out_of_memory(error):
+            raise
+        cause = f"a trial fails ({type(error).__name__}: {one_line(error)})"
+        raise _refusal(model, cause) from error
+
+
+def _require_supported(model: PreTrainedModel) -> None:
+    """Refuses what a short trial might not show."""
+    if model.device.type == "mps":
+        raise UserError("rollouts need float64, which mps lacks; move the model to the CPU")
+    config = model.config.get_text_config()
+    if other := sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES):
+        raise _refusal(model, f"it has layers of the type {', '.join(other)}")
+    if getattr(config, "attention_chunk_size", None):
+        raise _refusal(model, "it attends in chunks")
+
+
+def _sequences(model: PreTrainedModel) -> list[list[int]]:
+    vocabulary: int = model.config.get_text_config().vocab_size
+    return [
+        [(1 + row + i * 7919) % vocabulary for i in range(min(ends[-1], num_positions(model)))]
+        for row, ends in enumerate(_ENDS)
+    ]
+
+
+def _unmodified_logits(model: PreTrainedModel, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
+    """[T, V] of each sequence, up to its first near tie between experts."""
+    if model.config._attn_implementation == ATTENTION:
+        model.set_attn_implementation("eager")
+    model.eval()
+    logits = []
+    for tokens in sequences:
+        with RouterTies(len(tokens)) as ties:
+            logits.append(plain_logits(model, tokens)[: ties.first])
+    return logits
+
+
+def _decoded(
+    model: PreTrainedModel, passing: Pass, sequences: Sequence[Sequence[int]]
+) -> list[Tensor]:
+    rows = Rows(model)
+    rows.resize(len(sequences), max(map(len, sequences)))
+    logits: list[list[Tensor]] = [[] for _ in sequences]
+    for ends in zip(*_ENDS, strict=True):
+        segments = in_pass_order(
+            [
+                Segment(row, len(logits[row]), new)
+                for row, end in enumerate(ends)
+                if (new := sequences[row][len(logits[row]) : end])
+            ]
+        )
+        owners = [segment.row for segment in segments for _ in segment.tokens]
+        logits_TV = passing(segments, rows, range(len(owners))) if owners else ()
+        for row, logits_V in zip(owners, logits_TV, strict=True):
+            logits[row].append(logits_V)
+    return [torch.stack(of_row) for of_row in logits]
+
+
+def _require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> None:
+    if not len(wanted_TV):
+        return
+    share = max(TOLERANCE, _ROUNDINGS * torch.finfo(model.dtype).eps)
+    allowed, difference = share * wanted_TV.abs().max(), (wanted_TV - got_TV).abs().max()
+    if not difference <= allowed:
+        raise _refusal(
+            model,
+            f"its logits in decoding differ from those of a plain pass by {difference:.2g}, where"
+            f" rounding explains {allowed:.2g}",
+        )
+
+
+def _logits_alone(model: PreTrainedModel, passing: Pass, tokens: Sequence[int]) -> Tensor:
+    rows = Rows(model)
+    rows.resize(1, len(tokens))
+    return passing([Segment(0, 0, tokens)], rows, range(len(tokens)))
+
+
+def _refusal(model: PreTrainedModel, cause: str) -> UserError:
+    return UserError(
+        f"the rollout engine cannot generate with this {type(model).__name__}: {cause}; choose "
+        "another architecture, such as Llama, Qwen3, Mistral or Gemma 3"
+    )

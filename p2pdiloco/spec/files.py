@@ -1,0 +1,112 @@
+"""Where the files that a run carries lie in the directory of a node or of the first peer.
+
+    DIR/run-files/base/        the frozen checkpoint under an adapter, as on the hub
+    DIR/run-files/model/       generation settings, and tensors that are neither trained nor base
+    DIR/run-files/tokenizer/   the tokenizer with its chat template
+    DIR/run-files/data/        the held-out shard and the training shards
+    DIR/run-files/task/        the code and the prompts of an rl run with a task of its own
+
+The manifest lists each with its digest, and a file has its name only once it is whole and checked.
+With `data.source = "own"`, `data/` holds the member's own shards: not listed, and never served.
+"""
+
+from dataclasses import dataclass
+from hashlib import blake2b, file_digest
+from pathlib import Path
+
+from p2pdiloco.protocol.deck import Deck
+from p2pdiloco.spec.genesis import CODE_FILE, RunFile
+from p2pdiloco.spec.run import STEERING_PROTOCOL_VERSION, RunSpec
+
+SHARDS_AHEAD = 2
+"""A node needs the shard that it reads and so many after it; it keeps more only if they fit."""
+
+HELD_OUT_SHARD = "held-out.shard"
+_TRAINING_PREFIX = "train-"
+
+
+@dataclass(frozen=True, slots=True)
+class RunFiles:
+    """The paths under `root`; a `RunFile` lies at `root / name`."""
+
+    root: Path
+
+    @classmethod
+    def in_directory(cls, directory: Path) -> "RunFiles":
+        """Those of the peer whose directory this is."""
+        return cls(directory.absolute() / "run-files")
+
+    @property
+    def base(self) -> Path:
+        return self.root / "base"
+
+    @property
+    def model(self) -> Path:
+        return self.root / "model"
+
+    @property
+    def tokenizer(self) -> Path:
+        return self.root / "tokenizer"
+
+    @property
+    def data(self) -> Path:
+        return self.root / "data"
+
+    @property
+    def task(self) -> Path:
+        return self.root / "task"
+
+    @property
+    def code(self) -> Path:
+        return self.root / CODE_FILE
+
+    def localized(self, spec: RunSpec) -> RunSpec:
+        """The spec with `data.tokenizer` naming this peer's copy, where the run carries one."""
+        if not listed(spec, "tokenizer/"):
+            return spec
+        data = spec.data.model_copy(update={"tokenizer": str(self.tokenizer)})
+        return spec.model_copy(update={"data": data})
+
+
+def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
+    """The files of the manifest whose names begin with `prefix`, in the order of their names."""
+    files = spec.manifest.files if spec.manifest else ()
+    return sorted((f for f in files if f.name.startswith(prefix)), key=lambda f: f.name)
+
+
+def sha256_of(path: Path) -> str:
+    """The digest of a file, as a manifest states it."""
+    with path.open("rb") as file:
+        return file_digest(file, "sha256").hexdigest()
+
+
+def training_shards(spec: RunSpec) -> list[RunFile]:
+    """The training shards that the run carries, by index."""
+    return listed(spec, f"data/{_TRAINING_PREFIX}")
+
+
+def shard_name(index: int) -> str:
+    """The name of a training shard in `data/`."""
+    return f"{_TRAINING_PREFIX}{index:04d}.shard"
+
+
+def shards_in(folder: Path) -> list[int]:
+    """The indexes of the training shards that are in `folder` now, ascending."""
+    found = folder.glob(f"{_TRAINING_PREFIX}{'[0-9]' * 4}.shard")
+    return sorted(int(path.stem.removeprefix(_TRAINING_PREFIX)) for path in found)
+
+
+def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
+    """None where each member reads in an order of its own: before protocol 6, and in a run without
+    epochs, whose data is the members' own. The built-in text counts as one shard."""
+    epoch_tokens = spec.genesis and spec.genesis.epoch_tokens
+    if spec.protocol_version < STEERING_PROTOCOL_VERSION or not epoch_tokens:
+        return None
+    num_shards = len(training_shards(spec)) or 1
+    return Deck(num_shards, epoch_tokens, first_shard(spec.seed, node_key, num_shards))
+
+
+def first_shard(seed: int, node_key: str, num_shards: int) -> int:
+    """Where a node begins. It goes on with the next index that it holds, in a circle."""
+    digest = blake2b(f"{seed}/{node_key}".encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "little") % num_shards

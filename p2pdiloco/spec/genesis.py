@@ -1,0 +1,102 @@
+"""The part of a run spec that `p2pdiloco bootstrap` writes: first weights, files and footprint."""
+
+import math
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from p2pdiloco import registry
+from p2pdiloco.spec.section import ModelConfig, Section, added
+
+Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+
+CODE_FILE = "task/code.py"
+"""The name of `rl.code` in a manifest."""
+
+
+class TensorLayout(Section):
+    """A trained tensor of the model: with all of them every node can tell the fragments apart."""
+
+    name: str = Field(min_length=1, max_length=256)
+    shape: tuple[Annotated[int, Field(ge=1)], ...] = Field(max_length=8)
+    is_embedding: bool = False
+    is_buffer: bool = added(False)
+    """It has no gradient, and is averaged as it is."""
+
+
+class RunFile(Section):
+    """A file that the run carries; any peer that has it serves it."""
+
+    name: str = Field(
+        pattern=r"^(base|model|tokenizer|data|task)(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}){1,2}$"
+    )
+    """Its path in a peer's folder of run files; `p2pdiloco.spec.files` has the layout."""
+    num_bytes: int = Field(ge=1, le=1 << 40)
+    sha256: Digest
+
+
+class HubSource(Section):
+    """Where on the Hugging Face hub the files of `base/` are, under the same names."""
+
+    repository: str = Field(pattern=r"^[\w.-]{1,96}(/[\w.-]{1,96})?$")
+    revision: str = Field(pattern=r"^[\w.-]{1,96}$")
+
+
+class Footprint(Section):
+    """What the owner measured of a learner's memory, so that a node can plan without the model."""
+
+    num_frozen_parameters: int = Field(ge=0)
+    num_quantizable_parameters: int = Field(ge=0)
+    """The frozen parameters of linear layers, which can be held in 4 bits."""
+    activation_bytes_per_token: int = Field(ge=1)
+    """In float32, logits included."""
+    checkpointed_bytes_per_token: int = Field(ge=1)
+    """The same with gradient checkpointing."""
+    example_tokens_max: int = Field(ge=1)
+    base_is_4bit: bool = added(False)
+    """The frozen base comes in 4 bits, so a node loses nothing by holding it that way."""
+
+
+class Manifest(Section):
+    """All that a node needs beside the trained weights."""
+
+    task: registry.TaskName
+    files: tuple[RunFile, ...]
+    footprint: Footprint | None
+    """None where the learners are the members' scripts."""
+    hub: HubSource | None = None
+    versions: dict[str, str]
+    """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
+    end_tokens: tuple[int, ...] | None = added(None)
+    """The tokens that end an answer in an rl run. None in other runs, and before protocol 5."""
+
+
+class GenesisSpec(Section):
+    """The weights everybody starts from; written by `p2pdiloco bootstrap`, never by hand."""
+
+    num_parameters: int = Field(ge=1)
+    tensors: tuple[TensorLayout, ...] = Field(min_length=1)
+    """Their layout, so that a daemon needs no model code to follow the run."""
+    config: ModelConfig | None = None
+    """The config of the initial checkpoint, so that only the owner needs the checkpoint itself."""
+    state_digests: tuple[Digest, ...]
+    """The digest of each fragment's version 0, in fragment order."""
+    manifest: Manifest | None = added(None)
+    """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
+    epoch_tokens: int | None = added(None, ge=1)
+    """The tokens that learners count in one pass over the training data, where that is known."""
+
+    @property
+    def tensor_names(self) -> list[str]:
+        return [tensor.name for tensor in self.tensors]
+
+    @property
+    def has_buffers(self) -> bool:
+        return any(tensor.is_buffer for tensor in self.tensors)
+
+    @model_validator(mode="after")
+    def _counts_agree(self) -> Self:
+        counted = sum(math.prod(tensor.shape) for tensor in self.tensors)
+        if counted != self.num_parameters:
+            raise ValueError(f"num_parameters must be {counted}, got {self.num_parameters}")
+        return self

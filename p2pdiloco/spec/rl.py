@@ -1,0 +1,79 @@
+"""The table [rl] of the run spec."""
+
+from typing import Annotated, Literal, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from p2pdiloco import registry
+from p2pdiloco.protocol.wire import HELD_MAX
+from p2pdiloco.spec.section import Section, added
+
+
+def _known_environment(text: str) -> str:
+    registry.environment_key(text)
+    return text
+
+
+class RlSpec(Section):
+    """Reinforcement learning in place of text: the rollouts and the loss.
+
+    The swarm rolls out step s with version s of the model and divides the episodes into shares.
+    Each learner takes inner_steps steps on its share, and their merge is version s + 1.
+    """
+
+    environment: Annotated[str, AfterValidator(_known_environment)] = "guess"
+    """`guess`: find a number below ten from hints; `sums`: add two numbers below a hundred;
+    `calculator`: add two below ten thousand with a tool; `sums:9`, `calculator:99`: the same with
+    that largest number; `reasoning-gym:NAME`: questions from that generator of the package."""
+    code: str | None = added(None, min_length=1)
+    """In place of an environment: a Python file with reward functions, tools or a class with reset
+    and step, relative to this file (docs/rewards.md). Each member must agree to run it."""
+    prompts: str | None = added(None, min_length=1)
+    """The tasks for that code: a file of rows with a `prompt` and any other columns. It is sent to
+    every member."""
+    code_timeout_s: float = added(10.0, ge=0.1, le=60)
+    """The time in which that code must deal with one answer, or else the trajectory is lost."""
+    code_memory_mb: int = added(1024, ge=64, le=1 << 20)
+    """The memory that its process may take."""
+    format: Literal["line", "text", "chat"] | None = added(None)
+    """`chat`: the model's chat template; `text`: one running text; in both, an end token ends an
+    answer. `line`: running text in which a line break does too. Left out, the environments above
+    use `line`, and others `chat` if the model has a template."""
+    num_groups: int = Field(default=8, ge=1, le=HELD_MAX)
+    """Prompts per step."""
+    group_size: int = Field(default=16, ge=2, le=HELD_MAX)
+    """Trajectories per prompt, whose rewards are compared with each other."""
+    turns_max: int = Field(default=4, ge=1, le=1024)
+    """Answers that a trajectory may have."""
+    answer_tokens_max: int = Field(default=1, ge=1, le=1 << 16)
+    """The most tokens of one answer. A digit is one byte token."""
+    temperature: float = Field(default=1.0, ge=0.001, le=2)
+    """The sampling temperature. Far below the minimum, the scaled logits overflow float32."""
+    variant: Literal["dapo", "grpo", "dr_grpo"] = "dapo"
+    """How the loss is averaged, how far up it is clipped (0.28 in dapo, else 0.2), and whether
+    advantages are divided by their deviation (not in dr_grpo)."""
+    kl_weight: float = Field(default=0.0, ge=0, le=10)
+    """The weight of the KL penalty against a reference policy: 0.04 in GRPO's paper, 0 in those of
+    dapo and dr_grpo. It costs a forward pass and a copy of the model."""
+    reference_steps: int = Field(default=16, ge=1)
+    """Merges after which the current policy becomes the reference."""
+    lag_max: int = Field(default=1, ge=0, le=64)
+    """Merges by which the model that learns may be ahead of the one that was rolled out. What is
+    older is dropped; the importance ratio corrects the rest."""
+    replayed_share: float = Field(default=0.05, ge=0, le=1)
+    """The fraction of peers' episodes whose tokens are recomputed. Every transcript is checked."""
+
+    @model_validator(mode="after")
+    def _prompts_have_code(self) -> Self:
+        if self.prompts and not self.code:
+            raise ValueError("prompts needs code, the Python file that rewards the answers")
+        return self
+
+    @model_validator(mode="after")
+    def _step_is_bounded(self) -> Self:
+        if self.num_groups * self.group_size > HELD_MAX:
+            raise ValueError(
+                f"a step has at most {HELD_MAX} trajectories, got num_groups {self.num_groups} * "
+                f"group_size {self.group_size}"
+            )
+        return self

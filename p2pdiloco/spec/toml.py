@@ -1,0 +1,272 @@
+"""Reads a run spec from TOML, and explains its errors. spec_lines.py finds their lines."""
+
+import difflib
+import json
+import re
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, get_args
+
+from pydantic import BaseModel, ValidationError
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.files.encoding import unicode_encoding
+from p2pdiloco.files.exclusions import private_name
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
+from p2pdiloco.spec.run import VISION_PRESETS, RunSpec
+from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
+
+SPEC_BYTES_MAX = 1 << 20
+"""A signed spec must fit one message of this size."""
+
+SPEC_NESTING_MAX = 32
+"""Levels of tables and lists. The config of a model has about four."""
+
+LINES_SHOWN_MAX = 20
+"""Mistakes whose line is shown. Each takes a pass over the file."""
+
+_PATH_KEYS = (
+    "model.checkpoint",
+    "model.module",
+    "data.paths",
+    "data.dataset",
+    "data.tokenizer",
+    "data.chat_template",
+)
+_OTHER_NAMES = {
+    "lr": "inner.learning_rate",
+    "per_device_train_batch_size": "inner.batch_size",
+    **dict.fromkeys(("max_length", "max_seq_length", "cutoff_len"), "data.sequence_length"),
+    **dict.fromkeys(("base_model", "model_name", "model_name_or_path"), "model.checkpoint"),
+}
+"""What other trainers call our keys."""
+_DEEP_KEY = re.compile(
+    rf"""(\.[ \t]*+([\w-]++|"(\\.|[^"\\\n])*+"|'[^'\n]*+')[ \t]*+){{{SPEC_NESTING_MAX}}}"""
+)
+"""It is refused before parsing, which takes quadratic time and memory for a dotted key."""
+
+
+def read_spec_file(path: Path) -> RunSpec:
+    """Reads a draft from TOML; a UserError names file, key, what was expected and what was got."""
+    try:
+        with path.open("rb") as file:
+            content = file.read(SPEC_BYTES_MAX + 1)
+    except FileNotFoundError:
+        raise UserError(
+            f"{path}: no such file; `p2pdiloco new {path}` writes a commented one"
+        ) from None
+    except OSError as error:
+        raise UserError(f"{path}: cannot be read: {error.strerror}") from error
+    if len(content) > SPEC_BYTES_MAX:
+        raise UserError(
+            f"{path}: a run spec has at most {SPEC_BYTES_MAX:,} bytes; name the TOML file that "
+            "`p2pdiloco new` wrote"
+        )
+    try:
+        text = content.decode(unicode_encoding(content) or "utf-8")
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise UserError(
+            f"{path}: line {line} cannot be read as UTF-8 text; save the file as UTF-8"
+        ) from error
+    return parse_spec(re.sub("\r\n?", "\n", text.lstrip("\ufeff")), str(path))
+
+
+def parse_spec(text: str, source: str) -> RunSpec:
+    """Parses a draft in TOML; `source` names it in errors."""
+    values = _parse_toml(text, source)
+    _check_paths(values, source, text)
+    if isinstance(data := values.get("data"), dict):
+        _complete_data(data)
+    if values.get("task") == "vision":
+        values.setdefault("model", {"preset": VISION_PRESETS[0]})
+    if "genesis" in values:
+        raise UserError(
+            f"{source}: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table"
+            + key_line(text, ["genesis"])
+        )
+    version = values.get("protocol_version", PROTOCOL_VERSION)
+    if isinstance(version, int) and (problem := protocol_problem(version)):
+        raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
+    try:
+        # By way of JSON, because strict mode takes a list for a tuple only from there.
+        return RunSpec.model_validate_json(json.dumps(values, default=str))
+    except ValidationError as error:
+        raise UserError(describe_errors(error, source, text)) from error
+
+
+def _parse_toml(text: str, source: str) -> dict[str, Any]:
+    try:
+        values = None if _DEEP_KEY.search(text) else tomllib.loads(text)
+        json.dumps(values, default=str)  # Raises for an integer with thousands of digits.
+    except RecursionError:
+        values = None
+    except ValueError as error:
+        is_secret = private_name(Path(source).name) is not None
+        advice = (
+            "; this is a key file, not a spec" if is_secret else syntax_advice(text, str(error))
+        )
+        raise UserError(f"{source}: not valid TOML: {error}{advice}") from error
+    if values is None or _is_deeper(values, SPEC_NESTING_MAX):
+        raise UserError(f"{source}: tables or lists are nested more than {SPEC_NESTING_MAX} deep")
+    return values
+
+
+def _is_deeper(value: object, levels: int) -> bool:
+    if not isinstance(value, dict | list):
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    return levels == 0 or any(_is_deeper(item, levels - 1) for item in items)
+
+
+def _check_paths(values: Mapping[str, Any], source: str, text: str) -> None:
+    """Refuses a Windows path whose backslashes TOML has turned into tabs and line breaks."""
+    flat = flatten(values)
+    for key in _PATH_KEYS:
+        value = flat.get(key)
+        for path in value if isinstance(value, list) else [value]:
+            if isinstance(path, str) and re.search("[\0\b\t\n\f\r]", path):
+                raise UserError(
+                    f"{source}: {key}: {_shown(path)} has a control character: {BACKSLASHES}"
+                    + key_line(text, key.split("."))
+                )
+
+
+def _complete_data(data: dict[str, Any]) -> None:
+    """Accepts one path without brackets, and derives a source that is left out."""
+    if isinstance(data.get("paths"), str):
+        data["paths"] = [data["paths"]]
+    if data.get("paths"):
+        data.setdefault("source", "files")
+    elif "dataset" in data:
+        data.setdefault("source", "datasets")
+
+
+def protocol_problem(version: int) -> str | None:
+    """Why a spec of this protocol version cannot be run here, or None."""
+    if PROTOCOL_VERSION <= version <= PROTOCOL_VERSION_MAX:
+        return None
+    remedy = "update p2pdiloco on this machine" if version > PROTOCOL_VERSION else "ask its owner"
+    return (
+        f"protocol_version: the run needs version {version}, this p2pdiloco speaks "
+        f"versions up to {PROTOCOL_VERSION_MAX}; {remedy}"
+    )
+
+
+def differences(
+    one: RunSpec, other: RunSpec, names: tuple[str, str] = ("ours", "theirs")
+) -> list[str]:
+    """How two specs differ, one sentence per key; empty if they are the same."""
+    mine, yours = flatten(one.model_dump(mode="json")), flatten(other.model_dump(mode="json"))
+    return [
+        f"{key}: {names[0]} {_shown(mine.get(key))}, {names[1]} {_shown(yours.get(key))}"
+        for key in sorted(mine.keys() | yours.keys())
+        if mine.get(key) != yours.get(key)
+    ]
+
+
+def describe_errors(error: ValidationError, source: str, text: str = "") -> str:
+    """One line per mistake: where, what was expected, what was got, the likely cause. Below each of
+    the first stands its line of the TOML `text`."""
+    lines = []
+    for index, item in enumerate(error.errors()):
+        about = item["msg"] if item["type"] == "value_error" else ""
+        line = key_line(text, item["loc"], about) if index < LINES_SHOWN_MAX else ""
+        lines.append(f"{source}: {_describe_error(dict(item))}{line}")
+    return "\n".join(lines)
+
+
+def _describe_error(item: Mapping[str, Any]) -> str:
+    location = item["loc"]
+    key = ".".join(str(part) for part in location)
+    if item["type"] == "extra_forbidden":
+        return f"{key}: unknown key; {_nearest_keys(location)}"
+    if item["type"] == "missing":
+        return f"{key}: missing; add it"
+    if key == "name" and item["type"] == "string_pattern_mismatch":
+        example = "-".join(re.findall("[a-z0-9]+", item["input"].lower()))[:63] or "my-run"
+        return (
+            "name: expected 1 to 63 lower-case letters (a-z), digits and dashes, with no dash "
+            f'first, such as "{example}", got {_shown(item["input"])}'
+        )
+    expected = item["msg"].removeprefix("Value error, ")
+    if item["type"] == "value_error":
+        return f"{key}: {expected}" if key else expected
+    expected = expected.removeprefix("Input should be ").removeprefix("String should ")
+    return f"{key}: expected {expected}, got {_shown(item['input'])}{_likely_cause(item)}"
+
+
+def _likely_cause(item: Mapping[str, Any]) -> str:
+    match item["type"], item["input"]:
+        case "int_type" | "float_type", str(text) if re.fullmatch(r"[-+]?[\d_.]+(e-?\d+)?", text):
+            return "; write it without quotes"
+        case "int_type", float(number) if number.is_integer():
+            return f"; write it as {int(number)}"
+        case "bool_type", _:
+            return "; write true or false, without quotes"
+        case "string_type", int() | float():
+            return "; put it in quotes"
+        case "tuple_type", str() | int() | float():
+            return "; put it in [ ]"
+        case "model_type", _ if len(item["loc"]) == 1:
+            keys = ", ".join(_section_at(item["loc"]).model_fields)
+            return f"; write [{item['loc'][0]}] on a line of its own, and below it keys of: {keys}"
+    return ""
+
+
+def _nearest_keys(location: tuple[str | int, ...]) -> str:
+    """Advice for an unknown key: a near one in its table, or its right table, or all keys."""
+    table, name = location[:-1], str(location[-1])
+    known = sorted(_section_at(table).model_fields)
+    if table and name in RunSpec.model_fields and not _section_type(RunSpec, name):
+        return "if it is meant for the whole run, move it above the first [table]"
+    if name in _OTHER_NAMES:
+        return f"did you mean {_OTHER_NAMES[name]}?"
+    if near := difflib.get_close_matches(name, known, n=1):
+        return f"did you mean {near[0]}?"
+    elsewhere = [path for path in _all_keys() if path.split(".")[-1] == name]
+    if elsewhere:
+        return f"did you mean {' or '.join(elsewhere)}?"
+    return f"known here: {', '.join(known)}"
+
+
+def _section_at(table: tuple[str | int, ...]) -> type[BaseModel]:
+    section: type[BaseModel] = RunSpec
+    for part in table:
+        section = _section_type(section, str(part)) or section
+    return section
+
+
+def _section_type(section: type[BaseModel], name: str) -> type[BaseModel] | None:
+    """Returns the model of a sub-table, or None for any other key or a list index."""
+    field = section.model_fields.get(name)
+    annotation = field.annotation if field else None
+    for candidate in (annotation, *get_args(annotation)):
+        if isinstance(candidate, type) and issubclass(candidate, BaseModel):
+            return candidate
+    return None
+
+
+def _all_keys() -> list[str]:
+    keys = []
+    for name in RunSpec.model_fields:
+        section = _section_type(RunSpec, name)
+        keys += [f"{name}.{key}" for key in section.model_fields] if section else [name]
+    return keys
+
+
+def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Nested tables as one: `table.key` -> value."""
+    flat: dict[str, Any] = {}
+    for key, value in values.items():
+        if isinstance(value, dict):
+            flat.update(flatten(value, f"{prefix}{key}."))
+        else:
+            flat[prefix + key] = value
+    return flat
+
+
+def _shown(value: object) -> str:
+    text = json.dumps(value, default=str)
+    return text if len(text) <= 60 else text[:57] + "..."

@@ -1,0 +1,111 @@
+"""What a node needs, what the machine has, and what a person is told when that is too little."""
+
+import shutil
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import Fit, Preferences
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco_daemon.limits import estimates
+from p2pdiloco_daemon.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
+from p2pdiloco_daemon.system.memory import count_oom_kills, free_host_bytes
+
+NUM = 600_000_000
+TENSORS = tuple(TensorLayout(name=name, shape=(NUM // 6,)) for name in "abcdef")
+GENESIS = GenesisSpec(num_parameters=NUM, tensors=TENSORS, state_digests=("0" * 64,) * 6)
+SPEC = RunSpec(name="large", genesis=GENESIS)
+
+CGROUP_V2 = {
+    "proc/self/cgroup": "0::/a/b\n",
+    "sys/fs/cgroup/a/b/memory.max": "max\n",
+    "sys/fs/cgroup/a/b/memory.events": "oom 5\noom_kill 2\n",
+    "sys/fs/cgroup/a/memory.max": "1000\n",
+    "sys/fs/cgroup/a/memory.current": "900\n",
+    "sys/fs/cgroup/a/memory.stat": "shmem 400\nactive_file 20\ninactive_file 3\n",
+}
+CGROUP_V1_IN_A_CONTAINER = {
+    "proc/self/cgroup": "4:memory:/docker/a\n0::/\n",
+    "sys/fs/cgroup/memory/memory.oom_control": "oom_kill 2\n",
+    "sys/fs/cgroup/memory/memory.limit_in_bytes": "1000\n",
+    "sys/fs/cgroup/memory/memory.usage_in_bytes": "900\n",
+    "sys/fs/cgroup/memory/memory.stat": "total_active_file 20\ntotal_inactive_file 3\n",
+}
+
+
+@pytest.mark.parametrize("files", [CGROUP_V2, CGROUP_V1_IN_A_CONTAINER])
+def test_a_cgroup_counts_before_the_machine(tmp_path: Path, files: dict[str, str]) -> None:
+    for name, text in {**files, "proc/vmstat": "oom_kill 7\n"}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert (free_host_bytes(tmp_path), count_oom_kills(tmp_path)) == (123, 2)
+    (tmp_path / "proc/self/cgroup").unlink()
+    assert free_host_bytes(tmp_path) > 1000 and count_oom_kills(tmp_path) == 7
+
+
+@pytest.mark.skipif(not IS_SUPPORTED, reason="scratch files need Linux")
+def test_a_node_needs_less_than_24_bytes_per_parameter_unless_it_gossips() -> None:
+    gossip, fit = SPEC.model_copy(update={"sync": SyncSpec(strategy="gossip")}), Fit("float32", 1)
+    assert 16 * NUM < estimates.node_bytes(SPEC, fit) < 24 * NUM < estimates.node_bytes(gossip, fit)
+
+
+def test_too_little_memory_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 10**9)
+    with pytest.raises(UserError, match=r"about 1\d\.\d GB of memory, .* larger machine"):
+        estimates.require_room(SPEC, "cpu", Preferences(), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("program", "words"),
+    [("print(10**9)", "9.6 GB of memory on cuda, 1.0 GB"), ("exit('no driver')", "no driver")],
+)
+def test_a_gpu_is_asked_by_a_child(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str, words: str
+) -> None:
+    monkeypatch.setattr(estimates, "bound_command", lambda *_: [sys.executable, "-c", program])
+    with pytest.raises(UserError, match=words):
+        estimates.require_room(SPEC, "cuda", Preferences(), tmp_path)
+
+
+def test_a_full_disk_stops_only_a_new_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 10**12)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    (tmp_path / "fragments/0000").mkdir(parents=True)
+    with pytest.raises(UserError, match=r"GB of disk space in .* another --dir"):
+        estimates.require_room(SPEC, "cpu", Preferences(), tmp_path)
+    (tmp_path / "fragments/0000/0000000000.snapshot").touch()
+    estimates.require_room(SPEC, "cpu", Preferences(), tmp_path)
+
+
+def test_the_defaults_of_new_runs_need_snapshots_in_memory_and_less_disk() -> None:
+    spec = with_defaults(SPEC)
+    assert estimates.daemon_bytes(spec) > 4 * NUM
+    with_end = spec.model_copy(update={"end": EndSpec(tokens=10**9)})
+    assert estimates.disk_bytes(with_end) < estimates.disk_bytes(SPEC)
+    assert estimates.disk_bytes(with_end) < estimates.disk_bytes(spec), "which keeps an average"
+
+
+def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
+    fixed = SPEC.model_copy(update={"sync": SyncSpec(wire="sparse")})
+    assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, 1.0))
+    slow, _, fast = merge_costs(with_defaults(SPEC), 1.0)
+    assert slow.payload_bytes < fast.payload_bytes
+    assert slow.inner_steps_min > fast.inner_steps_min >= with_defaults(SPEC).sync.inner_steps
+
+
+def test_sharding_fits_a_model_that_no_single_gpu_holds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 10**11)
+    monkeypatch.setattr(estimates, "_require_disk", lambda spec, directory: None)
+    free = {"cuda:0": 20 * NUM, "cuda:1": 12 * NUM}
+    monkeypatch.setattr(estimates, "_free_bytes_by_child", free.get)
+    machine = "cuda:0", Preferences(), tmp_path, ["cuda:1"]
+    with pytest.raises(UserError, match=r"9\.6 GB of memory on cuda:1.* add --shard"):
+        estimates.require_room(SPEC, *machine)
+    estimates.require_room(SPEC, *machine, is_sharded=True)

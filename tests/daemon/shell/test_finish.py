@@ -1,0 +1,49 @@
+"""Whole nodes on a virtual clock reach the end of their run, and leave with its model on disk."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from full_disk import FullDisk
+from memory_swarm import FRAGMENTS, TOKENS_PER_STEP, Swarm, play_swarm
+from protocol_builders import A, B
+
+from p2pdiloco_daemon.shell.finish import leave_when_finished
+
+END_TOKENS = 100 * TOKENS_PER_STEP
+
+
+def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(1)
+        said, left = list[str](), asyncio.Event()
+        await leave_when_finished(swarm.nodes[A].shell, said.append, left.set)
+        assert left.is_set()
+        assert said[0].endswith(f"model: p2pdiloco export model --from {tmp_path / A}")
+        assert swarm.nodes[A].digests == swarm.nodes[B].digests
+        for living in swarm.nodes.values():
+            assert living.learner.paused and not living.node.state.ledger.totals().pending
+
+    play_swarm(tmp_path, scenario, end_tokens=END_TOKENS)
+
+
+def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    disk = FullDisk(monkeypatch)
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(10)
+        disk.is_full, living, left = True, swarm.nodes[A], asyncio.Event()
+        leaving = asyncio.create_task(leave_when_finished(living.shell, lambda _: None, left.set))
+        await living.shell.finished.wait()
+        await swarm.train(60)
+        assert not left.is_set() and "the final model is only in memory" in caplog.text
+        disk.is_full = False
+        await leaving
+        saved = [living.storage.store.load(fragment.index) for fragment in FRAGMENTS]
+        assert [each.state.digest for each in saved] == living.digests
+
+    play_swarm(tmp_path, scenario, end_tokens=END_TOKENS)

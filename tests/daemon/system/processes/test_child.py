@@ -1,0 +1,50 @@
+"""What is said of how a child process ended."""
+
+import asyncio
+import os
+import signal
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from p2pdiloco_daemon.learner.messages import Stop
+from p2pdiloco_daemon.system.processes.child import Child
+
+
+@pytest.mark.parametrize(
+    ("code", "was_killed_here", "words"),
+    [
+        (1, False, "exit code 1; no such text"),
+        (-signal.SIGSEGV, False, "killed by SIGSEGV; no such text"),
+        (-40, False, "killed by signal 40; no such text"),
+        (-signal.SIGKILL, False, "killed by SIGKILL (out of memory?); no such text"),
+        (-signal.SIGKILL, True, "killed by SIGKILL by its node, which it had left 10 s before; no"),
+    ],
+)
+def test_a_death_is_told_with_its_last_words(code: int, was_killed_here: bool, words: str) -> None:
+    child = Child[Stop](
+        "the learner process",
+        cast(asyncio.subprocess.Process, SimpleNamespace(returncode=code)),
+        reader=cast(asyncio.StreamReader, None),
+        writer=cast(asyncio.StreamWriter, None),
+        stderr_tail=b"no such text\n",
+        was_killed_here=was_killed_here,
+    )
+    assert child.describe_exit().startswith(f"the learner process ended: {words}")
+
+
+@pytest.mark.parametrize("refusal", [ProcessLookupError, PermissionError])
+def test_killing_a_child_that_has_just_ended_is_no_error(
+    refusal: type[OSError], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """macOS raises PermissionError for a group whose only process is not collected yet."""
+    asked = []
+
+    def killpg(group: int, number: int) -> None:
+        asked.append((group, number))
+        raise refusal
+
+    monkeypatch.setattr(os, "killpg", killpg)
+    Child.kill(cast(Child[Stop], SimpleNamespace(process=SimpleNamespace(pid=77))))
+    assert asked == [(77, signal.SIGKILL)]

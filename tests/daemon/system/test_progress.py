@@ -1,0 +1,49 @@
+"""What a progress bar says."""
+
+import random
+
+import pytest
+
+from p2pdiloco_daemon.system import progress
+
+
+def test_resumed_bytes_do_not_count_as_speed() -> None:
+    now = 0.0
+    meter = progress.Meter("Fetching", lambda: now)
+    meter.update(70_000_000, 200_000_000)
+    now = 20.0
+    meter.update(80_000_000, 200_000_000)
+    assert str(meter) == "40 % of 200.0 MB, 500.0 kB/s, 4 min left"
+
+
+def test_a_stalled_download_says_so_and_promises_no_time() -> None:
+    now = 0.0
+    meter = progress.Meter("Fetching", lambda: now)
+    meter.update(0, 200_000_000)
+    now = 2.0
+    meter.update(2_000_000, 200_000_000)
+    now = 42.0
+    assert str(meter) == "1 % of 200.0 MB, no progress for 40 s"
+    assert (meter.bytes_per_s, meter.left_s) == (0, None)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_figure_is_negative_or_absurd_however_the_counts_jump(seed: int) -> None:
+    now, rng = 0.0, random.Random(seed)
+    meter = progress.Meter("Fetching", lambda: now)
+    for _ in range(500):
+        now += rng.choice([0, 0.001, 0.5, 3, 1000])
+        done = max(0, meter.done_bytes + rng.choice([0, 1, 10**6, -(10**5)]))
+        meter.update(done, rng.choice([None, 0, 10**6, 10**12]))
+        assert 0 <= (meter.percent or 0) <= 100 and (meter.bytes_per_s or 0) >= 0
+        assert 0 <= (meter.left_s or 0) <= progress.LEFT_MAX_S
+        assert "-" not in str(meter) and " 0 s" not in str(meter)
+
+
+def test_a_log_file_gets_plain_lines(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(progress, "LINE_EVERY_S", 0.0)
+    with progress.progress_bar("Tokenizing") as update:
+        update(1500, None)
+    assert capsys.readouterr() == ("", "Tokenizing: 1.5 kB\n")
