@@ -98,6 +98,8 @@ RENAMED = {
     "strategies.quorum.follower:ANSWER_S": "protocol.state_fetcher:ANSWER_S",
     "strategies.quorum.follower:PURSUITS_MAX": "protocol.state_fetcher:CATCH_UPS_MAX",
     "strategies.quorum.round:Stage": "RoundStage",
+    "strategies.quorum.synchronizer:IMPATIENT_MIN_S": "strategies.quorum.timing:IMPATIENT_MIN_S",
+    "strategies.quorum.synchronizer:INVITED_FROM": "strategies.quorum.timing:INVITED_FROM",
     "tasks.rl.checks:Rulebook": "RolloutConfig",
     "tasks.rl.checks:story": "check_transcript",
     "tasks.rl.dispatch.concurrency:Window": "ConcurrencyLimit",

@@ -1,4 +1,4 @@
-"""What the roles of the quorum strategy share: who synchronizes, and when a round is due."""
+"""The state that the quorum roles share: leases, the plan, and due rounds."""
 
 import statistics
 from collections import deque

@@ -5,9 +5,7 @@ synchronizer is opened again by the next attempt, and contributors still have th
 """
 
 from collections.abc import Sequence
-from statistics import median_low
 
-from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import (
     CommitRecord,
@@ -32,17 +30,9 @@ from p2pdiloco.strategies.quorum import contributor, election, vetting
 from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.groups import Groups, draw_groups
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
-from p2pdiloco.strategies.quorum.round import PULL_MIN_S, Pulled, Round, RoundStage
+from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
-
-IMPATIENT_MIN_S = 20.0
-"""A live synchronizer is skipped if a fragment has been due for this long without a merge."""
-FIRST_SYNC_S = 60.0
-"""An adaptive run adds this until it has measured how long a merge takes."""
-INVITED_FROM = 4
-"""Invitees are drawn from this multiple of the room, taking the members heard from last. Their
-order is random, and their heads are current."""
-
+from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, timing_of
 
 WITNESSES_MAX = 16
 """The timeout is long, so a rough median of this many members' steps is enough to start it."""
@@ -54,10 +44,6 @@ learner declines, would repeat as fast as messages travel."""
 LATE_S = 3.0
 """If a fragment has been due for this long and no round has reached us, members probably disagree
 about the attempt, and we adopt the highest that any has seen."""
-GROUP_PATIENCE = 3
-"""Aggregators get this many times as long as members, because each runs a whole round."""
-PULL_BYTES_PER_S_MIN = 64e3
-"""An adaptive round waits for payloads of the usual size at this rate, half a Mbit/s."""
 
 
 class Synchronizer:
@@ -66,7 +52,7 @@ class Synchronizer:
     def __init__(self, node: QuorumState):
         self.node = node
         self.announcer = Announcer(node)
-        self.last_launch = float("-inf")
+        self.timing = timing_of(node)
         self.owned: list[QuorumRegister] = []
         """Fragments whose next version is ours to make; see `update_owned`."""
         self.explanation = "not the synchronizer"
@@ -96,11 +82,7 @@ class Synchronizer:
         """Skips a synchronizer that does not act although there is a quorum. This reads all
         learners' steps for all fragments, so it runs only once per heartbeat."""
         node = self.node
-        timeout_s = max(IMPATIENT_MIN_S, 2 * node.times.inner_steps * node.pace_s())
-        if node.config.adaptive:  # of many members, some always plan too short a period
-            timeout_s = max(timeout_s, IMPATIENT_MIN_S * node.membership.slowness)
-            timeout_s += 0.0 if node.syncs_s else FIRST_SYNC_S
-            timeout_s += node.last_merge_s
+        timeout_s = self.timing.stall_timeout_s()
         ready = node.membership.ready(node.now, WITNESSES_MAX)
         may_merge = node.ready and (node.is_ending or not node.lacks_quorum)
         for register in node.registers if node.ready else ():
@@ -149,9 +131,7 @@ class Synchronizer:
         """Adopts a higher attempt, so that members that timed out at different times agree."""
         node, since = self.node, register.due_since
         late = since is not None and node.now > since + LATE_S
-        # An offer outlives a failed round, and would keep the next synchronizer from its turn.
-        is_stale = node.config.adaptive and node.now > register.invited_at + node.gather_s()
-        if not late or ((register.offer or register.round) and not is_stale):
+        if not late or self.timing.is_in_round(register):
             return
         seen = node.attempt(register)
         if seen < attempt <= seen + contributor.ATTEMPT_LEAP_MAX:
@@ -168,12 +148,8 @@ class Synchronizer:
         if open_rounds >= times.overlap_steps:
             self.explanation = f"{open_rounds} rounds are open, as many as tau allows"
             return
-        num_spaced = len(self.owned)
-        if node.plan:  # the rounds of all synchronizers share the members' uplinks
-            num_spaced = times.num_fragments
-            self.last_launch = max(self.last_launch, node.launch_seen_at)
-        floor_s = schedule.launch_floor_s(times, node.pace_s(), num_spaced)
-        if node.now < self.last_launch + floor_s and not node.is_ending:
+        launched_at, floor_s = self.timing.launch_spacing(len(self.owned))
+        if node.now < launched_at + floor_s and not node.is_ending:
             self.explanation = f"launches are at least {floor_s:.2f} s apart"
             return
         free = [
@@ -209,7 +185,7 @@ class Synchronizer:
         if len(invited) < quorum:
             self.explanation = f"quorum {quorum} needed, {len(invited)} could contribute"
             return
-        self.last_launch = register.opened_at = node.now
+        self.timing.launched_at = register.opened_at = node.now
         gather_s = node.gather_s() * (GROUP_PATIENCE if groups else 1)
         if is_dense := node.ends_dense(register):
             gather_s += node.dense_gather_s * (2 if groups else 1)
@@ -244,7 +220,7 @@ class Synchronizer:
         Suspected members are invited too: in a large swarm most of them are alive.
         """
         node, most = self.node, self.node.config.contributors_max
-        if not node.config.adaptive or node.times.slack_steps or len(node.ready_peers) < most:
+        if not self.timing.has_two_stages():
             return {}
         known = node.membership.members.values()
         members = [m.peer for m in known if m.ready and not m.left and node.may_contribute(m.peer)]
@@ -257,21 +233,12 @@ class Synchronizer:
         return draw_groups(round_id, [node.me, *members], reliable, most)
 
     def _invited(self, register: QuorumRegister) -> Sequence[PeerId]:
-        """An adaptive round asks members on any head, since their last heartbeat may be old."""
-        node, p = self.node, register.index
-        head = (register.version, register.chain.digest if register.chain else "")
-        if node.config.adaptive:
-            others = node.ready_peers
-        else:
-            heard = node.membership.recent_heartbeats(
-                node.now, INVITED_FROM * node.config.contributors_max
-            )
-            others = [m.peer for m, h in heard if h.ready and h.heads[p][:2] == head]
-        others = [peer for peer in others if node.may_contribute(peer)]
+        node = self.node
+        others = [peer for peer in self.timing.invitees(register) if node.may_contribute(peer)]
         mine = [node.me] if node.learner_alive and register.installed is not None else []
-        room = node.config.contributors_max - len(mine)
-        if len(others) > room:
-            others = node.rng.sample(others, room)
+        places = node.config.contributors_max - len(mine)
+        if len(others) > places:
+            others = node.rng.sample(others, places)
         return [*mine, *sorted(others)]
 
     # ---------------------------------------------------------------- gathering
@@ -286,17 +253,10 @@ class Synchronizer:
         if round_.report(peer, report, self.node.now):
             quorum_s = self.node.now - round_.opened
             self.node.clocks.quorum_s.add(quorum_s)
-            round_.grace_until = self._grace_until(round_, quorum_s)
-
-    def _grace_until(self, round_: Round, quorum_s: float) -> float:
-        node = self.node
-        if node.config.blocks or round_.is_final:
-            return round_.gather_deadline
-        if node.plan:  # quorum_s stands for the time to encode, which differs between machines
-            grace_s = node.plan.grace_s * (GROUP_PATIENCE if round_.groups else 1)
-            return node.now + grace_s + 2 * quorum_s
-        sync_s, step_s = node.clocks.sync_s.value, node.swarm_step_s()
-        return node.now + schedule.grace_s(node.config.times, step_s, quorum_s, sync_s)
+            if self.node.config.blocks or round_.is_final:
+                round_.grace_until = round_.gather_deadline
+            else:
+                round_.grace_until = self.timing.grace_until(round_, quorum_s)
 
     def declined(self, peer: PeerId, message: RoundDeclined) -> None:
         register = self.node.registers[message.round.fragment]
@@ -335,19 +295,9 @@ class Synchronizer:
     # ---------------------------------------------------------------- pulling, merging, committing
 
     def _pull(self, round_: Round, admitted: Sequence[PeerId]) -> None:
-        round_.close(admitted, round_.reason, self.node.now, self._pull_s(round_))
+        round_.close(admitted, round_.reason, self.node.now, self.timing.pull_s(round_))
         for peer in admitted:
             self.node.do(PullContribution(round_.id, peer))
-
-    def _pull_s(self, round_: Round) -> float:
-        """An adaptive round drops a slow upload before the members give up on its synchronizer."""
-        node = self.node
-        if not node.plan:
-            return max(PULL_MIN_S, 8 * (node.clocks.sync_s.value or 0.0))
-        usual_bytes = median_low(report.num_bytes for report in round_.reports.values())
-        most_s = node.plan.period_s if node.syncs_s else FIRST_SYNC_S
-        pull_s = usual_bytes / PULL_BYTES_PER_S_MIN * (GROUP_PATIENCE if round_.groups else 1)
-        return max(PULL_MIN_S, min(pull_s, most_s), node.last_merge_s / 2)
 
     def pulled(self, event: events.ContributionPulled) -> None:
         round_ = self.node.registers[event.round.fragment].round

@@ -29,7 +29,7 @@ from p2pdiloco.protocol.lineage import Record, Refused
 from p2pdiloco.protocol.wire import Head, RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.contributor import ATTEMPT_LEAP_MAX, NOT_IN_TIME
-from p2pdiloco.strategies.quorum.synchronizer import IMPATIENT_MIN_S
+from p2pdiloco.strategies.quorum.timing import IMPATIENT_MIN_S
 
 FIRST = opened(None)
 ROUND = FIRST.round

@@ -40,7 +40,7 @@ from p2pdiloco.protocol.lineage import (
 )
 from p2pdiloco.protocol.wire import Committed, Heartbeat, Left, RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum.round import Round, RoundStage
-from p2pdiloco.strategies.quorum.synchronizer import IMPATIENT_MIN_S
+from p2pdiloco.strategies.quorum.timing import IMPATIENT_MIN_S
 
 H = 12
 

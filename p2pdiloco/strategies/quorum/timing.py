@@ -1,0 +1,119 @@
+"""A synchronizer's invitations and deadlines, in fixed and adaptive runs."""
+
+from collections.abc import Sequence
+from statistics import median_low
+
+from p2pdiloco.pacing import schedule
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.strategies.quorum.round import PULL_MIN_S, Round
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+IMPATIENT_MIN_S = 20.0
+"""A live synchronizer is skipped if a fragment has been due for this long without a merge."""
+FIRST_SYNC_S = 60.0
+"""An adaptive run adds this until it has measured how long a merge takes."""
+INVITED_FROM = 4
+"""Invitees are drawn from this multiple of the places in a round, taking the members heard from
+last. Their order is random, and their heads are current."""
+GROUP_PATIENCE = 3
+"""Aggregators get this many times as long as members, because each runs a whole round."""
+PULL_BYTES_PER_S_MIN = 64e3
+"""An adaptive round waits for payloads of the usual size at this rate, half a Mbit/s."""
+
+
+class FixedTiming:
+    """Decoupled DiLoCo's rules, with H and tau as the spec has them."""
+
+    def __init__(self, node: QuorumState) -> None:
+        self.node = node
+        self.launched_at = float("-inf")
+        """When this node last opened a round."""
+
+    def stall_timeout_s(self) -> float:
+        """Returns how long a fragment may be due before its synchronizer is skipped."""
+        return max(IMPATIENT_MIN_S, 2 * self.node.times.inner_steps * self.node.pace_s())
+
+    def is_in_round(self, register: QuorumRegister) -> bool:
+        """Whether we lead a round of the fragment or have offered to one."""
+        return bool(register.offer or register.round)
+
+    def launch_spacing(self, num_owned: int) -> tuple[float, float]:
+        """Returns the time of the last launch, and the least interval until the next."""
+        node = self.node
+        return self.launched_at, schedule.launch_floor_s(node.times, node.pace_s(), num_owned)
+
+    def has_two_stages(self) -> bool:
+        return False
+
+    def invitees(self, register: QuorumRegister) -> Sequence[PeerId]:
+        """Returns the other members that a round may ask: those on our head."""
+        node, p = self.node, register.index
+        head = (register.version, register.chain.digest if register.chain else "")
+        most = INVITED_FROM * node.config.contributors_max
+        heard = node.membership.recent_heartbeats(node.now, most)
+        return [m.peer for m, h in heard if h.ready and h.heads[p][:2] == head]
+
+    def grace_until(self, round_: Round, quorum_s: float) -> float:
+        """Returns the end of the grace window of a round that has just reached its quorum."""
+        node = self.node
+        sync_s, step_s = node.clocks.sync_s.value, node.swarm_step_s()
+        return node.now + schedule.grace_s(node.config.times, step_s, quorum_s, sync_s)
+
+    def pull_s(self, round_: Round) -> float:
+        """Returns how long the round waits for the contributions that it has admitted."""
+        return max(PULL_MIN_S, 8 * (self.node.clocks.sync_s.value or 0.0))
+
+
+class AdaptiveTiming(FixedTiming):
+    """Follows the node's plan. Until a learner has made a step there is none."""
+
+    def stall_timeout_s(self) -> float:
+        """Grows with the swarm, since some of many members always plan too short a period."""
+        node = self.node
+        timeout_s = max(super().stall_timeout_s(), IMPATIENT_MIN_S * node.membership.slowness)
+        return timeout_s + (0.0 if node.syncs_s else FIRST_SYNC_S) + node.last_merge_s
+
+    def is_in_round(self, register: QuorumRegister) -> bool:
+        """An old offer does not count: it would keep the next synchronizer from its turn."""
+        is_recent = self.node.now <= register.invited_at + self.node.gather_s()
+        return is_recent and super().is_in_round(register)
+
+    def launch_spacing(self, num_owned: int) -> tuple[float, float]:
+        """Counts the rounds of all synchronizers, which share the members' uplinks."""
+        node = self.node
+        if not node.plan:
+            return super().launch_spacing(num_owned)
+        launched_at, floor_s = super().launch_spacing(node.times.num_fragments)
+        return max(launched_at, node.launch_seen_at), floor_s
+
+    def has_two_stages(self) -> bool:
+        node = self.node
+        return not node.times.slack_steps and len(node.ready_peers) >= node.config.contributors_max
+
+    def invitees(self, register: QuorumRegister) -> Sequence[PeerId]:
+        """Returns members on any head, since their last heartbeat may be old."""
+        return self.node.ready_peers
+
+    def grace_until(self, round_: Round, quorum_s: float) -> float:
+        """`quorum_s` stands for the time to encode, which differs between machines."""
+        if not (plan := self.node.plan):
+            return super().grace_until(round_, quorum_s)
+        return self.node.now + plan.grace_s * _patience(round_) + 2 * quorum_s
+
+    def pull_s(self, round_: Round) -> float:
+        """Drops a slow upload before the members give up on the synchronizer."""
+        node = self.node
+        if not node.plan:
+            return super().pull_s(round_)
+        usual_bytes = median_low(report.num_bytes for report in round_.reports.values())
+        most_s = node.plan.period_s if node.syncs_s else FIRST_SYNC_S
+        pull_s = usual_bytes / PULL_BYTES_PER_S_MIN * _patience(round_)
+        return max(PULL_MIN_S, min(pull_s, most_s), node.last_merge_s / 2)
+
+
+def timing_of(node: QuorumState) -> FixedTiming:
+    return AdaptiveTiming(node) if node.config.adaptive else FixedTiming(node)
+
+
+def _patience(round_: Round) -> int:
+    return GROUP_PATIENCE if round_.groups else 1
