@@ -44,7 +44,8 @@ _STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInst
 
 
 class Node:
-    """`chains` and `saved` are what this node left on disk before a restart, if anything."""
+    """The protocol core. `chains` and `saved` are what this node left on disk before a restart, if
+    anything."""
 
     def __init__(
         self,
@@ -108,7 +109,8 @@ class Node:
 
     @property
     def deadline(self) -> float | None:
-        """When to call `handle` with Woke if nothing happens before; None after leaving."""
+        """The time at which to call `handle` with Woke if nothing happens before; None after
+        leaving."""
         if self.state.gone:
             return None
         heartbeat, round_ = self.strategy.heartbeats.deadline, self.strategy.deadline
@@ -156,7 +158,7 @@ class Node:
         return saved | {key: value for key, value in later.items() if value}
 
     def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
-        """What a donor answers to FetchRecords, ascending."""
+        """Returns the records with which a donor answers FetchRecords, ascending."""
         chain = self.state.registers[fragment].chain
         return tuple(r for r in chain.records if r.version > version) if chain else ()
 
@@ -236,7 +238,8 @@ class Node:
         strategy.poll(beats)
 
     def _receive(self, sender: PeerId, message: Message) -> None:
-        """A message that breaks the protocol is refused and counted; it never raises."""
+        """Handles a message. One that breaks the protocol is refused and counted; this never
+        raises."""
         state = self.state
         try:
             match message:

@@ -1,1 +1,1 @@
-"""How a node gets onto the network: identity, host, invite, discovery, the first peer."""
+"""The network layer: identity, invites, the libp2p host and the peer API."""

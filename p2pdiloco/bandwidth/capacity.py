@@ -1,4 +1,4 @@
-"""Measures what the uplink can carry, which sparse payloads are too small to show.
+"""Measures the uplink's capacity, which small payloads do not show.
 
 A `Probe` times uploads of growing size to one peer. A slow peer, a relay or a busy CPU can only
 make the link look slower, so the `CapacityMeter` takes the best of several probes before it changes
@@ -39,7 +39,7 @@ TOLERANCE = (0.87, 1.12)
 """A result between these multiples of the estimate confirms it, so that noise does not change
 plans and elections. Most noise makes a link look slower."""
 TOLERANCE_FAST = (0.75, 1.25)
-"""The same for a link so fast that even the largest upload is too short to be timed well."""
+"""The tolerance for a link so fast that even the largest upload is too short to be timed well."""
 PAUSE_S = 15.0
 EARLY_S = 90.0
 """For this long after the first probe, the pause between measurements does not triple."""
@@ -70,7 +70,8 @@ class Probe:
     """The result, unless the probe failed."""
     sent_bytes: int = 0
     round_trip_s: float = ROUND_TRIP_MAX_S
-    """The shortest that is known. The pings may all wait in a queue, so the caller may know one."""
+    """The shortest known round trip. The pings may all wait in a queue, so the caller may know
+    one."""
     _num_pings: int = 0
     _sizes_kib: list[int] = field(default_factory=lambda: list(UPLOADS_KIB))
     _last_rate: float = 0.0
@@ -111,7 +112,8 @@ class Probe:
         self.next_bytes = None
 
     def _long_enough_s(self) -> float:
-        """On a long path, slow start or lost packets alone cost several round trips."""
+        """Returns the shortest upload that counts. On a long path, slow start or lost packets alone
+        cost several round trips."""
         return min(LONG_ENOUGH_MAX_S, LONG_ENOUGH_S + 5 * self.round_trip_s)
 
 
@@ -125,7 +127,7 @@ class CapacityMeter:
     latest: float = 0.0
     """The rate that paces bodies: the estimate, or the best probe until there is one."""
     _probes: list[Probe] = field(default_factory=list)
-    """Those of the measurement that is under way."""
+    """The probes of the current measurement."""
     _best_peer: str | None = None
     _started_at: float = inf
     _probed_at: float = -inf
@@ -160,7 +162,7 @@ class CapacityMeter:
         )
 
     def finish(self, probe: Probe, now: float) -> None:
-        """Takes a probe that is over."""
+        """Records a finished probe."""
         self._probes.append(probe)
         self._probed_at = now
         best = max(self._probes, key=lambda each: each.rate or 0.0)

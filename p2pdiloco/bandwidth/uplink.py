@@ -1,4 +1,4 @@
-"""A token bucket for HTTP bodies, so that control messages are never stuck behind them.
+"""A token bucket for HTTP bodies that keeps control messages from queuing.
 
 The uplink's capacity may change, so the rate follows the round trips of our own messages. While
 they stay within `DELAY_S` of the best, the rate grows. Once they do not, the link is saturated, and
@@ -24,7 +24,7 @@ from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 DELAY_S = 0.15
 """This is above a busy machine's jitter, and far below the 3 s timeout of a member."""
 PACED_DELAY_S = 0.04
-"""It replaces `DELAY_S` where our turns alone would keep the queue shorter than this."""
+"""The delay limit where our turns alone would keep the queue shorter than this."""
 PACED_HEADROOM = 0.9
 """A delay between the two lowers the rate only to this share, since it may be jitter."""
 HEADROOM = 0.75
@@ -44,7 +44,7 @@ MEASURED_S = 3.0
 TRIPS = 3
 """Several round trips are judged together, because one delay may be the peer's."""
 TRIPS_KEPT_S = 5.0
-"""Older ones say nothing of the link as it is now."""
+"""Older round trips say nothing about the link as it is now."""
 BEST_KEPT_S = 300.0
 """The best round trip to a peer is looked for among those of five minutes: routes change."""
 BEST_MAX_S = 0.5
@@ -86,7 +86,7 @@ class _Best:
 
 @dataclass
 class Uplink:
-    """`rate` in bytes per second; None as long as the link was never full."""
+    """Paces bodies at `rate` bytes per second, which is None while the link was never full."""
 
     rate: float | None = None
     carried: float | None = None
@@ -98,13 +98,13 @@ class Uplink:
     _lowered_at: float = -inf
     _sent: deque[tuple[float, int]] = field(default_factory=deque)
     _best: dict[str, _Best] = field(default_factory=dict)
-    """The peer that answered last comes last."""
+    """The best round trip to each peer; the peer that answered last comes last."""
     _delays: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=TRIPS))
     """When a message was answered, and how much later than the best one to that peer."""
     capacity: float | None = None
     """The measured capacity in bytes per second, in runs that measure it."""
     allowed: float | None = None
-    """What a person's upload cap leaves for bodies. `upload_cap.py` enforces it."""
+    """The rate that the user's upload cap leaves for bodies. `upload_cap.py` enforces it."""
     _prompt_at: float = -inf
     """When a message was last answered without delay."""
     _drained_at: float = -inf
@@ -143,11 +143,12 @@ class Uplink:
         return self._is_paced and (is_bulk or self._is_probing)
 
     def yield_bytes(self, most: int) -> int:
-        """How much to write in one turn."""
+        """Returns the bytes to write in one turn."""
         return int(min(most, max(TURN_BYTES_MIN, self._drain_rate() * TURN_S)))
 
     def yield_s(self, since: float, now: float) -> float:
-        """How long a write, first in line `since` then, waits before it asks again; 0 to go."""
+        """Returns how long a write, first in line from `since`, waits before it asks again; 0 to
+        go."""
         turn_s = max(TURN_S, TURN_BYTES_MIN / self._drain_rate())
         if self._is_probing:
             return max(0.0, min(turn_s, since + PROBE_WAIT_MAX_S - now))
@@ -159,8 +160,8 @@ class Uplink:
 
     @property
     def _queue_s(self) -> float:
-        """How long a queue the bodies of rounds may build. An upload cap that is as tight as the
-        link paces them by itself."""
+        """The longest queue that the bodies of rounds may build, in seconds. An upload cap that is
+        as tight as the link paces them by itself."""
         if not self.capacity or self.capacity > HEADROOM * (self.allowed or inf):
             return inf
         if self.capacity < SLOW_LINK:
@@ -175,7 +176,7 @@ class Uplink:
     # ---------------------------------------------------------------- bodies
 
     def write_bytes(self, most: int) -> int:
-        """How much to write at once."""
+        """Returns the bytes to write at once."""
         if self._queue_s < inf:
             return int(
                 min(most, max(self.yield_bytes(most), self._drain_rate() * self._queue_s / 4))
@@ -204,7 +205,7 @@ class Uplink:
     # ---------------------------------------------------------------- messages
 
     def round_trip(self, peer: str, took_s: float, now: float) -> None:
-        """A message to `peer` was answered, or given up after so long."""
+        """Records that a message to `peer` was answered, or given up, after `took_s`."""
         best = self._best.pop(peer, None)
         if best is None or took_s <= best.took_s or now > best.at + BEST_KEPT_S:
             best = _Best(min(took_s, BEST_MAX_S), now)

@@ -1,11 +1,11 @@
-"""Shares a person's upload cap among all that makes the node's interface send.
+"""Shares the user's upload cap among all of the node's traffic.
 
-One token bucket counts bytes as they are on the wire. Those who wait for it stand in four lanes,
-which are served by start-time fair queueing (Goyal et al., 1996). Costs are estimates. Where the
-system counts what really left, the bucket also pays for the rest: retransmissions, and what p2pd
-sends by itself.
+One token bucket counts bytes as they are on the wire. Senders wait for it in four lanes, which are
+served by start-time fair queueing (Goyal et al., 1996). Costs are estimates. Where the system
+counts what really left, the bucket also pays for the rest: retransmissions, and what p2pd sends by
+itself.
 
-`uplink.py` keeps bodies below what the link carries; this keeps everything below what the person
+`uplink.py` keeps bodies below what the link carries; this keeps everything below what the user
 allows. The caller owns clock and sockets. Rates are in bytes per second.
 """
 
@@ -45,7 +45,7 @@ Ticket = TypeVar("Ticket", bound=Hashable)
 
 
 class Lane(Enum):
-    """What waits for the bucket."""
+    """A class of traffic that waits for the bucket."""
 
     MESSAGE = "message"
     ROUND = "round"
@@ -76,14 +76,14 @@ def body_rate(cap: float) -> float:
 
 @dataclass
 class UploadCap(Generic[Ticket]):
-    """Tickets wait with a cost, and `take_due` lets them pass."""
+    """The token bucket and its lanes. Tickets wait with a cost, and `take_due` lets them pass."""
 
     cap: float
     _filled_at: float
     _tokens: float = 0.0
     _message_tokens: float = 0.0
     _unconfirmed: float = 0.0
-    """What was paid for, but not yet seen to leave."""
+    """Bytes that were paid for, but not yet seen to leave."""
     _backlog: int = 0
     _waiting: dict[Lane, dict[Ticket, float]] = field(
         default_factory=lambda: {lane: {} for lane in Lane}
@@ -94,12 +94,12 @@ class UploadCap(Generic[Ticket]):
 
     @property
     def turn_bytes(self) -> int:
-        """How much to write in one turn."""
+        """The bytes to write in one turn."""
         return int(self.cap * TURN_S)
 
     @property
     def read_bytes(self) -> int:
-        """How much to read in one turn."""
+        """The bytes to read in one turn."""
         return int(self.turn_bytes / ACKNOWLEDGEMENTS / 2)
 
     @property
@@ -153,12 +153,12 @@ class UploadCap(Generic[Ticket]):
         self._unconfirmed += cost
 
     def confirm(self, cost: float) -> None:
-        """This much was paid for bytes that no measurement will see."""
+        """Confirms paid bytes that no measurement will see."""
         self._unconfirmed = max(0.0, self._unconfirmed - cost)
 
     def measured(self, sent_bytes: int, backlog_bytes: int, now: float) -> None:
-        """The interface has sent so much since the last call. The backlog lies in the system's
-        buffers and may leave at any moment, so the window keeps room for it."""
+        """Records the bytes that the interface has sent since the last call. The backlog lies in
+        the system's buffers and may leave at any moment, so the window keeps room for it."""
         self.spend(max(0.0, sent_bytes - self._unconfirmed), now)
         self._unconfirmed = min(self._unconfirmed - sent_bytes, self._rate * BURST_S)
         self._backlog = backlog_bytes

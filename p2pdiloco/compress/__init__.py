@@ -1,1 +1,1 @@
-"""Outer gradients as bytes and back."""
+"""Codecs that turn outer gradients into bytes and back."""

@@ -1,8 +1,8 @@
-"""The codecs `int8` and `int4`: q * scale per block, in 8 1/16 and 4 1/4 bits per value.
+"""The codecs `int8` and `int4`: integers with one scale per block.
 
-A scale is max|x| of its block over 127 or 7, stored as bf16 rounded up: the range of float32
-(float16 would underflow on outer gradients of 1e-5) at half the bytes. Quantizing against the
-stored scale leaves no error from its rounding.
+They take 8 1/16 and 4 1/4 bits per value. A scale is max|x| of its block over 127 or 7, stored as
+bf16 rounded up: the range of float32 (float16 would underflow on outer gradients of 1e-5) at half
+the bytes. Quantizing against the stored scale leaves no error from its rounding.
 """
 
 from dataclasses import dataclass, field

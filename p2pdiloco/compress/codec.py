@@ -1,4 +1,4 @@
-"""Tensor bytes on the wire: a small header, then independent zstd frames of quantized pieces.
+"""The payload format: a header, then zstd frames of quantized pieces.
 
     header   magic "PDG1", format u8, 3 zero bytes, number of values u64          (little-endian)
     piece    length of its frame u32, zstd frame of `PIECE_VALUES` packed values (last: the rest)
@@ -63,7 +63,7 @@ def payload_of(packed_pieces: Iterable[Bytes], num_values: int, wire: WireFormat
 def decode(payload: bytes | bytearray | memoryview, num_values: int, wire: WireFormat) -> Vector:
     """The float32[num_values] that `payload` holds in the format `wire`.
 
-    PayloadError if it holds anything else: another format or number of values, a damaged or
+    Raises PayloadError if it holds anything else: another format or number of values, a damaged or
     oversized frame, bytes left over, numbers that are not finite.
     """
     return EncodedVector(payload, num_values, wire)[:]
@@ -106,7 +106,7 @@ class EncodedVector:
         return (self.entries(index).values for index in range(len(self._frames)))
 
     def entries(self, index: int) -> Entries:
-        """What that piece of a sparse payload holds."""
+        """Returns the nonzero entries of one piece of a sparse payload."""
         assert self.is_sparse
         return SPARSE.entries(*self._packed(index))
 
@@ -124,7 +124,7 @@ class EncodedVector:
 
 
 def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireFormat]) -> WireFormat:
-    """The one that the payload's header names, or else the first, whose decoder will refuse it."""
+    """Returns the format that the header names, or else the first, whose decoder will refuse it."""
     named = bytes(payload[: len(_MAGIC) + 1])
     return next((w for w in wires if named == _MAGIC + bytes([QUANTIZERS[w].code])), wires[0])
 

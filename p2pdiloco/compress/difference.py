@@ -1,4 +1,4 @@
-"""Vectors that change little, coded as their difference to what the receiver is known to hold.
+"""Delta coding of a vector against the copy that the receiver holds.
 
 Mixing parameters (optim/mixing.py) needs the partner's whole vector, round after round, though it
 moves by a small step between two exchanges. So the sender codes its difference to the value that
@@ -19,7 +19,8 @@ from p2pdiloco.compress.quantize import Vector, WireFormat
 from p2pdiloco.errors import PeerError
 
 SPARSE_DENSITY = 1 / 8
-"""Of sparse differences. At 1/32 a copy falls too far behind a vector that is being trained."""
+"""The density of sparse differences. At 1/32 a copy falls too far behind a vector that is being
+trained."""
 
 
 class Sent:
@@ -42,8 +43,8 @@ class Sent:
     ) -> tuple[bytes, Vector]:
         """Returns the payload of round `number` and the vector that the partner will decode.
 
-        The partner holds round `held`, or the common vector if that is None. PeerError if we have
-        no copy of that round; the partner should then start from None.
+        The partner holds round `held`, or the common vector if that is None. Raises PeerError if we
+        have no copy of that round; the partner should then start from None.
         """
         if held not in self._copies:
             raise PeerError(f"it names round {held} of our vector, which it was never sent")

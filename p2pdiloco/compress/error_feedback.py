@@ -1,10 +1,11 @@
-"""Error feedback (SparseLoCo, arXiv 2508.15706): what was not merged enters the next contribution.
+"""Error feedback: what was not merged enters the next contribution.
 
     candidate = decay * error + outer gradient          sent = decode(encode(candidate))
     error    <- candidate - sent                        once a merge has taken the contribution
 
-A merge is cut to a sparse payload too, and the synchronizer rotates, so it remembers nothing. Each
-contributor therefore keeps its own part of the coordinates that were cut.
+This follows SparseLoCo (arXiv 2508.15706). A merge is cut to a sparse payload too, and the
+synchronizer rotates, so it remembers nothing. Each contributor therefore keeps its own part of the
+coordinates that were cut.
 
 With a lookahead b, the learner goes on from anchor - b * error, and so does not learn again what is
 still on its way (step-ahead error feedback, arXiv 2008.05823). Its outer gradient then contains

@@ -1,4 +1,4 @@
-"""The interface of a codec, which packs one piece of a vector, and helpers for codecs."""
+"""The interface of a codec, which packs one piece of a vector."""
 
 import sys
 from collections.abc import Mapping

@@ -1,6 +1,7 @@
-"""The codec `sparse` (SparseLoCo, arXiv 2508.15706): the largest values of each chunk, in 2 bits.
+"""The codec `sparse`: the largest values of each chunk, in 2 bits.
 
-A value that is sent keeps its sign and gets one of two magnitudes, which are fitted to its chunk.
+As in SparseLoCo (arXiv 2508.15706), a value that is sent keeps its sign and gets one of two
+magnitudes, which are fitted to its chunk.
 
     levels    for each chunk, the low and the high magnitude as bf16
     symbols   a byte each: gap << 2 | is_negative << 1 | is_high   skips `gap` <= 62 zeros, sets one
@@ -53,7 +54,7 @@ class Sparse:
     is_coarse = True
 
     def packed_bytes(self, num_values: int) -> int:
-        """An upper bound, since the size depends on the values and the density."""
+        """Returns an upper bound, since the size depends on the values and the density."""
         num_symbols = _num_kept(num_values, DENSITY_MAX) + num_values // _SKIPPED
         return _level_bytes(num_values) + num_symbols
 

@@ -1,1 +1,1 @@
-"""From files as people have them to training examples: readers, tokenizing, shards, streams."""
+"""Turns users' files into training examples: readers, shards and streams."""

@@ -17,7 +17,7 @@ BATCH_ROWS = 32
 
 
 def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize) -> Iterator[Row]:
-    """Columns that cannot matter are given as null, and stored pictures as a note, both unread."""
+    """Yields the rows. Columns that cannot matter are null, and pictures a note, both unread."""
     import pyarrow
 
     number = 0

@@ -10,7 +10,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.limits import NESTING_MAX, TOO_DEEP, RowError
 
 Row = tuple[str, JsonValue | RowError]
-"""Where a row is, and its value or the cause for which it could not be parsed."""
+"""A row's location, and its value or the reason why it could not be parsed."""
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -25,7 +25,7 @@ def _without_duplicates(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonVal
 JSON_DECODER = json.JSONDecoder(
     strict=False, object_pairs_hook=_without_duplicates, parse_constant=lambda _name: None
 )
-"""It accepts raw tabs in strings, and takes NaN, which pandas writes for a gap, as null."""
+"""A lenient decoder: it accepts raw tabs in strings, and reads NaN, pandas' gap, as null."""
 
 
 def parse_json(text: str, what: str) -> JsonValue:

@@ -1,4 +1,4 @@
-"""Renders a conversation with a chat template, and finds the assistant's turns in the text.
+"""Renders a chat with its template, and finds the assistant's turns.
 
 The conversation is rendered twice: as it is, and with a marker after each message's content and
 each called function's name. The markers show where the template put each message, and which it left
@@ -56,16 +56,16 @@ class UnusableChatError(UserError):
 
 @dataclass(frozen=True, slots=True)
 class _Layout:
-    """What a template writes around a plain answer."""
+    """The text that a template writes around a plain answer."""
 
     opening: str
-    """From the end of the user's content to where the model starts to write."""
+    """The text from the end of the user's content to where the model starts to write."""
     header: str
-    """The same in earlier turns, which may lack the start of a think block."""
+    """The `opening` of earlier turns, which may lack the start of a think block."""
     closing: re.Pattern[str]
-    """From the end of the answer through the end of the turn. It may match nothing."""
+    """The text from the end of the answer through the end of the turn. It may match nothing."""
     ending: str
-    """What ends the last turn: one token if all is well, else plain text or nothing."""
+    """The end of the last turn: one token if all is well, else plain text or nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class RenderedChat:
     text: str
     marked: list[Message]
     positions: dict[str, int]
-    """Where each marker would first stand in `text`."""
+    """The first position that each marker would have in `text`."""
 
 
 def end_of_turn_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
@@ -106,7 +106,7 @@ class ChatTemplate:
         self._layouts: dict[bool, _Layout] = {}
 
     def render(self, conversation: Conversation) -> RenderedChat:
-        """Raises UnusableChatError if the template refuses it or leaves a part of it out."""
+        """Renders a chat. Raises UnusableChatError if the template refuses it or omits a part."""
         conversation = self._with_reasoning_in_place(conversation)
         try:
             return self._locate(conversation)
@@ -357,7 +357,8 @@ def _calls(message: Message) -> list[JsonValue]:
 
 
 def _in_openai_form(message: Message) -> Message:
-    """Some templates, such as DeepSeek's, need arguments as JSON text and null for no content."""
+    """Converts arguments to JSON text and no content to null, as DeepSeek's template and others
+    need."""
     calls = list(map(_with_text_arguments, _calls(message)))
     return (
         {**message, "content": _content(message) or None, "tool_calls": calls} if calls else message

@@ -1,4 +1,4 @@
-"""Takes the parts of an answer that are marked not to be learnt out of its rendered turn."""
+"""Locates the parts of a rendered answer that are marked not to be learnt."""
 
 from collections.abc import Iterator, Sequence
 

@@ -1,4 +1,4 @@
-"""Makes a conversation of the columns of a row: messages, or a prompt and its answer."""
+"""Builds a conversation from a row: messages, or a prompt and its answer."""
 
 import re
 from dataclasses import replace
@@ -27,8 +27,8 @@ Cells = dict[str, JsonValue]
 def read_conversation(
     cells: Cells, shape: tuple[str, ...], origin: str, *, is_pair: bool
 ) -> tuple[Conversation, list[str]]:
-    """Returns it and the warnings about its messages. Of a preference pair, the last answer alone
-    is learnt: the turns before it are the prompt that both sides share."""
+    """Returns the conversation and the warnings about its messages. Of a preference pair, the last
+    answer alone is learnt: the turns before it are the prompt that both sides share."""
     cells = {name: value for name, value in cells.items() if not is_blank(value)}
     if missing := [name for name in shape if name not in cells]:
         raise RowError(f"column {missing[0]} is empty")
@@ -84,8 +84,8 @@ def _prompt(value: JsonValue, column: str, extras: Cells) -> list[Turn]:
 
 
 def _joined(asked: list[Turn], answer: list[Turn], *, is_pair: bool) -> list[Turn]:
-    """Preference data often repeats the prompt in the answer's column, or an answer in the
-    prompt's."""
+    """Joins prompt and answer without repeats: preference data often has one in the other's
+    column."""
     if not is_pair:
         return asked + answer
     questions = {str(each.message["content"]) for each in answer if each.role == "user"}

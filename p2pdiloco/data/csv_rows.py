@@ -1,4 +1,7 @@
-"""Reads rows from CSV and TSV as spreadsheets save them. Every cell stays a string."""
+"""Reads rows from CSV and TSV as spreadsheets save them.
+
+Every cell stays a string.
+"""
 
 import csv
 import io
@@ -24,7 +27,7 @@ _QUOTE_ADVICE = 'a quote is not closed, or one inside a quoted cell is not doubl
 
 @dataclass(frozen=True, slots=True)
 class CsvLayout:
-    """How a table is written. `header_line` counts from 1."""
+    """The dialect and header of a table. `header_line` counts from 1."""
 
     delimiter: str
     header_line: int
@@ -124,7 +127,8 @@ def _parsed(
 
 
 def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLayout]:
-    """A header has known columns, and more cells than the lines directly above it."""
+    """Yields candidate headers: lines with known columns and more cells than those directly
+    above."""
     width_above = 0
     for index, line in enumerate(lines[:TITLE_LINES_MAX]):
         names = [column_name(cell) for cell in _cells(line, delimiter)]
@@ -141,7 +145,7 @@ def _cells(line: str, delimiter: str) -> list[str]:
 
 
 def _has_literal_quotes(lines: list[str]) -> bool:
-    """Many TSV files have one row per line and no quoting, so that quotes belong to the text."""
+    """Whether quotes belong to the text, as in the many TSV files without quoting."""
     rows = [line.split("\t") for line in lines[:-1] or lines if line]
     if len(set(map(len, rows))) > 1:
         return False

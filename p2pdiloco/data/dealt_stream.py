@@ -1,4 +1,4 @@
-"""Reads the blocks that the node's `p2pdiloco.protocol.dealer` deals to its learner."""
+"""Reads the data blocks that `protocol.dealer` assigns to the learner."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -24,10 +24,11 @@ class Source(Protocol[E_co]):
     def next_examples(self, n: int) -> Sequence[E_co]: ...
 
     def num_examples(self, turn: int) -> int | None:
-        """None if the shard is not here."""
+        """Returns the size of a turn's shard, or None if it is not here."""
 
     def shared_examples(self, turn: int, places: range) -> Sequence[E_co]:
-        """Of a shard whose `num_examples` was just asked for."""
+        """Returns examples in the shared order. `num_examples` must just have been called for the
+        shard."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,15 +36,15 @@ class _Place(Generic[E]):
     hand: tuple[Span, ...] = ()
     """The blocks to come."""
     rest: tuple[E, ...] = ()
-    """What the last batch has left of its last block."""
+    """The examples that the last batch has left of its last block."""
     begun: tuple[Span, ...] = ()
     """The blocks that the last batch has begun."""
     checksum: int = 0
 
 
 class DealtStream(Generic[E]):
-    """It never waits. Blocks of a missing shard are put off, and without any other blocks, as
-    before the first deal, examples come in the source's own order."""
+    """A stream of the dealt blocks, which never waits. Blocks of a missing shard are put off, and
+    without any other blocks, as before the first deal, examples come in the source's own order."""
 
     def __init__(self, source: Source[E]) -> None:
         self._source = source
@@ -54,8 +55,8 @@ class DealtStream(Generic[E]):
 
     @property
     def cursor(self) -> int:
-        """Equal on ranks that have drawn the same. Setting it back undoes the last batch. Any
-        other value only moves the source, since a restarted learner gets a new deal."""
+        """The position, equal on ranks that have drawn the same. Setting it back undoes the last
+        batch. Any other value only moves the source, since a restarted learner gets a new deal."""
         return (self._source.cursor + self._place.checksum) % _CURSORS
 
     @cursor.setter

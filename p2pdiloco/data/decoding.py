@@ -1,4 +1,4 @@
-"""Turns a stream of bytes into text: finds the encoding and normalizes line ends."""
+"""Decodes a byte stream: detects the encoding and normalizes line ends."""
 
 import codecs
 import io
@@ -122,7 +122,8 @@ def split_lines(chunks: Iterable[str], place: str) -> Iterator[str]:
 
 
 def _is_utf8(sample: bytes) -> bool:
-    """Damaged UTF-8 counts too: a legacy encoding would garble all of its intact characters."""
+    """Whether it is UTF-8, even if damaged: a legacy encoding would garble all intact
+    characters."""
     valid = sample.decode(errors="ignore")
     num_invalid = len(sample) - len(valid.encode())
     return len(valid) - len(valid.encode("ascii", errors="ignore")) >= num_invalid

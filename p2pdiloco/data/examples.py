@@ -39,7 +39,7 @@ CONTEXT_CHARACTERS = 32
 """Text before a chunk that is tokenized with it, so that it is not taken for a beginning."""
 
 CHARACTERS_PER_TOKEN = (8, 16, 32, 64)
-"""Of a long conversation, only so much is tokenized: the first amount that fills a sequence."""
+"""Limits on how much of a long conversation is tokenized: the first that fills a sequence."""
 
 SPARE_TOKENS = 64
 """The last tokens before a cut may differ from those of the whole text, and are not used."""
@@ -70,7 +70,8 @@ def to_examples(
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
 ) -> tuple[DataFormat, Iterator[Example]]:
-    """Without a task, the kind of record that makes up most of the first batch decides.
+    """Returns the task and the examples. Without a task, the most common kind of record in the
+    first batch decides.
 
     The iterator raises UserError if nothing is usable.
     """

@@ -1,4 +1,4 @@
-"""Finds the files of a dataset with the library `datasets`, and opens them for streaming.
+"""Finds a dataset's files with `datasets`, and opens them for streaming.
 
 The rows are parsed by this package, because `datasets` makes a row of every line of a text file,
 and turns the CSV cells "NA" and "007" into null and 7.

@@ -1,4 +1,4 @@
-"""Finds the images in folders of class folders, with or without folders for train and val.
+"""Finds images in class folders, with or without folders for the splits.
 
 It decodes nothing. Memory grows only with the names in the largest folder.
 """
@@ -25,7 +25,7 @@ HELD_OUT_SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "testing
 LAYOUT = "one folder per class, such as photos/cats/1.jpg and photos/dogs/2.jpg"
 
 GLANCE_FILES = 200
-"""Of each named folder, the files by whose endings its content is guessed."""
+"""The number of files in each named folder from whose endings its content is guessed."""
 
 IMAGES_SHARE_MIN = 0.6
 """More than half, so that texts with one picture each are not taken for a folder of images."""
@@ -54,8 +54,8 @@ class _ClassFolder:
 
 
 def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[str]) -> ImageSource:
-    """Each path is a folder of classes or of splits, or one class or split itself. A folder with
-    the name of a `known` class is never taken for anything else."""
+    """Finds the images. Each path is a folder of classes or of splits, or one class or split. A
+    folder with the name of a `known` class is never taken for anything else."""
     search = Search(report, "train")
     folders = _Layout(search, report, known).class_folders(paths)
     _warn_of_doubtful_classes(folders, report, known)
@@ -120,7 +120,7 @@ def is_named_like_image(name: str) -> bool:
 
 
 def class_name(text: str) -> str:
-    """macOS spells an accented name in other code points than the other systems do."""
+    """Normalizes a name, since macOS spells accents in other code points than other systems."""
     if any("\ud800" <= character <= "\udfff" for character in text):
         raise UserError(f"the name of the class {shown(text)} is not UTF-8; rename it")
     return unicodedata.normalize("NFC", text)
@@ -183,7 +183,8 @@ class _Layout:
         return not is_known and (are_alike or len(splits) == len(folders))
 
     def _in_splits(self, folders: Sequence[Path]) -> list[_ClassFolder]:
-        """Beside `train`, a folder such as `train_masks` is no split."""
+        """Returns the class folders of the splits. Beside `train`, one such as `train_masks` is no
+        split."""
         found: list[_ClassFolder] = []
         names = {folder.name.lower() for folder in folders}
         for folder in folders:

@@ -1,4 +1,6 @@
-"""Writes images as one held-out shard and training shards that each sample all classes.
+"""Writes images as one held-out shard and many training shards.
+
+Each training shard samples all classes.
 
 The file is that of `shards.py`. Its header has the height and the width, and a row is the index of
 the class as a little-endian uint32, then a PNG.
@@ -45,7 +47,7 @@ _HELD_OUT_FLAG = 1 << 31
 
 @dataclass(frozen=True, slots=True)
 class ImageSummary:
-    """What was written."""
+    """Counts of the images and shards that were written."""
 
     counts: dict[str, int]
     """The training images of each class, in the order of the model's outputs."""
@@ -87,12 +89,12 @@ class ImageStream(RowStream[ImageExample]):
 
 @dataclass(frozen=True, slots=True)
 class Classes:
-    """What is known of the classes before the images are read."""
+    """The classes as far as they are known before the images are read."""
 
     names: Sequence[str]
     are_fixed: bool
-    """If so, they are the model's outputs and no other may occur. Otherwise the outputs are the
-    classes that have images to train on."""
+    """Whether `names` are the model's outputs, and no other class may occur. Otherwise the outputs
+    are the classes that have images to train on."""
     reorder: Callable[[list[str]], list[str]] = list
     """May put the classes that were found in another order."""
 
@@ -104,7 +106,7 @@ def write_image_shards(
     folder: Path,
     report: DataReport,
 ) -> ImageSummary:
-    """`size` is height and width. Equal input gives equal bytes."""
+    """Writes the shards. `size` is height and width. Equal input gives equal bytes."""
     census = _Census(classes)
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -127,7 +129,7 @@ class _Census:
         self._classes = classes
         self.numbers = {name: number for number, name in enumerate(classes.names)}
         self.counts = Counter[int]()
-        """By the label of the spool's rows."""
+        """The number of rows of each label in the spool."""
 
     def rows(self, images: Iterable[PreparedImage]) -> Iterator[bytes]:
         num_bytes = 0
@@ -141,7 +143,7 @@ class _Census:
             yield _LABEL.pack(label) + image.png
 
     def outputs(self, report: DataReport) -> list[str]:
-        """The classes of the model. UserError if there is too little to learn from."""
+        """The classes of the model. Raises UserError if there is too little to learn from."""
         given = self._classes
         every = [*given.names, *in_order(self.numbers.keys() - set(given.names))]
         found = [name for name in every if self.counts[self.numbers[name]]]
@@ -161,8 +163,8 @@ class _Census:
         return every if given.are_fixed else given.reorder(found)
 
     def quotas(self, names: Sequence[str], spool: Spool, report: DataReport) -> dict[int, int]:
-        """How many rows of each label are held out. A class that the data has not set any aside of
-        gives up some of its training images."""
+        """Returns the number of held-out rows of each label. A class that the data has not set any
+        aside of gives up some of its training images."""
         room = min(HELD_OUT_IMAGES_MAX, HELD_OUT_BYTES_MAX * spool.num_rows // spool.num_bytes)
         wanted: dict[int, float] = {}
         for name in names:

@@ -1,4 +1,4 @@
-"""Reads images and labels from a dataset on the hub, a saved one, or Parquet files.
+"""Reads images and labels from a hub dataset, a saved one, or Parquet.
 
 The library `datasets` streams the rows. The images are left undecoded.
 """
@@ -30,7 +30,7 @@ def is_saved_dataset(path: Path) -> bool:
 
 
 def dataset_images(name: str, data: DataSpec, report: DataReport) -> ImageSource:
-    """`name` is a folder, or a name on the hub."""
+    """Returns the images of a dataset; `name` is a folder, or a name on the hub."""
     import datasets
 
     with explained(shown(name)):
@@ -46,7 +46,7 @@ def dataset_images(name: str, data: DataSpec, report: DataReport) -> ImageSource
 
 
 def parquet_images(paths: Sequence[Path], data: DataSpec, report: DataReport) -> ImageSource:
-    """All rows of the files are one split."""
+    """Returns the images of Parquet files, whose rows are all one split."""
     import datasets
 
     for path in paths:
@@ -144,7 +144,8 @@ class _Table:
         )
 
     def _content(self, cell: object) -> Path | bytes | None:
-        """A dataset on the hub cannot name a file of this machine, nor any an address."""
+        """Returns an image's bytes or path, or None. A dataset on the hub cannot name a local file,
+        and no dataset can name a URL outside the hub."""
         from datasets.utils.file_utils import xopen
 
         match cell:

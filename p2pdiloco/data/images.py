@@ -1,4 +1,7 @@
-"""Reads the data of the task vision and brings each image to the model's size (docs/vision.md)."""
+"""Reads the vision task's images, and scales them to the model's size.
+
+See docs/vision.md.
+"""
 
 import io
 import os

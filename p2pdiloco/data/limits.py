@@ -1,4 +1,4 @@
-"""The limits of what is read, and the errors for files and rows that cannot be used."""
+"""Limits on input, and the errors for unusable files and rows."""
 
 from p2pdiloco.errors import UserError
 

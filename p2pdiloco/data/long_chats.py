@@ -1,4 +1,4 @@
-"""Shortens a conversation before it is rendered, without changing how its text begins."""
+"""Shortens a conversation before rendering, without changing its start."""
 
 from dataclasses import replace
 
@@ -21,8 +21,8 @@ def shortened(conversation: Conversation, num_tokens: int, num_characters: int) 
 
 
 def _without_late_exchanges(conversation: Conversation, num_tokens: int) -> Conversation:
-    """Each message takes at least one token. The last exchange stays, because templates render it
-    in a way of its own."""
+    """Drops the exchanges beyond `num_tokens`, counting one token for each message. The last
+    exchange stays, because templates render it in a way of its own."""
     messages = conversation.messages
     late = [i for i in range(num_tokens, len(messages)) if messages[i]["role"] == "user"]
     if len(late) < 2:
@@ -37,7 +37,8 @@ def _without_late_exchanges(conversation: Conversation, num_tokens: int) -> Conv
 
 
 def _without_middle(value: JsonValue, size: int) -> JsonValue:
-    """Templates look at how a text ends, and may drop its think block, so both stay."""
+    """Cuts the middle of long texts. The end and the think block stay, since templates look at
+    them."""
     if not isinstance(value, str) or len(value) <= 2 * size:
         return value
     parts = THINK_TAG.split(value)

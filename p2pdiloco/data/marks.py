@@ -1,4 +1,4 @@
-"""Reads the marks with which a row, a message or a part says whether it is to be learnt."""
+"""Reads the flags that say whether a row, message or part is to be learnt."""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Packs documents into windows of equal length, so that text needs no padding."""
+"""Packs documents into windows of equal length, without padding."""
 
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING

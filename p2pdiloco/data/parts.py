@@ -1,5 +1,7 @@
-"""Reads the content of a message: text, or a list of parts as OpenAI, Anthropic, Gemini and
-LLaMA-Factory write them."""
+"""Reads the content of a message: text, or a list of parts.
+
+The parts are those of OpenAI, Anthropic, Gemini and LLaMA-Factory.
+"""
 
 import json
 from dataclasses import dataclass, field
@@ -37,7 +39,7 @@ class Content:
 
 
 def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
-    """What a tool returns may also be data of any form, which becomes JSON."""
+    """Sorts a message's parts by kind. A tool may also return any data, which becomes JSON."""
     if not isinstance(value, list | dict):
         return Content([(as_text(value, "a message"), True)])
     parts = value if isinstance(value, list) else [value]
@@ -80,7 +82,7 @@ def _add(content: Content, part: Message) -> None:
 
 
 def _type(part: Message) -> str:
-    """Gemini's parts have no type: their key tells what they are."""
+    """Returns a part's type. Gemini's parts have none, so their key decides."""
     if "type" in part:
         return column_name(str(part.pop("type")))
     known = (key for key in (*_CALLS, *_RESULTS, *_TEXTS, *_THOUGHTS) if key in part)

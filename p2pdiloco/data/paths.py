@@ -1,4 +1,4 @@
-"""Finds the files that the paths, folders and glob patterns of a spec stand for."""
+"""Finds the files that a spec's paths, folders and glob patterns name."""
 
 import os
 from collections.abc import Iterator, Sequence

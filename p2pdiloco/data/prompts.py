@@ -1,4 +1,7 @@
-"""Reads the rows of an rl task: a `prompt`, which is text or messages, and any other columns."""
+"""Reads the rows of an rl task: a `prompt`, and any other columns.
+
+The prompt is text or messages.
+"""
 
 import json
 from collections.abc import Collection, Iterable, Iterator

@@ -1,4 +1,7 @@
-"""Reads the data of a spec as documents and conversations. docs/data.md lists the formats."""
+"""Reads a spec's data as documents and conversations.
+
+docs/data.md lists the formats.
+"""
 
 import io
 import re
@@ -30,7 +33,8 @@ PIECE_CHARACTERS_MAX = 1 << 16
 _PACKED_ENDINGS = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd")
 _BINARY_ENDINGS = (".parquet", ".arrow")
 _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S(?= )")]
-"""Where a piece may end, best first: tokenizers join runs of blanks, and a blank to its word."""
+"""The places where a piece may end, best first: tokenizers join runs of blanks, and a blank to its
+word."""
 
 _EVALUATION = re.compile(r"(?<![a-z])(test|validation|valid|val|dev|eval)(?![a-z])")
 _MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)

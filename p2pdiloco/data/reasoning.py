@@ -13,7 +13,7 @@ _PROBE = "4096817235"
 
 
 def reasoning_of(message: Message) -> str:
-    """Returns it from a key of its own, or else from a think block in the content."""
+    """Returns an answer's reasoning, from a key of its own or else from a think block."""
     keyed = (message.get(key) for key in (*REASONING_KEYS, "tool_plan"))
     block = str(message.get("content") or "").rpartition("</think>")[0].rpartition("<think>")[2]
     return next((text for text in keyed if text and isinstance(text, str)), block).strip()

@@ -1,4 +1,4 @@
-"""What the stages of the data pipeline hand to each other: records, examples, and a report."""
+"""The data pipeline's shared types: records, examples, and a report."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -9,7 +9,8 @@ import numpy.typing as npt
 from pydantic import JsonValue
 
 Message = dict[str, JsonValue]
-"""As chat templates take it: `role`, `content` (a string), perhaps `tool_calls` and others."""
+"""A message as chat templates take it: `role`, `content` (a string), perhaps `tool_calls` and
+others."""
 
 Piece = tuple[str, bool]
 """A part of an answer's text or reasoning, and whether it is learnt."""
@@ -85,7 +86,7 @@ class ImageRecord:
 
 @dataclass(frozen=True, slots=True)
 class ImageSource:
-    """`classes` are those known before reading; some may turn out to have no image."""
+    """The images of a dataset. `classes` are known before reading; some may have no image."""
 
     classes: list[str]
     records: Iterator[ImageRecord]
@@ -105,7 +106,7 @@ class ImageExample:
 
 @dataclass(slots=True)
 class Note:
-    """How often something happened, and the first places where it did."""
+    """A count of occurrences, with the first places."""
 
     count: int = 0
     places: list[str] = field(default_factory=list)
@@ -113,14 +114,14 @@ class Note:
 
 @dataclass(slots=True)
 class DataReport:
-    """What was read, and what was left out or changed. Its size is bounded."""
+    """A report of what was read, left out or changed. Its size is bounded."""
 
     read: dict[str, Note] = field(default_factory=dict)
     """Files, by how they were understood: "JSON Lines in UTF-8, columns question and answer"."""
     skipped: dict[str, Note] = field(default_factory=dict)
     """Files and rows, by cause."""
     warnings: dict[str, Note] = field(default_factory=dict)
-    """What is trained on, but perhaps not as its owner expects."""
+    """Data that is trained on, but perhaps not as its owner expects."""
 
     def note_read(self, how: str, place: str) -> None:
         _add(self.read, how, place)
@@ -132,7 +133,7 @@ class DataReport:
         _add(self.warnings, what, place)
 
     def lines(self) -> list[str]:
-        """The report for a person."""
+        """Returns the report as lines for the user."""
         kinds = {"read": self.read, "skipped": self.skipped, "warning": self.warnings}
         return [
             f"{kind}: {what}: {_places(note)}"

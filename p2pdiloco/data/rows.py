@@ -1,4 +1,4 @@
-"""Recognizes the shape of a row from its columns, and makes a document or conversation of it."""
+"""Turns a row into a document or a conversation, by its columns."""
 
 import re
 from collections.abc import Collection, Iterable, Iterator
@@ -172,7 +172,8 @@ class RowConverter:
         return record
 
     def _marks(self, cells: Cells, *, is_text: bool) -> dict[str, bool]:
-        """Once a file has shown a label such as 2, its 0 and 1 are classes too."""
+        """Returns a row's flags. Once a file has shown a label such as 2, its 0 and 1 are classes
+        too."""
         label = cells.get("label")
         self._has_classes |= str(label).isdecimal() and truth(label) is None
         if is_text or (self._has_classes and str(label).isdecimal()):
@@ -218,7 +219,7 @@ class RowConverter:
 
 
 def _fits(shape: tuple[str, ...], cells: Cells) -> bool:
-    """The names `contents` and `chosen` have other uses too."""
+    """Whether a row has this shape. The names `contents` and `chosen` have other uses too."""
     if "contents" in shape and not holds_messages(cells["contents"]):
         return False
     if shape[-1] in _CHOSEN:
@@ -227,7 +228,7 @@ def _fits(shape: tuple[str, ...], cells: Cells) -> bool:
 
 
 def _is_pair(cells: Cells, shape: tuple[str, ...]) -> bool:
-    """A column `rejected` by itself may also say yes or no."""
+    """Whether a row is a preference pair. A column `rejected` by itself may be just yes or no."""
     rejected = [name for name in _REJECTED if not is_blank(cells.get(name))]
     if shape[-1] in _CHOSEN or not rejected:
         return shape[-1] in _CHOSEN

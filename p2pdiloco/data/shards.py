@@ -1,4 +1,4 @@
-"""Writes examples as one held-out shard and many training shards, and reads a shard.
+"""Writes examples as a held-out shard and training shards, and reads them.
 
 A shard is little-endian:
 
@@ -52,7 +52,7 @@ HELD_OUT_MAX = 256
 """Every node downloads the held-out examples and evaluates on them."""
 
 E = TypeVar("E")
-"""What a row of a shard is read as."""
+"""The type that a shard's rows are read as."""
 
 _PREAMBLE = struct.Struct("<8sI")
 _SHAPE = struct.Struct("<HHQ")
@@ -62,7 +62,7 @@ _WIDTHS = (1, 2, 4)
 
 @dataclass(frozen=True, slots=True)
 class ShardSummary:
-    """What was written. Examples, tokens and targets are those of the training shards."""
+    """Counts of what was written. Examples, tokens and targets are those of the training shards."""
 
     num_shards: int
     num_examples: int
@@ -70,7 +70,8 @@ class ShardSummary:
     num_tokens: int
     num_targets: int
     example_tokens_max: int
-    """Held-out examples included. A full window of text has `sequence_length` + 1 tokens."""
+    """The longest example, held-out ones included. A full window of text has `sequence_length` + 1
+    tokens."""
 
 
 class ShardFile(Sequence[E]):
@@ -106,7 +107,8 @@ class ShardFile(Sequence[E]):
 
     @classmethod
     def write(cls, path: Path, form: tuple[int, int], rows: list[bytes]) -> None:
-        """`form` is the two numbers of the header that say how the rows are read."""
+        """Writes a shard. `form` is the two numbers of the header that say how the rows are
+        read."""
         body = b"".join([_SHAPE.pack(*form, len(rows)), row_offsets(rows), *rows])
         with path.open("xb") as file:
             file.writelines([_PREAMBLE.pack(cls.MAGIC, zlib.crc32(body)), body])

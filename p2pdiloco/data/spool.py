@@ -1,4 +1,4 @@
-"""Deals rows out into evenly spread samples, through a temporary file and in bounded memory.
+"""Splits rows into even samples, in bounded memory, through a temp file.
 
 Rows are written in shuffled blocks. A sample takes one slice of every block, so it covers all the
 data with one read per block rather than one per row.

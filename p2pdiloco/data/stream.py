@@ -1,4 +1,4 @@
-"""A node's endless, resumable order of examples, over the shards that it holds at the moment.
+"""A node's endless, resumable stream of examples from the shards it holds.
 
 It is also a `p2pdiloco.data.dealt_stream.Source`.
 """

@@ -113,7 +113,7 @@ def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
 
 @contextmanager
 def _as_utf8(folder: str) -> Iterator[str]:
-    """The tokenizers library takes each path for UTF-8, so any other is reached by a link."""
+    """Yields a UTF-8 path to the folder, by a link if need be: tokenizers takes no other."""
     if os.fsencode(folder) == folder.encode(errors="replace") or not os.path.isdir(folder):
         yield folder
         return
@@ -136,7 +136,7 @@ def _read_template(path: Path) -> str:
 
 @cache
 def _byte_vocabulary() -> dict[str, int]:
-    """As in GPT-2, printable Latin-1 stands for itself and other bytes for U+0100 onwards."""
+    """Returns GPT-2's byte tokens: printable Latin-1 as itself, other bytes from U+0100 on."""
     printable = frozenset([*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)])
     others = iter(range(0x100, 0x200))
     return {chr(byte if byte in printable else next(others)): byte for byte in range(256)}

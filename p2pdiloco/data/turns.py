@@ -1,5 +1,7 @@
-"""Converts messages in the forms of OpenAI, Anthropic, Gemini and ShareGPT to the form that chat
-templates take."""
+"""Converts messages to the form that chat templates take.
+
+It reads the forms of OpenAI, Anthropic, Gemini and ShareGPT.
+"""
 
 import json
 from dataclasses import dataclass
@@ -32,7 +34,7 @@ class Turn:
 
     message: Message
     is_learnt: bool = True
-    """If it is the assistant's."""
+    """Whether it is learnt, if it is the assistant's."""
     pieces: tuple[Piece, ...] = ()
     """Its reasoning and text, if only a part of them is learnt."""
     warnings: tuple[str, ...] = ()
@@ -129,7 +131,8 @@ def _take_content(fields: Message, name: str) -> Content:
 
 
 def _in_ranges(text: str, ranges: list[Message]) -> list[Piece]:
-    """axolotl's ranges include their last character. If any is learnt, the rest is not."""
+    """Splits text by axolotl's ranges, which include their last character. If any is learnt, the
+    rest is not."""
     marked = []
     for each in ranges:
         match each:

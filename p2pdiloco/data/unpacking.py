@@ -1,4 +1,4 @@
-"""Recognizes binary formats by their first bytes, and unpacks compressed files and archives."""
+"""Detects binary formats, and unpacks compressed files and archives."""
 
 import bz2
 import gzip
@@ -29,7 +29,7 @@ LAYERS_MAX = 4
 """A compressed file in a compressed tar archive has three."""
 
 MEMBER_BYTES = 2048
-"""What each file of an archive counts beside its content, so that their number is bounded too."""
+"""The size added for each file of an archive, so that their number is bounded too."""
 
 COMPRESSIONS = ("gzip", "bzip2", "xz", "zstd")
 _FORMATS = {

@@ -1,5 +1,7 @@
-"""The rule for columns and keys that are not used: those that could change what is learnt are
-named in a warning. Name and value decide; ids, sources, dates and the like pass in silence."""
+"""Warns of unused columns and keys that could change what is learnt.
+
+Name and value decide; ids, sources, dates and the like get no warning.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +19,7 @@ PROSE_CHARACTERS_MIN = 200
 """A text of this length is content under any name. Titles and categories are shorter."""
 
 COMPARED_VALUES_MAX = 200
-"""Of a list or object, which is searched for in the messages value by value."""
+"""The most values of a list or object that are searched for in the messages, one by one."""
 
 SPLIT_COLUMNS = ("split", "set", "subset", "partition")
 
@@ -45,14 +47,14 @@ _HELD_OUT = ("test", "testing", "val", "valid", "validation", "dev", "eval")
 
 @dataclass(frozen=True, slots=True)
 class _Name:
-    """What a name suggests about its values."""
+    """The kind of values that a name suggests."""
 
     is_media: bool = False
     is_content: bool = False
     is_about_training: bool = False
     is_judging: bool = False
     is_negative: bool = False
-    """Its `true` speaks against the row."""
+    """Whether its `true` speaks against the row."""
     is_harmless: bool = False
 
 
@@ -75,7 +77,7 @@ def unused_in_chat(
 def unused_beside_text(
     cells: Mapping[str, JsonValue], text: str, *, is_named: bool
 ) -> Iterator[str]:
-    """A document stands by itself, so that its scores, classes and descriptions do not matter. Nor
+    """Yields the warnings for a document, whose scores, classes and descriptions do not matter. Nor
     does other content, if the spec names the column."""
     for name, value in cells.items():
         if is_blank(value):
@@ -139,7 +141,7 @@ def _may_be_mark(name: str, value: JsonValue) -> bool:
 
 
 def _holds_mark(value: JsonValue) -> bool:
-    """Looks into an object such as `metadata`."""
+    """Whether an object such as `metadata` holds a flag that says not to learn."""
     return isinstance(value, dict) and any(
         mark_meaning(key.lower()) is not None and truth(item) == (not mark_meaning(key.lower()))
         for key, item in value.items()

@@ -1,1 +1,1 @@
-"""What leaves a run: the owner's checkpoint with new weights, a GGUF file, a model card."""
+"""Writes a run's results: checkpoint, GGUF file and model card."""

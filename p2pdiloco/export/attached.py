@@ -33,13 +33,14 @@ from p2pdiloco.models.module_file import ModuleLayout, digest_of
 from p2pdiloco.spec.files import RunFiles
 
 CHECKPOINT_FOLDER = "checkpoint"
-"""Has the model in its checkpoint's form, where that is not the form of its state dict."""
+"""The folder for the model in its checkpoint's form, where that differs from its state dict."""
 
 _OF_TRAINING = ("use_cache", "dtype", "architectures", "transformers_version", "_name_or_path")
 
 
 def keep_module_origin(layout: ModuleLayout, files: RunFiles) -> None:
-    """The owner has not named the folder to us, so only a checkpoint's usual files are sent."""
+    """Keeps the origin of a script's model. The owner has not named the folder, so only a
+    checkpoint's usual files are sent."""
     if layout.source is None:
         return
     with suppress(UserError):  # the name may be a mere label; an export says what it lacks
@@ -80,7 +81,7 @@ def write_module(
     folder: Path,
     precision: Precision,
 ) -> list[str]:
-    """`state` is all that the run carries. Returns warnings."""
+    """Writes a script's model from `state`, which is all that the run carries. Returns warnings."""
     if layout.config:
         state = state | _frozen_from_source(layout, state)
     aliases = {name: state[to].clone() for name, to in layout.aliases.items() if to in state}
@@ -137,7 +138,7 @@ def _changes(folder: Path, now: PretrainedConfig) -> dict[str, Any]:
 
 
 def _settled(value: object) -> object:
-    """Without what loading and training set in the config of a part."""
+    """Returns a part's config without the keys that loading and training set."""
     if not isinstance(value, dict):
         return value
     return {key: _settled(each) for key, each in value.items() if key not in _OF_TRAINING}
@@ -200,7 +201,7 @@ def _is_its_checkpoint(layout: ModuleLayout) -> bool:
 
 
 def _class_of(layout: ModuleLayout) -> Any:
-    """None unless it is one of transformers' own models."""
+    """Returns the model's class, or None unless it is one of transformers' own."""
     kind = getattr(transformers, layout.class_name, None)
     return kind if isinstance(kind, type) and issubclass(kind, PreTrainedModel) else None
 

@@ -1,4 +1,4 @@
-"""The model card of an export: its README.md, with the metadata that the hub reads.
+"""An export's model card: its README.md, with the hub's metadata.
 
 It may be published, so it has no paths, ids or addresses, and only names that members offered.
 """
@@ -27,20 +27,20 @@ _INHERITED = ("license", "license_name", "license_link", "language")
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What the exporting peer knows of the training."""
+    """The training's results, as the exporting peer knows them."""
 
     num_merges: int
     tokens: int | None
     held_out: str
     """The loss in words, or why there is none."""
     members: tuple[str, ...] | None
-    """Those who asked to be named; only the first peer knows them."""
+    """The members who asked to be named; only the first peer knows them."""
 
 
 def write_card(
     folder: Path, spec: RunSpec, origin: Origin, outcome: Outcome, base: str | None
 ) -> None:
-    """`base` is the checkpoint as the owner named it."""
+    """Writes the card. `base` is the checkpoint as the owner named it."""
     base_card = origin.text_of(CARD_FILE) or ""
     inherited = _metadata_of(base_card) if base_card.lstrip().startswith("---") else {}
     if base_card:
@@ -91,7 +91,7 @@ def _data(spec: RunSpec) -> str:
 
 
 def _settings(spec: RunSpec) -> Iterator[str]:
-    """Those of the spec; an amendment or autoscaling may have changed the rates since."""
+    """Yields the spec's settings. An amendment or autoscaling may have changed the rates since."""
     shown = {"outer": ("learning_rate", "momentum"), "sync": ("strategy", "inner_steps", "wire")}
     if not spec.model.module:
         rate = ("muon_learning_rate",) if spec.inner.optimizer == "muon" else ()

@@ -1,6 +1,6 @@
-"""Turns an exported language model into one GGUF file, for llama.cpp and Ollama.
+"""Converts an exported language model to GGUF, for llama.cpp and Ollama.
 
-The package `gguf` has the format, the names of the tensors and the quantizer. What is ours is the
+The package `gguf` has the format, the names of the tensors and the quantizer. This module adds the
 list of architectures, each compared with llama.cpp by `benchmarks.finetuning.gguf_families`.
 """
 
@@ -42,7 +42,7 @@ _ADVICE = "export without --gguf, and give that folder to llama.cpp's convert_hf
 
 
 def require_architecture(model_type: str) -> None:
-    """`model_type` is that of the text model."""
+    """Refuses an unsupported architecture. `model_type` is that of the text model."""
     if model_type not in ARCHITECTURES:
         raise UserError(
             f"--gguf writes the architectures {', '.join(ARCHITECTURES)}, and this model is "
@@ -159,7 +159,7 @@ def _add_rope(writer: GGUFWriter, config: PretrainedConfig) -> None:
 
 
 def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
-    """llama.cpp has the pattern of layers and the scale of attention built in."""
+    """Adds Gemma's settings. llama.cpp has its pattern of layers and attention scale built in."""
     num_layers, local = config.num_hidden_layers, config.rope_parameters["sliding_attention"]
     layers = ["sliding_attention" if (n + 1) % 6 else "full_attention" for n in range(num_layers)]
     of_27b = config.hidden_size // config.num_attention_heads
@@ -183,7 +183,7 @@ def _head_size(config: PretrainedConfig) -> int:
 
 
 def _tensors(model: PreTrainedModel) -> Iterator[tuple[str, Tensor]]:
-    """By their names in the file."""
+    """Yields the model's tensors under their GGUF names."""
     config, decoder = model.config.get_text_config(), model.get_decoder()
     names = gguf.get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
     if config.model_type == "gpt2":

@@ -1,4 +1,7 @@
-"""A tokenizer in the terms of GGUF. One that llama.cpp would apply differently is refused."""
+"""Writes a tokenizer in GGUF's terms.
+
+One that llama.cpp would apply differently is refused.
+"""
 
 import json
 import re
@@ -18,10 +21,10 @@ SPLITS = {
     (_CONTRACTIONS + r"\p{N}" + _REST,): "qwen2",
     (_CONTRACTIONS + r"\p{N}{1,3}" + _REST,): "llama-bpe",
 }
-"""llama.cpp has its ways of splitting text built in, and a file names one."""
+"""llama.cpp's built-in pre-tokenizers, one of which a file must name."""
 
 _IDLE_MERGE = "<none> <none>"
-"""llama.cpp needs at least one. This one never applies, since its halves are no tokens."""
+"""A dummy merge, since llama.cpp needs one. It never applies, since its halves are no tokens."""
 
 
 def add_vocabulary(
@@ -31,7 +34,7 @@ def add_vocabulary(
     end_tokens: Sequence[int],
     adds_bos: bool,
 ) -> None:
-    """`size` is the number of embeddings. Raises UserError."""
+    """Adds the tokenizer to the file; `size` is the number of embeddings. Raises UserError."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     parts: dict[str, Any]
     parts = json.loads(backend.to_str()) if backend else {"model": {"type": "not a fast one"}}
@@ -68,7 +71,8 @@ def _add_sentencepiece(
     kinds: list[TokenType],
     merges: Sequence[Sequence[str]],
 ) -> None:
-    """llama.cpp first joins the pair whose result has the best score: its merge's rank, negated."""
+    """Adds a SentencePiece vocabulary. llama.cpp first joins the pair whose result has the best
+    score: its merge's rank, negated."""
     ranks = {"".join(pair): rank for rank, pair in reversed(list(enumerate(merges)))}
     writer.add_tokenizer_model("llama")
     writer.add_tokenizer_pre("default")
@@ -103,7 +107,8 @@ def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
 def _add_special_tokens(
     writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, end_tokens: Sequence[int], size: int
 ) -> None:
-    """A file has three keys for end tokens. Ollama also reads a list of them."""
+    """Adds the special tokens. A file has three keys for end tokens. Ollama also reads a list of
+    them."""
     ends = [*end_tokens, None, None, None]
     for add, token in (
         (writer.add_bos_token_id, tokenizer.bos_token_id),

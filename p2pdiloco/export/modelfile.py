@@ -1,4 +1,4 @@
-"""The Modelfile with which Ollama serves a GGUF file: chat template, stop tokens and sampling.
+"""Writes Ollama's Modelfile: chat template, stop tokens and sampling.
 
 Ollama's templates are in Go's language, not Jinja. Ours is made of the text that the Jinja template
 puts around the turns of a short conversation, and is checked on a longer one.
@@ -56,7 +56,7 @@ class Frame:
 def write_modelfile(
     weights: Path, tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig
 ) -> list[str]:
-    """Writes it beside the GGUF file. Returns warnings."""
+    """Writes the Modelfile beside the GGUF file. Returns warnings."""
     template, warnings = _template(tokenizer) if tokenizer.chat_template else ("{{ .Prompt }}", [])
     lines = [f"FROM ./{weights.name}"]
     lines += [f'TEMPLATE """{template}"""'] if template else []
@@ -86,8 +86,8 @@ def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def frame_of(tokenizer: PreTrainedTokenizerBase) -> Frame | None:
-    """None if the template does not show each turn once. If it takes no system message, that is put
-    before the first question."""
+    """Returns the text around the turns, or None if the template does not show each turn once. If
+    it takes no system message, that is put before the first question."""
     plain, with_system = _prompt(tokenizer, None, 2), _prompt(tokenizer, _SYSTEM, 1)
     found = re.fullmatch("(.*)".join(["", *_turns(2), ""]), plain or "", re.DOTALL)
     if found is None:
@@ -129,7 +129,7 @@ def _turns(num_questions: int) -> list[str]:
 
 
 def _prompt(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
-    """Without the first token, if Ollama adds that."""
+    """Renders a test prompt, without the first token if Ollama adds that."""
     text = _rendered(tokenizer, system, count)
     return text.removeprefix(tokenizer.bos_token) if text and adds_bos(tokenizer) else text
 
@@ -146,5 +146,6 @@ def _rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int
 
 
 def _literal(text: str) -> str:
-    """Go reads JSON's strings. The dash drops the line break before it."""
+    """Quotes text for a Go template, which reads JSON's strings. The dash drops the line break
+    before it."""
     return "{{- " + json.dumps(text, ensure_ascii=False) + " }}"

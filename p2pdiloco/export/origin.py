@@ -1,4 +1,4 @@
-"""What a run keeps of the checkpoint that it began with, so that any member can export it whole.
+"""Keeps a run's original checkpoint files, so any member can export them.
 
 `model/origin.zip` holds the checkpoint's small files byte for byte, and a list of its tensors.
 `model/unused.safetensors` holds the tensors that the model does not load, unless the run carries
@@ -30,7 +30,7 @@ UNUSED_FILE = "unused.safetensors"
 TEMPLATES_FOLDER = "additional_chat_templates"
 
 FILES_BYTES_MAX = 128 << 20
-"""Of the small files together. The largest tokenizers take 40 MB."""
+"""The limit for all small files together. The largest tokenizers take 40 MB."""
 
 TOKENIZER_FILES = (
     *("tokenizer*", "vocab*", "merges.txt", "*.model", "*.tiktoken", "tekken.json"),
@@ -56,7 +56,7 @@ _CONTENTS = ".origin.json"
 class StoredTensor(BaseModel, frozen=True):
     file: str = Field(pattern=r"^[^/\\]+\.safetensors$")
     dtype: str
-    """As safetensors spells it."""
+    """The dtype as safetensors spells it."""
 
 
 class _Contents(BaseModel, frozen=True):
@@ -65,8 +65,8 @@ class _Contents(BaseModel, frozen=True):
 
 
 class Origin:
-    """The checkpoint as a peer knows it. Of a new model that is nothing, and in a run from before
-    0.3.0 only an adapter's base."""
+    """The original checkpoint as a peer knows it. A new model has none, and a run from before 0.3.0
+    has only an adapter's base."""
 
     def __init__(self, spec: RunSpec, files: RunFiles) -> None:
         self._files = files
@@ -91,7 +91,7 @@ class Origin:
             shutil.copyfile(self._files.base / "config.json", folder / "config.json")
 
     def text_of(self, name: str) -> str | None:
-        """One of those files."""
+        """Returns the text of one of the checkpoint's small files, or None."""
         if not self._has_archive:
             return None
         with ZipFile(self._archive) as archive:
@@ -99,7 +99,7 @@ class Origin:
             return archive.read(name).decode(errors="replace") if is_there else None
 
     def tensor(self, name: str) -> Tensor | None:
-        """The value that it came with, if this peer has that."""
+        """Returns a tensor's original value, if this peer has it."""
         if self._has_base and name in self.tensors:
             return _read(self._files.base / self.tensors[name].file, name)
         return _read(self._files.model / UNUSED_FILE, name) if name in self._unused else None
@@ -127,7 +127,7 @@ def keep_origin(
     with_tokenizer: bool = True,
     is_private: Callable[[Path], bool] = lambda _: False,
 ) -> None:
-    """At the owner's: writes what `Origin` reads, from a checkpoint that has been loaded.
+    """Writes what `Origin` reads, on the owner's machine, from a checkpoint that has been loaded.
 
     Without `model` the run keeps nothing of the weights. `is_private` is asked about each file in a
     folder that checkpoints do not usually have.
@@ -153,7 +153,7 @@ def keep_origin(
 
 
 def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
-    """Where and how a checkpoint stores each tensor."""
+    """Returns the location and form of each tensor in a checkpoint."""
     return _tensors_in(folder, (n for n in weight_files(folder) if n.endswith(".safetensors")))
 
 
@@ -189,7 +189,8 @@ def _small_files(folder: Path) -> dict[str, Path]:
 
 
 def _download_small_files(repository: str, revision: str, warn: Callable[[str], None]) -> None:
-    """transformers fetches only what it reads: not the licence, nor a processor's settings."""
+    """Downloads the files that transformers skips, such as the licence and a processor's
+    settings."""
     try:
         for entry in HfApi().model_info(repository, revision=revision).siblings or ():
             if _is_kept(entry.rfilename):

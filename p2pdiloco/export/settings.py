@@ -1,7 +1,8 @@
-"""The JSON files of an export. A checkpoint's own are rewritten only where a value has changed.
+"""Writes the JSON files of an export.
 
-What transformers 5 writes for a new model also gets the keys that its version 4, Ollama and
-llama.cpp's converter read, since they fall back to defaults without a word.
+A checkpoint's own are rewritten only where a value has changed. What transformers 5 writes for a
+new model also gets the keys that its version 4, Ollama and llama.cpp's converter read, since they
+fall back to defaults without a word.
 """
 
 import copy
@@ -32,7 +33,7 @@ Table = dict[str, Any]
 
 @contextmanager
 def editing(path: Path) -> Iterator[Table]:
-    """The object in a JSON file, which is empty if there is no such file."""
+    """Yields the object in a JSON file for editing; it is empty if there is no such file."""
     before = json.loads(path.read_bytes()) if path.exists() else {}
     yield (table := copy.deepcopy(before))
     if table != before:
@@ -40,7 +41,7 @@ def editing(path: Path) -> Iterator[Table]:
 
 
 def add_older_keys(table: Table, config: PretrainedConfig) -> None:
-    """`table` is the content of the config's file."""
+    """Adds the keys that older readers need to `table`, the content of the config's file."""
     for name in config.sub_configs:
         if isinstance(table.get(name), dict):
             add_older_keys(table[name], getattr(config, name))
@@ -77,7 +78,7 @@ def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[in
 
 
 def set_classes(table: Table, model: PreTrainedModel) -> None:
-    """`table` is the config of a checkpoint, which may have had other classes or no head."""
+    """Sets the classes in `table`, a checkpoint's config, which may have had others or no head."""
     names = {str(index): name for index, name in model.config.id2label.items()}
     table["architectures"] = [type(model).__name__]
     if table.get("id2label") != names:
@@ -93,7 +94,7 @@ def has_tokenizer(folder: Path) -> bool:
 
 
 def write_tokenizer(tokenizer: PreTrainedTokenizerBase, carried: Path, folder: Path) -> None:
-    """For a tokenizer that did not come with a checkpoint. `carried` is the run's copy."""
+    """Writes a tokenizer that did not come with a checkpoint. `carried` is the run's copy."""
     save_tokenizer(tokenizer, folder)
     if (carried / SENTENCEPIECE_FILE).exists():
         shutil.copyfile(carried / SENTENCEPIECE_FILE, folder / SENTENCEPIECE_FILE)
@@ -108,7 +109,7 @@ def write_tokenizer(tokenizer: PreTrainedTokenizerBase, carried: Path, folder: P
 
 
 def replace_template(folder: Path, template: str) -> None:
-    """In every place where some program looks for it."""
+    """Replaces the chat template in every place where some program looks for it."""
     shutil.rmtree(folder / TEMPLATES_FOLDER, ignore_errors=True)
     (folder / "chat_template.jinja").write_text(template, encoding="utf-8")
     for name in ("tokenizer_config.json", "chat_template.json", "processor_config.json"):

@@ -1,4 +1,4 @@
-"""Which tensor of a checkpoint is which of the model, by the rules that transformers loads with.
+"""Maps a checkpoint's tensor names to the model's, as transformers does.
 
 transformers renames tensors, adds or strips a prefix, and fuses experts. `save_pretrained` undoes
 only a part of that, and less for a model that was built from its config, as a member's is.
@@ -19,7 +19,8 @@ from transformers.core_model_loading import (
 
 
 class TensorNames:
-    """`stored` are the names in the checkpoint. The model has no adapter."""
+    """The mapping for one checkpoint. `stored` are the names in the checkpoint. The model has no
+    adapter."""
 
     def __init__(self, model: PreTrainedModel, stored: Collection[str]) -> None:
         self._model, self._stored = model, stored
@@ -29,7 +30,7 @@ class TensorNames:
         """The model's name for each tensor that it loads as it is."""
         loaded = {name for name in stored if self._follow(name)}
         self.unused = [name for name in stored if not _is_part_of(name, loaded)]
-        """What the model does not load."""
+        """The checkpoint's tensors that the model does not load."""
 
     def values(self) -> dict[str, Tensor]:
         """The model's tensors in the checkpoint's form. Those that it lacks are added."""
@@ -60,6 +61,6 @@ class TensorNames:
 
 
 def _is_part_of(name: str, tensors: Collection[str]) -> bool:
-    """A quantized weight has its scales under names that go on from its own."""
+    """Whether a tensor belongs to one of these, as the scales of a quantized weight do by name."""
     parts = name.split(".")
     return any(".".join(parts[: end + 1]) in tensors for end in range(len(parts)))

@@ -1,4 +1,4 @@
-"""Writes a model as the checkpoint that it came from: the same names, shards and settings."""
+"""Writes a model with its original checkpoint's names, shards and settings."""
 
 from collections import Counter
 from pathlib import Path
@@ -41,12 +41,14 @@ def write_model(model: PreTrainedModel, origin: Origin, folder: Path, precision:
 
 
 def write_beside_adapter(origin: Origin, folder: Path) -> None:
-    """The checkpoint's files, but for those that would make the folder look like a whole model."""
+    """Writes the checkpoint's files, except those that would make the folder look like a whole
+    model."""
     origin.write_files(folder, but=("config.json", INDEX_FILE))
 
 
 def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
-    """Wherever the config names one, since transformers 5 loads the weights in it."""
+    """Sets the dtype wherever the config names one, since transformers 5 loads the weights in
+    it."""
     name = str(dtype).removeprefix("torch.")
     for table in (config, *(each for each in config.values() if isinstance(each, dict))):
         table.update({key: name for key in ("dtype", "torch_dtype") if table.get(key)})
@@ -98,13 +100,14 @@ def _carried(origin: Origin, name: str) -> Tensor:
 
 
 def _newest(value: Tensor, original: Tensor | None) -> Tensor:
-    """The original if nothing but loading has changed it."""
+    """Returns `original` if only loading has changed the value, and otherwise `value`."""
     is_same = original is not None and torch.equal(original.to(value.dtype), value)
     return original if original is not None and is_same else value
 
 
 def _as_stored(value: Tensor, came_as: torch.dtype | None, dtype: torch.dtype) -> Tensor:
-    """In the checkpoint's type if that loses nothing, so that an unchanged tensor has its bytes."""
+    """Converts to the checkpoint's dtype if that is lossless, so that an unchanged tensor keeps its
+    bytes."""
     if value.dtype not in _FLOATS.values():
         return value
     if came_as and torch.equal((same := value.to(came_as)).to(value.dtype), value):
@@ -113,7 +116,7 @@ def _as_stored(value: Tensor, came_as: torch.dtype | None, dtype: torch.dtype) -
 
 
 def _unshared(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """safetensors refuses views of one storage, such as tied tensors and the experts of a layer."""
+    """Copies views of one storage, such as tied tensors and experts, which safetensors refuses."""
     users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors.values())
     return {
         name: (each.clone() if users[each.untyped_storage().data_ptr()] > 1 else each).contiguous()

@@ -1,8 +1,8 @@
-"""How far workers have drifted apart: in what they predict, and in their parameters.
+"""Measures the drift between workers, in predictions and in parameters.
 
 Factored Gossip DiLoCo (arXiv 2606.22768) watches the Jensen-Shannon distance between the workers'
 output distributions on a fixed probe batch, which foretells loss spikes where the distance of
-parameters does not (`predictions.prediction_distance`). Of several workers it is the mean over all
+parameters does not (`predictions.prediction_distance`). For several workers it is the mean over all
 pairs. The paper's exact averaging was unavailable; pairs are our choice, since a pair is what two
 nodes that have just exchanged parameters can measure.
 

@@ -1,4 +1,7 @@
-"""Held-out loss and sampling, within the trained sequence length: RoPE fails beyond it."""
+"""Held-out loss and sampling.
+
+Both stay within the trained sequence length, since RoPE fails beyond it.
+"""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -29,7 +32,8 @@ def evaluating(model: torch.nn.Module) -> Iterator[torch.device]:
 
 
 def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
-    """Nats of all target tokens. One example at a time needs less memory than any step."""
+    """Returns the summed loss of all target tokens, in nats. One example at a time needs less
+    memory than any step."""
     with evaluating(model):
         return sum(target_loss(model, [each]).item() * each.num_targets for each in examples)
 
@@ -63,8 +67,8 @@ def sample_text(
     """The prompt's continuation by `num_tokens` sampled tokens; temperature 0 takes the likeliest.
 
     Each token is drawn after a whole forward pass over the last `sequence_length` tokens: slow, but
-    the same on every model, and always with all the context the model was trained for. UserError
-    where the model's predictions are not finite, or the prompt has no tokens.
+    the same on every model, and always with all the context the model was trained for. Raises
+    UserError where the model's predictions are not finite, or the prompt has no tokens.
     """
     generator = torch.Generator().manual_seed(seed)
     tokens = [int(token) for token in tokenizer.encode(prompt.encode() or b"\n")]
@@ -81,7 +85,7 @@ def sample_text(
 
 
 def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:
-    """float32 [vocabulary] -> a token; UserError where the largest is no finite number."""
+    """Samples a token from float32 [vocabulary]. Raises UserError if the largest is not finite."""
     if not math.isfinite(largest := float(logits.max())):
         raise UserError(
             f"the model writes nothing: a prediction is {largest}, expected a finite number; its "

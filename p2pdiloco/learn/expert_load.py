@@ -1,4 +1,4 @@
-"""Counts the tokens that the routers send to each expert, in the forward passes of training."""
+"""Counts the tokens that the routers send to each expert in training."""
 
 from functools import partial
 
@@ -9,7 +9,7 @@ from p2pdiloco.models.experts import expert_modules
 
 
 class ExpertCounter:
-    """It hooks the model, and counts on the device without waiting for it.
+    """Counts by forward hooks on the device, without waiting for it.
 
     Padding is left out. Gradient checkpointing counts every token twice, so only the shares within
     a layer have a meaning. Experts that are not called with the routers' choices are not counted.
@@ -34,7 +34,8 @@ class ExpertCounter:
         self._mask = mask.flatten() if isinstance(mask, Tensor) else None
 
     def _count(self, name: str, module: torch.nn.Module, inputs: tuple[object, ...]) -> None:
-        """The second input is int64 [tokens, experts per token]. One more bin takes the rest."""
+        """Counts a layer's choices: its second input, int64 [tokens, experts per token]. One more
+        bin takes the rest."""
         chosen = inputs[1] if len(inputs) > 1 else None
         if not module.training or not isinstance(chosen, Tensor) or chosen.is_floating_point():
             return

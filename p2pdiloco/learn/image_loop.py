@@ -1,4 +1,7 @@
-"""Inner steps and scores of an image classifier. Each image counts as one token."""
+"""Inner steps and scores of an image classifier.
+
+Each image counts as one token.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -22,11 +25,11 @@ SCORE_PIXELS = 1 << 18
 """Pixels that are scored at once: five images of 224 pixels, or 64 of 64."""
 
 SHIFT_SHARE = 1 / 8
-"""Of an image's side, as in the usual recipe for CIFAR."""
+"""The largest shift as a share of an image's side, as in the usual recipe for CIFAR."""
 
 
 class ImageBatches(Protocol):
-    """Where images come from; `data.image_shards.ImageStream` is one."""
+    """A source of images, such as `data.image_shards.ImageStream`."""
 
     cursor: int
 
@@ -34,7 +37,8 @@ class ImageBatches(Protocol):
 
 
 class ImageLoop(MicroBatchLoop[ImageExample]):
-    """The augmentation follows from the stream's cursor, so a restarted node repeats none."""
+    """The inner loop of a classifier. Its augmentation follows from the stream's cursor, so a
+    restarted node repeats none."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Inner steps on a learner's own stream, in micro-batches that fit; and those of text or chats.
+"""Inner steps in micro-batches that fit, and the loop of text and chats.
 
 Shapes: B sequences, S tokens, V vocabulary.
 """
@@ -26,14 +26,15 @@ BF16_MIN_PARAMETERS = 5_000_000
 """Below this many parameters bf16 autocast won nothing on any machine tried."""
 
 DRAWS_MAX = 8
-"""Ranks draw different batches only if a shard arrives or goes between their draws."""
+"""The most tries to draw the same batch on all ranks. They differ only if a shard arrives or goes
+between their draws."""
 
 E = TypeVar("E")
 """One example of a batch."""
 
 
 class Stream(Protocol):
-    """Where batches come from; `text.TextStream` and `data.stream.ShardStream` are two."""
+    """A source of batches, such as `text.TextStream` or `data.stream.ShardStream`."""
 
     cursor: int
 
@@ -42,7 +43,8 @@ class Stream(Protocol):
 
 
 class MicroBatchLoop(LocalModel, Generic[E]):
-    """It never waits and knows no network. A subclass supplies the examples and their loss."""
+    """An inner loop with gradient accumulation, which never waits and knows no network. A subclass
+    supplies the examples and their loss."""
 
     model: PreTrainedModel
     fit: Fit
@@ -64,7 +66,7 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         raise NotImplementedError
 
     def _loss(self, examples: Sequence[E]) -> torch.Tensor:
-        """The mean over their targets."""
+        """Returns the mean loss over the examples' targets."""
         raise NotImplementedError
 
     def _num_targets(self, examples: Sequence[E]) -> int:
@@ -177,7 +179,8 @@ class InnerLoop(MicroBatchLoop[Example]):
 
 
 def is_out_of_memory(error: Exception) -> bool:
-    """Only CUDA has an error type for it; the CPU's and Apple's allocators say it in words."""
+    """Whether an error is an OOM. Only CUDA has a type for it; the other allocators say it in
+    words."""
     words = ("can't allocate memory", "out of memory", "std::bad_alloc")
     is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
     return is_typed or any(word in str(error) for word in words)

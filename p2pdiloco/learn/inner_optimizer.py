@@ -1,4 +1,4 @@
-"""The inner optimizer: AdamW, or Muon for the hidden matrices and AdamW for the rest."""
+"""The inner optimizer: AdamW, optionally with Muon for hidden matrices."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -21,7 +21,7 @@ class InnerOptimizer:
 
     def __init__(self, model: torch.nn.Module, spec: InnerSpec, device: torch.device) -> None:
         self.spec = spec
-        """Its peaks may be replaced between steps."""
+        """The settings, whose peak rates may be replaced between steps."""
         self._device = device
         self._fused = device.type in ("cpu", "cuda")
         self._parameters = trained_parameters(model)
@@ -50,7 +50,7 @@ class InnerOptimizer:
         return {name: value.cpu().contiguous() for name, value in self.moments()}
 
     def moments(self) -> Iterator[tuple[str, Tensor]]:
-        """Each is whole, so all ranks of a sharded model must go through them together."""
+        """Yields each moment whole, so all ranks of a sharded model must iterate together."""
         for name, parameter in self._parameters.items():
             for key, value in self._optimizer_of(name).state.get(parameter, {}).items():
                 yield f"{key}/{name}", whole(value)
@@ -113,7 +113,7 @@ def _make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optim
 
 
 def _make_adam(parameters: Sequence[Tensor], spec: InnerSpec, fused: bool) -> torch.optim.AdamW:
-    """Weight decay applies to matrices only, not to norms and biases."""
+    """Builds AdamW, with weight decay on matrices only, not on norms and biases."""
     matrices = [parameter for parameter in parameters if parameter.ndim >= 2]
     vectors = [parameter for parameter in parameters if parameter.ndim < 2]
     groups = [

@@ -5,7 +5,8 @@ from p2pdiloco.optim.merge import Vector
 
 
 class LocalFragments:
-    """`steps[p]` and `tokens[p]` count since fragment p was last received."""
+    """The fragments and their counters. `steps[p]` and `tokens[p]` count since fragment p was last
+    received."""
 
     def __init__(self, tensors: FragmentAccess) -> None:
         self.tensors = tensors

@@ -1,7 +1,8 @@
-"""The base of all inner loops: a model, its optimizer, and access to its fragments as f32 [n].
+"""The base of all inner loops: a model, its optimizer and its fragments.
 
-The optimizer's moments survive an overwrite, and the learning rate follows the cumulative steps,
-or the run's. Decoupled DiLoCo (arXiv 2604.21428) leaves both open.
+Fragments are read and written as f32 [n]. The optimizer's moments survive an overwrite, and the
+learning rate follows the cumulative steps, or the run's. Decoupled DiLoCo (arXiv 2604.21428) leaves
+both open.
 """
 
 import math
@@ -36,13 +37,13 @@ class StepResult:
     loss: float
     tokens: int
     steps: int = 1
-    """How many batches of the spec it took. All counters of steps count these."""
+    """The number of the spec's batches in this step. All counters of steps count these."""
     blocks: tuple[Span, ...] = ()
     """The dealt blocks of the data that it has begun."""
 
 
 class LocalModel(LocalFragments):
-    """Its fragments hold the trained parameters, and the buffers that the run lists."""
+    """A model in training, whose fragments hold the trained parameters and the run's buffers."""
 
     cursor: int = 0
     """The position in the subclass's data stream, which is saved in the checkpoint."""
@@ -61,11 +62,11 @@ class LocalModel(LocalFragments):
         self.learning_rate = 0.0
         """AdamW's rate in the last step."""
         self.parallelism = Parallelism()
-        """Replaced where this is one of several ranks."""
+        """The role of this device; replaced if it is one of several ranks."""
         self._spec = spec
         self._device = torch.device(device)
         self._steps_behind = 0
-        """By how many steps the schedule is ahead of `num_steps`."""
+        """The number of steps by which the schedule is ahead of `num_steps`."""
         self._rate_factor, self._batch_factor = 1.0, 1
         self._parameters = trained_parameters(model)
         merged = {slot.name for each in fragments for slot in each.slots if slot.is_buffer}
@@ -130,12 +131,12 @@ class LocalModel(LocalFragments):
             ) from error
 
     def help_to_save(self) -> None:
-        """What the other ranks of a sharded model do while one of them calls `save`."""
+        """Takes part in another rank's `save` of a sharded model."""
         for _ in self._optimizer.moments():
             pass
 
     def load(self, path: Path) -> None:
-        """The inverse of `save`; the weights come by `overwrite_fragment`. Else StoreError."""
+        """Inverts `save`, or raises StoreError. The weights come by `overwrite_fragment`."""
         try:
             tensors = load_file(path)
             num_steps, cursor = (int(tensors.pop(key)) for key in ("num_steps", "cursor"))

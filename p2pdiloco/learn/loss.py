@@ -1,4 +1,4 @@
-"""Cross-entropy on the target tokens of examples of unequal length, and the balancing loss.
+"""Cross-entropy on the target tokens of examples, and the balancing loss.
 
 Shapes: B examples, S tokens, N targets, V vocabulary.
 """

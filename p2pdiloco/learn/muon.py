@@ -1,4 +1,4 @@
-"""Muon: Nesterov momentum whose update is orthogonalized by Newton-Schulz iterations.
+"""Muon: Nesterov momentum, orthogonalized by Newton-Schulz iterations.
 
 `torch.optim.Muon` iterates in bf16, which is slow where the hardware has to emulate it.
 `Float32Muon` is the same algorithm with the same state, so a checkpoint fits either. It also
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 MOMENTUM = 0.8
-"""That of runs whose spec names none."""
+"""The momentum of runs whose spec names none."""
 STATE_KEY = "momentum_buffer"
 
 _QUINTIC = (3.4445, -4.7750, 2.0315)
@@ -99,7 +99,7 @@ def orthogonalize(x_nrc: Tensor) -> Tensor:
 
 
 def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: float) -> None:
-    """An expert that got no token stays exactly as it is, while its momentum fades.
+    """Steps a stack of experts. One that got no token stays as it is, while its momentum fades.
 
     Orthogonalizing ignores length, so the fading momentum would move it at full speed for dozens of
     steps. Weight decay alone would shrink it to zero, where it gets no gradient ever again.

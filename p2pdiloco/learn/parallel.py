@@ -1,4 +1,4 @@
-"""How the ranks of one learner share a step, so that its gradient is that of one device.
+"""Data parallelism among a learner's ranks, with one device's gradient.
 
 Every rank draws the whole batch and computes every n-th example of it. The ranks are those of
 torch.distributed's default group, which must also take CPU tensors.
@@ -18,7 +18,7 @@ E = TypeVar("E")
 """One example of a batch."""
 
 _NORM_EPSILON = 1e-6
-"""As in `torch.nn.utils.clip_grad_norm_`."""
+"""The epsilon of `torch.nn.utils.clip_grad_norm_`."""
 
 
 class Parallelism:
@@ -70,7 +70,7 @@ class Replicas(_Group):
     """
 
     def combine(self, parameters: Collection[Tensor], loss: float) -> float:
-        """A parameter that no rank has used stays without a gradient."""
+        """Sums the ranks' gradients. A parameter that no rank has used stays without one."""
         total, *num_users = _sums([loss, *(each.grad is not None for each in parameters)])
         pending = []
         for parameter, is_used in zip(parameters, num_users, strict=True):
@@ -91,8 +91,8 @@ class Shards(_Group):
     def micro_batches(
         self, examples: Sequence[E], size: int
     ) -> Iterator[tuple[Sequence[E], float]]:
-        """Every pass gathers weights, so a rank with fewer examples adds one that counts for
-        nothing. The factor turns FSDP's mean over the ranks into a sum."""
+        """Yields this rank's passes. Every pass gathers weights, so a rank with fewer examples adds
+        one that counts for nothing. The factor turns FSDP's mean over the ranks into a sum."""
         own = [part for part, _ in super().micro_batches(examples, size)]
         for index in range(math.ceil(len(examples) / (self._size * size))):
             yield (own[index], self._size) if index < len(own) else (examples[-1:], 0.0)
@@ -111,7 +111,7 @@ class Shards(_Group):
 
 
 def _sums(values: Sequence[float]) -> list[float]:
-    """Of each value over the ranks."""
+    """Returns the sum of each value over the ranks."""
     sums = torch.tensor(values, dtype=torch.float64)
     dist.all_reduce(sums)
     return sums.tolist()

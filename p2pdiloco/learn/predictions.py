@@ -1,4 +1,4 @@
-"""Packs a learner's predictions on a fixed probe batch, and compares those of two learners.
+"""Packs and compares learners' predictions on a fixed probe batch.
 
 For two workers with next-token distributions p, q at each of N positions the distance is
 
@@ -37,7 +37,7 @@ def pack_predictions(distributions: npt.NDArray[np.float32]) -> bytes:
 
 
 def unpack_predictions(data: bytes | bytearray) -> npt.NDArray[np.float32]:
-    """f32 [POSITIONS, BUCKETS] whose rows sum to 1. PeerError for anything else."""
+    """f32 [POSITIONS, BUCKETS] whose rows sum to 1. Raises PeerError for anything else."""
     if len(data) != PREDICTIONS_BYTES:
         raise PeerError(f"expected predictions of {PREDICTIONS_BYTES} bytes, got {len(data)}")
     halves = np.frombuffer(data, "<f2").reshape(POSITIONS, BUCKETS)

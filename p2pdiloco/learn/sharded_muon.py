@@ -1,4 +1,7 @@
-"""Muon for a sharded model. An update depends on the whole matrix, so each is gathered in turn."""
+"""Muon for a sharded model, which gathers each whole matrix in turn.
+
+An update depends on the whole matrix, so each is gathered in turn.
+"""
 
 from collections.abc import Iterable
 
@@ -10,7 +13,7 @@ from p2pdiloco.models.fragment_tensors import local_shard, shard_like, whole
 
 
 class ShardedMuon(torch.optim.Optimizer):
-    """Its momentum is sharded like the weights. Every rank computes every matrix's update."""
+    """Muon with momentum that is sharded like the weights. Every rank computes every update."""
 
     def __init__(
         self, matrices: Iterable[Tensor], lr: float, weight_decay: float, momentum: float = MOMENTUM

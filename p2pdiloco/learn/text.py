@@ -1,6 +1,7 @@
-"""The text of a run without a manifest, which each node reads by itself; others use `data/`.
+"""The text of a run without a manifest, which each node reads by itself.
 
-Such runs keep the meaning that 0.1.0 gave them, so files are taken byte for byte.
+Other runs use `data/`. These keep the meaning that 0.1.0 gave them, so files are taken byte for
+byte.
 
 The bytes are split in blocks of 4 KiB and every 50th block is held out. Training sequences never
 touch a held-out block. Every node draws from the whole training text, in an order of its own that
@@ -32,7 +33,7 @@ Tokens = npt.NDArray[np.uint8] | npt.NDArray[np.uint16] | npt.NDArray[np.uint32]
 
 
 class Tokenizer(Protocol):
-    """What turns bytes into tokens and back."""
+    """Turns bytes into tokens and back."""
 
     @property
     def vocabulary_size(self) -> int: ...
@@ -96,7 +97,7 @@ class Text:
 
     @property
     def held_out_bytes_per_token(self) -> float:
-        """1.0 for bytes; what turns nats per token into nats per byte."""
+        """The factor between nats per byte and nats per token; 1.0 for byte tokens."""
         return self.held_out_bytes / sum(len(part) for part in self.held_out)
 
 
@@ -203,7 +204,7 @@ def _example(window: Tokens | npt.NDArray[np.int64]) -> Example:
 
 
 def _parts(text: bytes, num_blocks: int) -> Iterator[tuple[bool, bytes]]:
-    """(held out?, bytes) in the text's order; what follows the last held-out block is trained on"""
+    """Yields (is held out, bytes) in order. All after the last held-out block is trained on."""
     end = 0
     for block in range(HELD_OUT_EVERY - 1, num_blocks, HELD_OUT_EVERY):
         start = block * BLOCK_BYTES

@@ -1,1 +1,1 @@
-"""What a person allows a node on their machine, and when that makes it pause (docs/limits.md)."""
+"""The user's limits on a node, and when they pause it (docs/limits.md)."""

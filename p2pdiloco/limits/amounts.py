@@ -1,6 +1,7 @@
-"""Sizes and rates as people type them, and as texts that read back to the same number.
+"""Parses and formats sizes and rates as people type them.
 
-k, M, G and T are powers of 1000; Ki, Mi, Gi and Ti are powers of 1024.
+Formatted texts read back to the same number. k, M, G and T are powers of 1000; Ki, Mi, Gi and Ti
+are powers of 1024.
 """
 
 import re
@@ -37,7 +38,7 @@ def read_share(text: str) -> Decimal | None:
 
 
 def read_bytes(text: str) -> int:
-    """Nobody counts memory or data volume in bits, so 8gb and 8Gb are 8 GB."""
+    """Parses a size. Nobody counts memory or data volume in bits, so 8gb and 8Gb are 8 GB."""
     found = _AMOUNT.fullmatch(text)
     if not found or found[3].lower() not in ("", "b", "byte", "bytes"):
         raise UserError(f"expected a size such as 8GB, 8GiB or 500MB, got {text!r}")
@@ -47,7 +48,8 @@ def read_bytes(text: str) -> int:
 
 
 def read_bits_per_s(text: str) -> int:
-    """Mbit, Mbps and Mb are bits; MB and MBps are bytes. Other spellings could be either."""
+    """Parses a rate. Mbit, Mbps and Mb are bits; MB and MBps are bytes. Other spellings could be
+    either."""
     found = _AMOUNT.fullmatch(_PER_SECOND.sub("", text))
     unknown = UserError(f"expected a rate such as 5mbit or 600kB/s, got {text!r}")
     if not found:

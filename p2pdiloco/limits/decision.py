@@ -1,4 +1,4 @@
-"""Whether a node runs or pauses now, why and until when; and what `pause` and `resume` change."""
+"""Decides whether a node runs or pauses, why, and until when."""
 
 from dataclasses import dataclass, field, replace
 from datetime import date, datetime, time, tzinfo
@@ -11,24 +11,24 @@ from p2pdiloco.limits.times import instant_text
 from p2pdiloco.limits.traffic import Usage, period_around, used_bytes
 
 Cause = Literal["asked", "memory", "traffic", "hours", "battery"]
-"""In the order of precedence."""
+"""The causes of a pause, in order of precedence."""
 
 UNPLUGGED_S = 5.0
 PLUGGED_S = 30.0
-"""How long a change of power must last to count. A start costs more than a stop."""
+"""The time that a change of power source must last to count. A start costs more than a stop."""
 NEED_STEP_BYTES = 100_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PauseState:
-    """What holds beside the limits, until it is taken back or runs out."""
+    """A manual pause and overrides of the limits, until they are taken back or expire."""
 
     is_paused: bool = False
     paused_until: float | None = None
     early_for: float | None = None
-    """The start of the hours that the person did not want to wait for."""
+    """The start of the allowed hours that the user did not want to wait for."""
     ignores_battery: bool = False
-    """Until the machine is next plugged in."""
+    """Whether the node may run on battery, until the machine is next plugged in."""
     needed_bytes: int = 0
     """The memory that the node has found it needs, when it had less."""
 
@@ -38,7 +38,7 @@ class Situation:
     now: float
     """Unix seconds."""
     zone: tzinfo | None = None
-    """None is the machine's own."""
+    """The time zone; None is the machine's own."""
     is_on_battery: bool = False
     usage: Usage = field(default_factory=dict)
 
@@ -60,7 +60,7 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Power:
-    """Where the power comes from. Short changes, as from a loose plug, do not count."""
+    """The power source, debounced: short changes, as from a loose plug, do not count."""
 
     is_on_battery: bool
     differs_since: float | None = None
@@ -75,7 +75,7 @@ class Power:
 
 
 def decide(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
-    """None if the node may run."""
+    """Returns the pause that applies now, or None if the node may run."""
     return (
         _asked(limits, standing, situation)
         or _memory(limits, standing)
@@ -86,12 +86,13 @@ def decide(limits: Limits, standing: PauseState, situation: Situation) -> Pause 
 
 
 def paused(standing: PauseState, until: float | None) -> PauseState:
-    """It also takes back the exceptions that `resumed` has made."""
+    """Returns the state after `pause`, which also drops the overrides of `resumed`."""
     return PauseState(is_paused=True, paused_until=until, needed_bytes=standing.needed_bytes)
 
 
 def resumed(limits: Limits, standing: PauseState, situation: Situation) -> PauseState:
-    """Ends the pause that is shown. UserError for used-up traffic, as more may cost money."""
+    """Returns the state after `resume`, which ends the pause that is shown. Raises UserError for
+    used-up traffic, as more may cost money."""
     match decide(limits, standing, situation):
         case Pause(cause="asked"):
             return replace(standing, is_paused=False, paused_until=None)

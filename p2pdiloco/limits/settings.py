@@ -1,4 +1,7 @@
-"""The limits of a node. Commands, requests and its file all give them as texts under `NAMES`."""
+"""A node's limits, and their text form in commands, requests and its file.
+
+Commands, requests and its file all give them as texts under `NAMES`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -13,7 +16,7 @@ NAMES = ("upload", "memory", "threads", "hours", "traffic", "on_battery")
 
 UPLOAD_BITS_PER_S_MIN = round(8 * UPLOAD_CAP_MIN)
 SIZE_BYTES_MIN = 1_000_000
-"""Less is a wrong unit."""
+"""The smallest size; less is taken for a wrong unit."""
 THREADS_MAX = 4096
 TEXT_CHARS_MAX = 200
 
@@ -26,7 +29,7 @@ _YES_OR_NO = {
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What a percentage is taken of."""
+    """The machine's totals, to which percentages refer."""
 
     memory_bytes: int
     num_cores: int
@@ -34,7 +37,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """None is no limit."""
+    """A node's limits; None is no limit."""
 
     upload_bits_per_s: int | None = None
     memory_bytes: int | None = None
@@ -55,7 +58,8 @@ class Limits:
         }
 
     def changed(self, texts: Mapping[str, object], machine: Machine | None = None) -> "Limits":
-        """None or "none" lifts a limit. A UserError starts with the name of the wrong one."""
+        """Returns the limits with `texts` applied. None or "none" lifts a limit. A UserError starts
+        with the name of the wrong one."""
         limits = self
         for name, value in texts.items():
             if name not in NAMES:
@@ -68,7 +72,7 @@ class Limits:
 
 
 def spare_threads(num_cores: int) -> int:
-    """Leaves the person and the daemon a quarter of the cores, and at least one."""
+    """Returns the threads to use, leaving user and daemon a quarter of the cores, at least one."""
     return max(1, num_cores - max(1, num_cores // 4))
 
 

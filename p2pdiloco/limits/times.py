@@ -43,7 +43,8 @@ class Hours:
         return any((minute - a) % DAY_MINUTES < (b - a) % DAY_MINUTES for a, b in self.spans)
 
     def next_start(self, now: float, zone: tzinfo | None) -> float:
-        """Tries each minute, because summer time skips some times of day and repeats others."""
+        """Returns the next start. It tries each minute, since summer time skips and repeats times
+        of day."""
         return next(t for t in count(now // 60 * 60 + 60, 60) if self.include(t, zone))
 
 
@@ -80,14 +81,14 @@ def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
 
 
 def instant_text(instant: float, now: float, zone: tzinfo | None) -> str:
-    """Names the day unless it is today."""
+    """Formats an instant, with its day unless that is today."""
     then, today = datetime.fromtimestamp(instant, zone), datetime.fromtimestamp(now, zone).date()
     day = {0: "", 1: " tomorrow"}.get((then.date() - today).days, f" on {then:%Y-%m-%d}")
     return f"{then:%H:%M}{day}"
 
 
 def _refuse_time_or_length(text: str) -> None:
-    """In French and German, 18h and 18h30 are times of day."""
+    """Refuses 18h and 18h30, which are times of day in French and German."""
     if (found := re.fullmatch(r"([01]?[0-9]|2[0-4]) ?h ?([0-5][0-9])?", text)) is not None:
         raise UserError(
             f"until {text} can mean a time or a length; write until "
@@ -133,7 +134,8 @@ def _read_length_s(text: str) -> float | None:
 
 
 def _next_time(minute: int, now: float, zone: tzinfo | None) -> float:
-    """A time that summer time skips comes an hour later. One that it repeats comes twice."""
+    """Returns the next instant at this time of day. One that summer time skips comes an hour later;
+    one that it repeats comes twice."""
     today, instants = datetime.fromtimestamp(now, zone).date(), []
     for days in range(3):
         local = datetime.combine(today + timedelta(days), time(*divmod(minute, 60)), zone)

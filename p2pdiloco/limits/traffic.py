@@ -1,4 +1,4 @@
-"""The traffic that a node may cause in a period of the calendar, and what it has used of it."""
+"""A node's traffic quota for a calendar period, and its usage."""
 
 import re
 from collections.abc import Mapping
@@ -41,7 +41,7 @@ def read_allowance(text: str) -> Allowance:
 
 
 def period_around(day: date, period: Period) -> tuple[date, date]:
-    """Its first day, and that of the next. A week starts on Monday."""
+    """Returns the first day of this period and of the next. A week starts on Monday."""
     if period == "month":
         first = day.replace(day=1)
         return first, (first + timedelta(31)).replace(day=1)

@@ -1,4 +1,4 @@
-"""LoRA by `peft`: the base is frozen, and the adapter is all that is trained, merged and sent.
+"""LoRA by `peft`: only the adapter is trained, merged and sent.
 
 A and B are averaged apart. From one shared start the error of that is the covariance of the
 members' changes, which is of second order at a short H; with A frozen there is none.
@@ -125,7 +125,7 @@ def _defaults(model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str
 
 
 def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str]) -> _Targets:
-    """peft ignores a misspelt target as long as another one matches."""
+    """Resolves the spec's targets itself, since peft ignores a misspelt one if another matches."""
     stacks = stack_names(model)
     layers = _layers_below(model, head) + ([] if head else _ends(model))
     names = layers + [_holder(name) for name in stacks]
@@ -145,7 +145,8 @@ def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str
 
 @torch.no_grad()
 def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
-    """Some subclasses of Linear compute more than a product, such as routers."""
+    """Whether a layer can take an adapter. Some subclasses of Linear, such as routers, compute more
+    than a product."""
     parent, _, leaf = name.rpartition(".")
     is_in_mamba = all(hasattr(model.get_submodule(parent), each) for each in ("A_log", "D"))
     if is_in_mamba and leaf in _READ_BY_MAMBA:

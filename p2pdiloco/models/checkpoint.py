@@ -1,4 +1,4 @@
-"""Pretrained checkpoints, from a folder or the Hugging Face hub: loaded whole, or refused.
+"""Loads pretrained checkpoints from a folder or the Hugging Face hub.
 
 transformers fills missing tensors with random numbers and only logs it; here that is an error.
 Only safetensors weights are read, and no code from a checkpoint is run.
@@ -46,7 +46,8 @@ _INDEX = "model.safetensors.index.json"
 
 
 def load_config(source: str) -> PretrainedConfig:
-    """A language model's configuration, without its weights. UserError if it cannot be trained."""
+    """A language model's configuration, without its weights. Raises UserError if it cannot be
+    trained."""
     config = read_config(source)
     if type(config) not in auto_class(config)._model_mapping or config.is_encoder_decoder:
         raise UserError(
@@ -68,7 +69,7 @@ def auto_class(config: PretrainedConfig) -> Any:
 
 
 def advice_for(config: PretrainedConfig, otherwise: str) -> str:
-    """What to do about a model that is no language model."""
+    """Returns advice for a model that is no language model."""
     if type(config) in AutoModelForImageClassification._model_mapping:
         return 'to classify images with it, set task = "vision" (`new --task vision`)'
     return otherwise
@@ -167,7 +168,7 @@ def load_weights(
 
 
 def checkpoint_folder(source: str) -> Path:
-    """Where a loaded checkpoint lies; for a hub name, the snapshot that its revision names."""
+    """Returns a loaded checkpoint's folder; for a hub name, the snapshot of its revision."""
     with loading(source):
         return Path(cached_file(located(source), "config.json", local_files_only=True)).parent
 
@@ -217,7 +218,7 @@ def _refuse(source: str, objection: str | None) -> None:
 
 
 def _files_on_hub(source: str) -> list[str]:
-    """Empty for a folder, and if the hub does not answer."""
+    """Lists a checkpoint's files on the hub; none for a folder, or if the hub does not answer."""
     if not Path(source).expanduser().exists():
         with suppress(Exception):  # whichever HTTP library the hub client uses
             return list_repo_files(source)

@@ -1,4 +1,4 @@
-"""Finds the parts of a mixture of experts in a model, by the conventions of transformers 5.
+"""Finds the parts of a mixture of experts, by transformers 5's conventions.
 
 A module whose class is named `...Experts` holds the experts of one layer. Each of its weights is a
 *stack*: one tensor of shape [experts, rows, columns].

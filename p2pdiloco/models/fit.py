@@ -1,4 +1,4 @@
-"""How a learner fits its machine: precision, micro-batch and gradient checkpointing.
+"""Plans a learner's precision, micro-batch and gradient checkpointing.
 
 Each node chooses for itself. Micro-batch and checkpointing leave the gradient as it is, except
 under batch normalization; a lower precision rounds it. This is arithmetic on the spec alone, so a
@@ -23,7 +23,7 @@ NF4_BYTES_PER_PARAMETER = 0.57
 """Four bits, and a float32 scale for every 64."""
 
 USABLE_SHARE = 0.85
-"""Of the free memory, what a plan takes where it has a choice: allocators waste the rest."""
+"""The share of free memory that a plan takes where it has a choice: allocators waste the rest."""
 
 CPU_MICRO_BATCH_TOKENS = 512
 """A CPU thread gains no speed from more tokens at once."""
@@ -32,7 +32,8 @@ RL_UNCHECKPOINTED_TOKENS_MAX = 2048
 """Longer trajectories keep only the inputs of their layers, which costs a second forward pass."""
 
 CPU_MICRO_BATCH_BYTES = 256_000_000
-"""The same for images, by their activations: two images of ViT-Base, or a small model's batch."""
+"""The corresponding limit for images, by their activations: two images of ViT-Base, or a small
+model's batch."""
 
 BATCH_NORM_IMAGES_MIN = 16
 """With fewer images at once, the statistics of batch normalization get noisy. Only a lack of memory
@@ -40,7 +41,7 @@ or the machine's owner goes below it."""
 
 
 class Preferences(BaseModel):
-    """What the machine's owner has fixed; None leaves the choice to the node."""
+    """The settings that the machine's owner has fixed; None leaves the choice to the node."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -51,14 +52,15 @@ class Preferences(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """How a learner computes its steps."""
+    """A learner's precision, micro-batch size and gradient checkpointing."""
 
     precision: Precision
     micro_batch_size: int
     gradient_checkpointing: bool = False
 
     def smaller(self) -> "Fit | None":
-        """What to try after running out of memory; None if nothing is left."""
+        """Returns the fit to try after running out of memory, or None if there is no smaller
+        one."""
         if self.micro_batch_size > 1:
             return replace(self, micro_batch_size=self.micro_batch_size // 2)
         return None if self.gradient_checkpointing else replace(self, gradient_checkpointing=True)
@@ -66,7 +68,7 @@ class Fit:
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """What a plan needs to know of the device that trains."""
+    """The properties of the training device that a plan needs."""
 
     free_bytes: int
     bf16_is_faster: bool = False
@@ -75,8 +77,8 @@ class Device:
 
 
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
-    """The fastest way that fits, else the smallest; one size smaller for each time that memory has
-    run out nevertheless. Only the machine's owner chooses 4 bits, unless the base comes so."""
+    """Returns the fastest fit that has room, else the smallest; one size smaller for each OOM. Only
+    the machine's owner chooses 4 bits, unless the base comes so."""
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
     for _ in range(num_failures):
@@ -99,7 +101,7 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
 
 
 def smallest_fit(spec: RunSpec, wanted: Preferences) -> Fit:
-    """The way that takes least memory among those that the owner allows."""
+    """Returns the fit with the least memory among those that the owner allows."""
     wanted = _for_rl(spec, wanted)
     least: Precision = "4bit" if spec.footprint and spec.footprint.base_is_4bit else "bf16"
     precision = wanted.precision or (least if spec.adapter else "float32")
@@ -117,7 +119,8 @@ def learner_bytes(spec: RunSpec, fit: Fit) -> int:
 
 
 def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
-    """The learner computes in float32, as the rollouts did."""
+    """Returns the preferences of an rl run: float32, as in its rollouts, and checkpointing if
+    long."""
     if spec.rl is None:
         return wanted
     is_long = spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX

@@ -1,7 +1,8 @@
-"""A frozen base whose linear layers are held in 4 bits, by bitsandbytes (QLoRA, arXiv 2305.14314).
+"""A frozen base with 4-bit linear layers, by bitsandbytes.
 
-A checkpoint may be quantized while it is loaded, or come that way. One that comes that way is
-unpacked for any other precision, so members of every precision compute with the same weights.
+This is QLoRA (arXiv 2305.14314). A checkpoint may be quantized while it is loaded, or come that
+way. One that comes that way is unpacked for any other precision, so members of every precision
+compute with the same weights.
 """
 
 from collections.abc import Collection, Mapping
@@ -16,7 +17,7 @@ _STATE = ".quant_state."
 
 
 def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
-    """How the checkpoint says that it is quantized; empty if it is not."""
+    """Returns the checkpoint's quantization config; empty if it is not quantized."""
     tables = (getattr(c, "quantization_config", None) for c in (config, config.get_text_config()))
     return next(filter(None, tables), {})
 
@@ -34,7 +35,7 @@ def nf4(exempt: Collection[str]) -> BitsAndBytesConfig:
 
 
 def prepare_for_training(model: PreTrainedModel, device: str) -> None:
-    """The device decides how the layers compute, and not the checkpoint."""
+    """Sets how the 4-bit layers compute by the device, and not by the checkpoint."""
     for layer in _packed_layers(model).values():
         layer.compute_dtype = torch.bfloat16 if device.startswith("cuda") else torch.float32
         layer.compute_type_is_set = True
@@ -43,7 +44,7 @@ def prepare_for_training(model: PreTrainedModel, device: str) -> None:
 
 
 def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
-    """Makes it a plain model. transformers turns every layer into a Linear, also a Conv1D, whose
+    """Dequantizes the model. transformers turns every layer into a Linear, also a Conv1D, whose
     weight is the transpose."""
     transposed = [name for name, each in _packed_layers(model).items() if each.source_cls is Conv1D]
     model.dequantize(dtype)

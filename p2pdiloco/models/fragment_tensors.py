@@ -1,4 +1,4 @@
-"""Reads and writes a model's tensors as fragments, which are flat float32 vectors.
+"""Reads and writes a model's tensors as fragments: flat float32 vectors.
 
 A tensor may be on any device, of any floating type, and sharded (a DTensor, as under FSDP2).
 Reading a sharded one is a collective operation, which every rank must take part in.
@@ -27,7 +27,8 @@ class FragmentAccess(Protocol):
 
 
 class FragmentTensors:
-    """The tensors are looked up at every use, since a module may replace its buffers.
+    """A model's tensors as fragments. They are looked up at every use, since a module may replace
+    its buffers.
 
     What a 16-bit tensor cannot hold of the values written is kept in float32 and added when it is
     read. Otherwise every outer gradient would contain the anchor's rounding error.

@@ -1,4 +1,4 @@
-"""A model's image processor, in two halves that together compute what `pipeline` does.
+"""An image processor in two halves that together match `pipeline`.
 
 The first half scales and crops, once, before the shards are written. The second maps the bytes of
 each channel to the model's inputs. Only the PIL backend is used, so torchvision is not needed.
@@ -23,7 +23,8 @@ from p2pdiloco.spec import IMAGE_SIZE_MAX
 
 
 class ImageProcessing:
-    """UserError for a processor that cannot be split so, or whose output has no fixed size."""
+    """A split image processor. Raises UserError if it cannot be split, or has no fixed output
+    size."""
 
     def __init__(self, processor: Any) -> None:
         self._processor = processor
@@ -36,14 +37,14 @@ class ImageProcessing:
 
     @classmethod
     def square(cls, side: int) -> "ImageProcessing":
-        """That of a new model: the whole image is scaled to a square, with values from -1 to 1."""
+        """Returns a new model's processor, which scales to a square with values from -1 to 1."""
         from transformers import ViTImageProcessorPil
 
         return cls(ViTImageProcessorPil(size={"height": side, "width": side}))
 
     @classmethod
     def load(cls, source: str) -> "ImageProcessing":
-        """That of a checkpoint, or the one that `save` wrote."""
+        """Loads a checkpoint's processor, or the one that `save` wrote."""
         try:
             processor = AutoImageProcessor.from_pretrained(
                 located(source), backend="pil", trust_remote_code=False
@@ -59,12 +60,12 @@ class ImageProcessing:
         self._processor.save_pretrained(folder)
 
     def resize(self, image: Image.Image) -> Pixels:
-        """The first half, for an RGB image."""
+        """Scales and crops an RGB image: the first half."""
         done = self._processor(image, do_rescale=False, do_normalize=False)["pixel_values"][0]
         return np.ascontiguousarray(np.moveaxis(done, 0, -1), np.uint8)
 
     def normalize(self, images: Sequence[Pixels], device: torch.device | str = "cpu") -> Tensor:
-        """The second half; returns float32 [B, 3, H, W]."""
+        """Maps images to the model's inputs, float32 [B, 3, H, W]: the second half."""
         pixels = torch.from_numpy(np.stack(images)).to(device).permute(0, 3, 1, 2).contiguous()
         return torch.addcmul(self._offset.to(device), pixels.float(), self._scale.to(device))
 

@@ -1,4 +1,4 @@
-"""What a run knows of a model that its members build in their own scripts.
+"""The file that describes a model that members build in their own scripts.
 
 The owner's file (`model.module` in the spec) is safetensors, with a `ModuleLayout` as metadata. The
 run carries that layout and the small fixed tensors. Of a large fixed tensor, such as a pretrained
@@ -92,7 +92,7 @@ def digest_of(tensor: Tensor) -> str:
 
 
 def write_module_file(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> None:
-    """Raises UserError."""
+    """Writes the layout and the values, or raises UserError."""
     try:
         save_file(values, path, {_METADATA_KEY: layout.model_dump_json()})
     except (OSError, SafetensorError) as error:
@@ -132,6 +132,7 @@ def _too_large(state: ModuleState, roles: dict[str, Role]) -> set[str]:
 
 
 def _config_of(module: nn.Module) -> str | None:
-    """Under an adapter the tensors are not those of the config."""
+    """Returns a transformers model's config; None under an adapter, whose tensors it does not
+    describe."""
     render = getattr(getattr(module, "config", None), "to_json_string", None)
     return None if render is None or hasattr(module, "peft_config") else str(render())

@@ -1,4 +1,4 @@
-"""Checks a script's model against its run, tensor by tensor, and gives it the fixed values.
+"""Checks a script's model against its run, and sets its fixed tensors.
 
 Every rank of a sharded model must make the same calls.
 """
@@ -78,7 +78,8 @@ class MatchedState(Mapping[str, Tensor]):
                 yield f"{name}: the run has floats, the model {self[name].dtype}"
 
     def _surplus(self, spec: RunSpec) -> Iterator[str]:
-        """A run that nodes build themselves does not list all of its frozen tensors."""
+        """Yields the model's surplus tensors. A run that nodes build themselves does not list all
+        frozen ones."""
         matched = set(self._names.values())
         for name, tensor in self._state.items():
             if name in matched or not (spec.model.module or tensor.requires_grad):
@@ -95,8 +96,8 @@ class MatchedState(Mapping[str, Tensor]):
 
 
 def layout_of(spec: RunSpec, files: RunFiles) -> ModuleLayout:
-    """What a model must have to attach to this run. Of a base under the run's own adapter it lists
-    the vectors, which tell checkpoints apart and survive quantization."""
+    """Returns the layout that a model must have to attach to this run. Of a base under the run's
+    own adapter it lists the vectors, which tell checkpoints apart and survive quantization."""
     assert spec.genesis
     signed = {
         t.name: ModuleTensor(shape=t.shape, role="buffer" if t.is_buffer else "trained")
@@ -134,7 +135,7 @@ def _adapter_problems(model: nn.Module, spec: RunSpec) -> Iterator[str]:
 
 
 def require_own_parameters(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-    """UserError if the optimizers step only copies, which would undo every merge."""
+    """Raises UserError if the optimizers step only copies, which would undo every merge."""
     own = {id(tensor) for tensor in ModuleState(model).values()}
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     if not any(id(parameter) in own for group in groups for parameter in group["params"]):

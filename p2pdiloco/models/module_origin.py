@@ -1,4 +1,4 @@
-"""Where a script's model came from, and its adapter: what an export needs beside the tensors.
+"""The origin and the adapter of a script's model, which an export needs.
 
 peft is imported only for a model that has been through it.
 """
@@ -30,7 +30,8 @@ def source_of(module: nn.Module) -> str | None:
 
 
 def adapter_of(module: nn.Module, state: ModuleState) -> ModuleAdapter | None:
-    """None unless the model has one adapter, which peft saves as some of the model's tensors."""
+    """Returns the model's adapter, if it has exactly one and peft saves it as some of its
+    tensors."""
     configs = getattr(module, "peft_config", None)
     if not (isinstance(configs, dict) and len(configs) == 1):
         return None

@@ -22,7 +22,7 @@ _WRAPPED_AS = ("_orig_mod", "_checkpoint_wrapped_module")
 
 
 class ModuleState(Mapping[str, Tensor]):
-    """`aliases` maps the other names of a tied tensor to its first."""
+    """A module's tensors by name. `aliases` maps the other names of a tied tensor to its first."""
 
     def __init__(self, model: nn.Module) -> None:
         self.aliases: dict[str, str] = {}

@@ -1,6 +1,6 @@
-"""Causal language models: presets, any transformers configuration, any checkpoint.
+"""Builds causal language models from presets, configs or checkpoints.
 
-What is trained is float32: all weights, or those of an adapter (`adapters.py`).
+Trained tensors are float32: all weights, or those of an adapter (`adapters.py`).
 """
 
 import json
@@ -52,7 +52,7 @@ mixture of experts has 3.07 million, of which a token uses 1.04."""
 
 
 _NOT_ARCHITECTURE = ("architectures", "dtype", "transformers_version", "_name_or_path")
-"""What a config.json says about its file rather than about the model."""
+"""The keys of a config.json that describe its file rather than the model."""
 
 
 def build_model(spec: ModelSpec, seed: int, sequence_length: int) -> torch.nn.Module:
@@ -73,7 +73,7 @@ def build_model(spec: ModelSpec, seed: int, sequence_length: int) -> torch.nn.Mo
 def build_as_checkpoint(
     table: Mapping[str, JsonValue], seed: int, trained: Collection[str]
 ) -> torch.nn.Module:
-    """What `load_checkpoint` gave the owner, from its `config_table`, with random weights."""
+    """Rebuilds the owner's `load_checkpoint` model from its `config_table`, with random weights."""
     config = _any_config(table)
     model = _new_model(auto_class(config), config, seed)
     drop_towers(model, trained)

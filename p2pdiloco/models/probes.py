@@ -1,4 +1,4 @@
-"""Short passes that show whether a model can be trained, and how much memory that takes."""
+"""Short passes that check that a model trains, and measure its memory."""
 
 import difflib
 import inspect
@@ -29,7 +29,8 @@ _LOGIT_COPIES = 3
 
 @torch.no_grad()
 def probe_logits(model: PreTrainedModel) -> Tensor:
-    """float32 [PROBE_TOKENS, V] for fixed tokens. UserError unless they are finite and causal."""
+    """float32 [PROBE_TOKENS, V] for fixed tokens. Raises UserError unless they are finite and
+    causal."""
     tokens = _probe(model)
     half = PROBE_TOKENS // 2
     changed = torch.cat([tokens[:, :half], tokens[:, :half]], dim=1)
@@ -48,7 +49,7 @@ def probe_logits(model: PreTrainedModel) -> Tensor:
 
 @torch.no_grad()
 def probe_image_logits(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
-    """float32 [PROBE_IMAGES, classes] for fixed images. UserError unless they are finite."""
+    """float32 [PROBE_IMAGES, classes] for fixed images. Raises UserError unless they are finite."""
     logits: Tensor = model.eval()(pixel_values=_probe_images(model, size)).logits.float()
     model.train()
     _require_finite(logits)
@@ -67,7 +68,8 @@ def require_same_logits(rebuilt: PreTrainedModel, logits: Tensor, expected: Tens
 
 
 def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
-    """UserError for a key of `model.config` that nothing reads; transformers keeps it silently."""
+    """Raises UserError for a key of `model.config` that nothing reads; transformers keeps it
+    silently."""
     modules = {kind.__module__ for kind in (type(model), *type(model.config).__mro__[:-1])}
     source = "".join(inspect.getsource(sys.modules[name]) for name in modules)
     defaults = type(model.config)()
@@ -83,8 +85,8 @@ def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
 
 @torch.no_grad()
 def is_untrained_token(model: PreTrainedModel, token: int) -> bool:
-    """Tokens that never occurred in pre-training end up with nearly the same row in the head, so
-    nothing below the head can favour one of them."""
+    """Whether a token seems absent from pre-training. Such tokens share nearly the same row in the
+    head, so nothing below the head can favour one of them."""
     rows = model.get_output_embeddings().weight
     if token >= len(rows):
         return True
@@ -115,7 +117,7 @@ def measure_footprint(
 
 
 def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Footprint:
-    """The same with an image as the token. What checkpointing saves is not counted on."""
+    """Like `measure_footprint`, with an image as the token and no saving from checkpointing."""
     with _counting_activations(model) as kept:
         model.eval()(pixel_values=_probe_images(model, size))  # leaves the statistics alone
     model.train()
@@ -153,7 +155,7 @@ def _footprint(
 
 
 def _num_values(weight: Tensor) -> int:
-    """A weight in 4 bits has the shape of its bytes."""
+    """Counts a weight's values. One in 4 bits has the shape of its bytes."""
     return math.prod((getattr(weight, "quant_state", None) or weight).shape)
 
 

@@ -1,4 +1,4 @@
-"""What people take for a checkpoint although it cannot be trained: its name, and the way out.
+"""Explains why a would-be checkpoint cannot be trained, and what to do.
 
 Each answer continues a sentence that begins with the checkpoint's name. None is no objection.
 """
@@ -41,7 +41,7 @@ _UNPACKING_CONFIGS = {"mxfp4": "Mxfp4Config", "fp8": "FineGrainedFP8Config"}
 
 
 def objection_to_path(path: Path) -> str | None:
-    """For a file or folder on this machine."""
+    """Returns the objection to a file or folder on this machine."""
     if path.is_file():
         return _GGUF if path.suffix == ".gguf" else "is a file; name the folder with config.json"
     if not path.is_dir():
@@ -57,7 +57,7 @@ def objection_to_path(path: Path) -> str | None:
 
 
 def objection_to_files(files: Collection[str], base: str | None = None) -> str | None:
-    """For the names of the files in a folder or on the hub; `base` is what an adapter names."""
+    """Returns the objection to a folder or repository of these files; `base` is an adapter's."""
     if "adapter_config.json" in files:
         return (
             f"is an adapter, not a whole model; name its base{f' {base!r}' if base else ''}, or "
@@ -70,7 +70,8 @@ def objection_to_files(files: Collection[str], base: str | None = None) -> str |
 
 
 def objection_to_quantization(config: PretrainedConfig) -> str | None:
-    """Only the 4 bits of bitsandbytes pass a gradient on every device."""
+    """Objects to all but the 4 bits of bitsandbytes, which alone pass a gradient on every
+    device."""
     table = quantization_of(config)
     if is_4bit(config):
         if find_spec("bitsandbytes"):

@@ -1,4 +1,4 @@
-"""The model of a run as every peer rebuilds it, from the signed spec and the run's files.
+"""Rebuilds a run's model from the signed spec and the run's files.
 
 A model is its trained tensors, which travel as fragments, and the rest: the frozen base under an
 adapter, *fixed* tensors (persistent buffers, frozen A matrices), and generation settings.
@@ -33,7 +33,7 @@ _GENERATION = "generation_config.json"
 
 @dataclass(frozen=True, slots=True)
 class RunModel:
-    """`adapter` is peft's view of the same model, where the run has one."""
+    """A rebuilt model. `adapter` is peft's view of the same model, where the run has one."""
 
     model: PreTrainedModel
     adapter: "PeftModel | None"
@@ -51,7 +51,7 @@ class RunModel:
 
 
 def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
-    """At the owner's: writes the fixed tensors and the generation settings of the original."""
+    """Writes the original's fixed tensors and generation settings, on the owner's machine."""
     files.model.mkdir(parents=True, exist_ok=True)
     model.generation_config.to_json_file(files.model / _GENERATION)
     save_fixed(_fixed_tensors(model, spec), files)
@@ -60,7 +60,8 @@ def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> No
 def rebuild_model(
     spec: RunSpec, files: RunFiles, precision: Precision = "float32", device: str = "cpu"
 ) -> RunModel:
-    """Everything but the values of the trained tensors. `precision` is that of the frozen base."""
+    """Builds the model, but for the values of its trained tensors. `precision` is that of the
+    frozen base."""
     assert spec.genesis
     genesis, adapter = spec.genesis, None
     if spec.adapter:
@@ -78,7 +79,8 @@ def rebuild_model(
 
 
 def load_generation_config(files: RunFiles) -> GenerationConfig:
-    """transformers would take a missing folder for a wrong name on the hub, and say that."""
+    """Loads the generation settings. transformers would report a missing folder as a wrong hub
+    name."""
     if not (path := files.model / _GENERATION).exists():
         raise UserError(f"{path} is missing; start the node anew, and it fetches the file again")
     return GenerationConfig.from_pretrained(files.model)
@@ -109,7 +111,7 @@ def set_weights(model: PreTrainedModel, spec: RunSpec, anchors: Sequence[Vector]
 
 
 def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None:
-    """Versions of transformers and peft differ in how they name and shape tensors."""
+    """Checks names and shapes against the spec, since versions of transformers and peft differ."""
     assert spec.genesis
     signed = {(tensor.name, tensor.shape) for tensor in spec.genesis.tensors}
     if differing := signed ^ set(shapes.items()):

@@ -1,4 +1,4 @@
-"""Shards a model between the ranks of torch.distributed's default group, by FSDP2."""
+"""Shards a model by FSDP2 among the ranks of the default process group."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ def shard_model(model: torch.nn.Module, device: str) -> None:
 
 
 def reshard(model: torch.nn.Module) -> None:
-    """Call it after passes without a backward pass, which leave copies of weights gathered."""
+    """Frees the gathered weights that passes without a backward pass leave."""
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.reshard()

@@ -1,8 +1,8 @@
-"""Towers: the parts of a multimodal model that text does not pass through, such as the encoders of
-images and sound and their projectors.
+"""Drops the towers of a multimodal model: the parts that text does not use.
 
-A run trains on text, so it takes them out of the model: they are neither held, trained nor sent.
-The other tensors keep the names that they have in the whole model.
+Examples are the encoders of images and sound, and their projectors. A run trains on text, so it
+takes them out of the model: they are neither held, trained nor sent. The other tensors keep the
+names that they have in the whole model.
 """
 
 from collections.abc import Collection, Iterator
@@ -30,7 +30,7 @@ def drop_towers(model: PreTrainedModel, trained: Collection[str] = ()) -> None:
 
 
 def dropped_towers(model: torch.nn.Module) -> list[str]:
-    """The names of what `drop_towers` has taken out."""
+    """Returns the names of the towers that `drop_towers` has removed."""
     return [
         f"{prefix}.{name}".lstrip(".")
         for prefix, module in model.named_modules()
@@ -41,8 +41,8 @@ def dropped_towers(model: torch.nn.Module) -> list[str]:
 
 @torch.no_grad()
 def _used_by_text(model: PreTrainedModel) -> set[torch.nn.Module]:
-    """What a token passes through, and every layer of the stack that it passes: another token may
-    take other experts."""
+    """Returns the modules that a token passes through, with every layer of their stacks: another
+    token may take other experts."""
     used: set[torch.nn.Module] = set()
     with ExitStack() as undo:
         undo.callback(model.train, model.training)

@@ -163,7 +163,7 @@ def merged_buffers(model: PreTrainedModel) -> dict[str, torch.Tensor]:
 
 
 def save_untrained_classifier(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
-    """At the owner's: writes what `rebuild_classifier` reads."""
+    """Writes what `rebuild_classifier` reads, on the owner's machine."""
     model.config.save_pretrained(files.model)
     save_fixed(_fixed_tensors(model, spec), files)
 
@@ -171,7 +171,8 @@ def save_untrained_classifier(model: PreTrainedModel, spec: RunSpec, files: RunF
 def rebuild_classifier(
     spec: RunSpec, files: RunFiles, precision: Precision = "float32", device: str = "cpu"
 ) -> RunModel:
-    """Everything but the values of the merged tensors. `precision` is that of a frozen base."""
+    """Builds the classifier, but for the values of its merged tensors. `precision` is that of a
+    frozen base."""
     config, adapter = checkpoint_config(str(files.model)), None
     if spec.adapter:
         model = pretrained_classifier(str(files.base), config, spec.seed, precision, device)

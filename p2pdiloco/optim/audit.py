@@ -1,4 +1,4 @@
-"""Recomputes a robust merge from its signed contributions, and says whether it is false.
+"""Audits a robust merge by recomputing it from its signed contributions.
 
 A merge is numpy alone. Its vectors take elementwise IEEE operations in a fixed order, so only its
 float64 norms can differ between machines, in their last bits. Those reach the vectors as float32
@@ -20,8 +20,9 @@ from p2pdiloco.optim.robust_merge import is_declared_norm, robust_merge
 from p2pdiloco.protocol.lineage import Record
 
 DISTANCE_MAX = 0.02
-"""How far a merge may lie from the recomputed one, as a share of its norm. A factor that differs
-in its last bit can round a few values the other way, or choose the next of `CLIP_TARGETS`."""
+"""The largest distance of a merge from the recomputed one, as a share of its norm. A factor that
+differs in its last bit can round a few values the other way, or choose the next of `CLIP_TARGETS`.
+"""
 
 
 def flaw_of_merge(
@@ -34,9 +35,10 @@ def flaw_of_merge(
     density: float,
     input_wires: Sequence[WireFormat] = (),
 ) -> str | None:
-    """`inputs` are the payloads of the record's contributors, in its order, in the merge's `wire`
-    or one of `input_wires`. The caller has checked all digests. The result does not depend on the
-    state, so any node can audit any version."""
+    """Returns what is false about a merge, or None. `inputs` are the payloads of the record's
+    contributors, in its order, in the merge's `wire` or one of `input_wires`. The caller has
+    checked all digests. The result does not depend on the state, so any node can audit any version.
+    """
     parts = record.contributors
     try:
         with np.errstate(over="ignore", invalid="ignore"):

@@ -1,4 +1,4 @@
-"""The weights of a running average of merged models, which stands in for a decay of the rate.
+"""Weights for a running average of merged models, in place of rate decay.
 
 The model that was current while progress went from s to t has the weight t^POWER - s^POWER. That is
 polynomial-decay averaging (Shamir and Zhang, 2013) with samples at uneven distances. Its horizon
@@ -49,7 +49,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Average:
-    """What the average of one fragment consists of. The first three fields name its last sample."""
+    """The composition of one fragment's average. The first three fields name its last sample."""
 
     version: int
     digest: str

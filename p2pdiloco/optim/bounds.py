@@ -1,4 +1,4 @@
-"""Bounds the length and the claimed work of each contribution by those of the others.
+"""Bounds each contribution's norm and claimed work by those of the others.
 
 An outer gradient grows at most in proportion to its steps, and about as their square root at least.
 So steps justify length, and length justifies steps. The result is continuous in positive norms.
@@ -14,7 +14,7 @@ from p2pdiloco.optim.merge import norm_of_parts, token_weight
 from p2pdiloco.pacing.scaling import Counters as Counters
 
 OTHERS_MIN = 2
-"""Of two contributions, nobody can tell which is wrong."""
+"""The fewest other contributions to compare with: of only two, nobody can tell which is wrong."""
 LENGTH_SLACK, STEPS_SLACK = 2.0, 3.0
 DENSITY_EXPONENT = 0.18
 """With error feedback, 64 times the density about doubles the norm."""
@@ -56,7 +56,7 @@ def size_of(delta: EncodedVector) -> Size:
 
 
 def bounds_of(counters: Sequence[Counters], sizes: Sequence[Size]) -> list[Bound]:
-    """Leaves a plausible contribution exactly as it is."""
+    """Returns each contribution's bound, which leaves a plausible one exactly as it is."""
     bounds = []
     for part, found in zip(counters, excesses_of(counters, sizes), strict=True):
         excess = found or Excess()
@@ -68,7 +68,8 @@ def bounds_of(counters: Sequence[Counters], sizes: Sequence[Size]) -> list[Bound
 
 
 def excesses_of(counters: Sequence[Counters], sizes: Sequence[Size]) -> list[Excess | None]:
-    """None where there are too few others. A zero gradient is no measure for anybody."""
+    """Returns each contribution's excess, or None where there are too few others. A zero gradient
+    is no measure for anybody."""
     parts = [(max(1, each.steps), size.length) for each, size in zip(counters, sizes, strict=True)]
     return [
         _excess(*part, [other for j, other in enumerate(parts) if j != i and other[1] > 0])

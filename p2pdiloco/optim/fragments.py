@@ -1,4 +1,4 @@
-"""Which tensors form which fragment: balanced tensor fragmentation.
+"""Assigns tensors to fragments by balanced tensor fragmentation.
 
 Decoupled DiLoCo (arXiv 2604.21428), section "balanced tensor fragmentation": the unit is a whole
 tensor; tensors are sorted by size, descending, and each goes into the currently smallest bin, which
@@ -68,11 +68,11 @@ def plan_fragments(
     embeddings: Collection[str],
     buffers: Collection[str] = (),
 ) -> tuple[Fragment, ...]:
-    """Cut a model into `num_fragments` fragments; the same on every node.
+    """Cuts a model into `num_fragments` fragments; the same on every node.
 
     With one fragment everything is in it. With more, fragment 0 holds the `embeddings` and the
-    others share the rest; a model without embeddings shares all its tensors over all fragments.
-    The `buffers` have the last fragment to themselves. UserError if one would stay empty.
+    others share the rest; a model without embeddings shares all its tensors over all fragments. The
+    `buffers` have the last fragment to themselves. Raises UserError if one would stay empty.
     """
     if buffers:
         return _plan_with_buffers(shapes, num_fragments, embeddings, buffers)

@@ -1,7 +1,8 @@
 """Merging the outer gradients of several learners into one.
 
-Only the merging node computes this, so the bits may differ between machines, though not on one.
-Sums run in the order of the arguments; norms are taken in float64, vectors in float32.
+The bits may differ between machines, though not on one: replicas apply the encoded result, and the
+auditors that rerun a merge allow `audit.DISTANCE_MAX`. Sums run in the order of the arguments;
+norms are taken in float64, vectors in float32.
 """
 
 import math
@@ -47,7 +48,7 @@ def merge(
     """The merged outer gradient of a fragment, float32[fragment.size].
 
     A single learner's outer gradient comes back unchanged. Learners of weight 0 take no part;
-    someone must have weight. ValueError if the arguments do not fit together.
+    someone must have weight. Raises ValueError if the arguments do not fit together.
     """
     merged, start = np.empty(fragment.size, np.float32), 0
     for part in merged_parts(deltas, weights, fragment, rule):

@@ -1,4 +1,4 @@
-"""Merging contributions straight into the payload that every replica applies, piece by piece.
+"""Merges contributions piece by piece into the payload that replicas apply.
 
 A merge of sparse contributions fills in, so it is cut again. Under the rule `senders` the
 coordinates with the largest weighted sum survive. The largest means would be those that one member

@@ -1,4 +1,4 @@
-"""The factored round of gossip: two mixes and a private outer step, instead of one exact merge.
+"""Factored gossip: two mixes and a private outer step in place of a merge.
 
 Factored Gossip DiLoCo (arXiv 2606.22768). In round t worker i holds its start theta_i and its own
 outer momentum s_i:
@@ -124,8 +124,9 @@ def finish_round(
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """What `finish_round` makes of a worker's local values, known before they are: without a Mix2
-    the outer gradient is start - local, and Nesterov's step is then affine in `local`:
+    """`finish_round` as an affine function of a worker's local values, known before they are.
+    Without a Mix2 the outer gradient is start - local, and Nesterov's step is then affine in
+    `local`:
 
         theta' = A - lr (D + mu s')                     with s' = mu s + D,  D = theta - local
                = [A - lr (1 + mu) theta - lr mu^2 s]  +  lr (1 + mu) local
@@ -182,7 +183,7 @@ class Part:
 
     layout: Fragment
     spans: tuple[slice, ...]
-    """Where the tensors lie in the whole fragment's vector."""
+    """The tensors' places in the whole fragment's vector."""
 
     def take(self, whole: Vector) -> Vector:
         """A copy of the part, f32 [layout.size]."""

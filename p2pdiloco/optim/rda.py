@@ -1,4 +1,6 @@
-"""The merge rule `rda`: Radial-Directional Averaging (Decoupled DiLoCo, arXiv 2604.21428, 3.2).
+"""The merge rule `rda`: Radial-Directional Averaging.
+
+From Decoupled DiLoCo (arXiv 2604.21428, 3.2):
 
     (sum_m w_m ||Delta_m||) * phi(sum_m w_m phi(Delta_m)),   phi(x) = x/||x||,  sum_m w_m = 1
 

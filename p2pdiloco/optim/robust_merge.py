@@ -1,4 +1,4 @@
-"""The merge of a robust run: bound the contributions, merge and cut them, then clip the result."""
+"""The merge of a robust run: bound, merge, sparsify, then clip."""
 
 import math
 from collections.abc import Sequence
@@ -39,7 +39,8 @@ def robust_merge(
     density: float | None = None,
     norm_limit: float = 0.0,
 ) -> RobustMerge:
-    """Gives the bytes of `merge_payload` if all is within bounds. A `norm_limit` of 0 is none.
+    """Merges with bounds; if all is within them, the bytes are those of `merge_payload`. A
+    `norm_limit` of 0 is none.
 
     ValueError as `merge`; PayloadError if the codec cannot keep the limit.
     """
@@ -56,7 +57,7 @@ def robust_merge(
 
 
 def is_declared_norm(measured: float, declared: float) -> bool:
-    """Allows for another order of summation on the machine that declared it."""
+    """Whether a declared norm matches, allowing for another order of summation."""
     return math.isclose(measured, declared, rel_tol=1e-5)
 
 

@@ -1,4 +1,4 @@
-"""The merge rule `senders`: the weighted mean of each coordinate over those who sent it.
+"""The merge rule `senders`: each coordinate's mean over those who sent it.
 
 Sparse contributions overlap little, so their plain mean would shrink with their number, and the
 outer learning rate would have to follow. This is the rule of SparseLoCo (arXiv 2508.15706) as
@@ -30,14 +30,14 @@ class SenderSums:
     def __init__(self, size: int) -> None:
         self.total = np.zeros(size, np.float32)
         self._weight = np.full(size, np.finfo(np.float32).smallest_normal, np.float32)
-        """It starts above zero, so that the mean is 0 where nobody sent."""
+        """The senders' weight. It starts above zero, so that the mean is 0 where nobody sent."""
 
     def add(self, values: Vector, share: float) -> None:
         self.total += values * np.float32(share)
         self._weight += (values != 0) * np.float32(share)
 
     def add_entries(self, entries: Entries, share: float) -> None:
-        """`add` in a time that follows the number of values sent."""
+        """Like `add`, in time proportional to the number of values sent."""
         np.add.at(self.total, entries.positions, entries.values * np.float32(share))
         np.add.at(self._weight, entries.positions, np.float32(share))
 

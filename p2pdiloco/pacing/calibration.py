@@ -74,7 +74,7 @@ class Forecast:
 
 @dataclass
 class Coverage:
-    """How often a bound held, and the level that follows from it."""
+    """The share of answers for which a bound held, and the level that follows from it."""
 
     level: float = MISSES_WANTED
     outcomes: deque[bool] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
@@ -164,7 +164,7 @@ class LatencyModel:
         return 1.0 - bisect_right(latencies, target_s) / len(latencies)
 
     def forecast(self, load: float, rate: float, target_s: float) -> Forecast | None:
-        """None until there was an answer without a sync."""
+        """Returns the effect of a sync, or None until there was an answer without one."""
         quiet_bound_s = self.bound_s(load, False)
         quiet_late = self.late(load, False, target_s)
         if quiet_bound_s is None or quiet_late is None:
@@ -184,8 +184,8 @@ class LatencyModel:
         return self.extra_late_by_level(target_s)[level_of(load)]
 
     def extra_late_by_level(self, target_s: float) -> list[float]:
-        """Samples are few, so each level's estimate is shrunk towards the overall one, and that
-        towards the prior."""
+        """Returns `extra_late` for each level. Samples are few, so each estimate is shrunk towards
+        the overall one, and that towards the prior."""
         nums, extras = [], []
         for level in range(LEVELS):
             quiet, syncing = self._cells[level, False], self._cells[level, True]

@@ -1,4 +1,4 @@
-"""Turns the node's own completions into latencies, a load and a target for the calibration.
+"""Turns the node's own completions into latencies, a load and a target.
 
 Answers differ in length, so their latency is in seconds per token: the time from the request to its
 last token, over the number of tokens. This is the normalized latency of Orca (Yu et al., 2022),
@@ -68,8 +68,8 @@ class CompletionLog:
         met_sync: Callable[[float, float], bool],
         target_s: float | None = None,
     ) -> Served | None:
-        """What was served in the last `spent_s`; None when idle, or before the first undisturbed
-        answer. `met_sync` tells whether a sync overlapped an interval."""
+        """Returns the answers of the last `spent_s`; None when idle, or before the first
+        undisturbed answer. `met_sync` tells whether a sync overlapped an interval."""
         answers = tuple(
             LatencySample(token_s, request.load, met_sync(request.asked_at, at))
             for request, at, token_s in self._finished

@@ -1,4 +1,4 @@
-"""Predicts how many answers a sync would make late if it began now, and if it waited.
+"""Predicts the late answers that a sync would cause now, and if it waited.
 
 A sync meets the requests of the coming seconds, not those of the last. WA-DiLoCo reads them from a
 known schedule of bursts. We regress them on the recent load, from this machine's own history.
@@ -67,13 +67,13 @@ class SyncLength:
 
     @property
     def elapsed_s(self) -> int:
-        """Of the sync in flight, with the last second; 0 if there is none."""
+        """The age of the sync in flight, including the last second; 0 if there is none."""
         return self._current_s + self._pause_s
 
 
 class SyncProfile:
-    """Which seconds of a sync make answers late. Waiting for peers costs nothing, for example,
-    while installing the merged weights stops every answer."""
+    """The share of late answers in each second of a sync. Waiting for peers costs nothing, for
+    example, while installing the merged weights stops every answer."""
 
     def __init__(self) -> None:
         self.length = SyncLength()
@@ -143,7 +143,8 @@ class LoadForecast:
         return self._unfitted_s >= REFIT_S and len(self._seconds) >= 2 * self._sync.length.seconds
 
     def fit(self, extra_late: Sequence[float]) -> None:
-        """`extra_late` is the share of answers that a sync makes late, for each level of load."""
+        """Fits the forecast. `extra_late` is the share of answers that a sync makes late, by load
+        level."""
         costs = self._costs(extra_late)
         rows = [second.features for second in self._seconds][: len(costs)]
         regression = _Regression(rows)
@@ -161,7 +162,7 @@ class LoadForecast:
             ]
 
     def prospect(self, left_s: float) -> Prospect | None:
-        """For a sync that may wait `left_s` more; None before the first fit."""
+        """Returns the prospect of a sync that may wait `left_s` more; None before the first fit."""
         if not self._weights:
             return None
         features = self._seconds[-1].features

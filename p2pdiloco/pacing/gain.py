@@ -1,8 +1,8 @@
-"""Estimates whether a swarm will beat its fastest member, from how often it exchanges each value.
+"""Estimates whether a swarm will beat its fastest member.
 
-In `benchmarks.worth`, four equal members barely beat one machine in a run with 46 merges, in which
-an uplink could carry 125 bits per trained parameter. The limits below lie under that, and are
-rough: no shorter run was measured.
+That depends on how often it exchanges each value. In `benchmarks.worth`, four equal members barely
+beat one machine in a run with 46 merges, in which an uplink could carry 125 bits per trained
+parameter. The limits below lie under that, and are rough: no shorter run was measured.
 """
 
 import math
@@ -25,24 +25,24 @@ ALL_CLEAR_MARGIN = 1.25
 class GainEstimate:
     period_s: float
     num_merges: float | None
-    """Of each fragment in the whole run; None in a run without an end."""
+    """The merges of each fragment in the whole run; None in a run without an end."""
     num_values: int
     """The trained parameters."""
     uplink: float | None
-    """The median member's in bytes per second, if it is known."""
+    """The median member's uplink in bytes per second, if it is known."""
     fastest_share: float
     """The fastest member's share of the throughput."""
 
     @property
     def bits_per_parameter(self) -> float | None:
-        """What an uplink can carry during the run."""
+        """The bits per trained parameter that an uplink can carry during the run."""
         if self.num_merges is None or self.uplink is None:
             return None
         return 8 * self.uplink * self.num_merges * self.period_s / self.num_values
 
     @property
     def margin(self) -> float:
-        """What the run has, as a multiple of what it needs."""
+        """The run's merges or bandwidth, as a multiple of what it needs."""
         if self.num_merges is None:
             return OPEN_PERIOD_MAX_S / self.period_s
         bits = math.inf if self.bits_per_parameter is None else self.bits_per_parameter
@@ -54,7 +54,7 @@ class GainEstimate:
 
     @property
     def reason(self) -> str:
-        """What the margin rests on, in words."""
+        """The basis of the margin, in words."""
         if self.num_merges is None:
             return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
         merges = max(1, round(self.num_merges))  # the end of a run brings one
@@ -73,7 +73,7 @@ class GainEstimate:
 
 
 class GainWarning:
-    """Turns estimates that waver into a warning that does not."""
+    """Debounces the estimates into a steady warning."""
 
     def __init__(self) -> None:
         self.poor: GainEstimate | None = None
@@ -81,7 +81,7 @@ class GainWarning:
         self._was_poor, self._since = False, -math.inf
 
     def add(self, now: float, estimate: GainEstimate | None) -> None:
-        """`estimate` is None while there is nothing to estimate."""
+        """Records an estimate, which is None while there is nothing to estimate."""
         is_poor = estimate is not None and estimate.margin < (ALL_CLEAR_MARGIN if self.poor else 1)
         if is_poor != self._was_poor:
             self._was_poor, self._since = is_poor, now
@@ -90,7 +90,7 @@ class GainWarning:
 
 
 def remedies(*, could_use_adapter: bool, could_be_links: bool = True) -> str:
-    """What helps against a poor estimate, as part of a sentence."""
+    """Returns the remedies for a poor estimate, as part of a sentence."""
     for_links = "train an adapter, " * could_use_adapter + "use faster uplinks, "
     return f"make the run longer, {for_links * could_be_links}or train on the fastest machine alone"
 

@@ -1,4 +1,4 @@
-"""Chooses the period and the density of gossip from measured links and step times.
+"""Chooses gossip's period and density from measured links and step times.
 
 Every node plans for itself. Rounds are paired by their numbers, so the period rests only on what
 all members hear, and a round ends with the median member whatever the others have planned. The
@@ -25,12 +25,12 @@ LINK_SHARE = 0.7
 UPLINK_ASSUMED = 5e6 / 8
 """In bytes per second, until some member has measured its own."""
 DENSITIES = tuple(num / 128 for num in range(8, 65))
-"""Of sparse differences. With less, a partner's copy falls too far behind."""
+"""The densities of sparse differences. With less, a partner's copy falls too far behind."""
 DENSITY_USUAL = 1 / 8
 """The period is the shortest in which the median uplink carries this. At equal bytes, frequent
 thin rounds train better than rare dense ones."""
 CONTROL_BYTES = 4000
-"""What the round of one fragment sends beside vectors: its handshake, and a heartbeat to all."""
+"""The bytes of a fragment's round beside vectors: its handshake, and a heartbeat to all."""
 HANDSHAKE_S = 0.2
 """An exchange crosses the network four times."""
 PERIOD_MIN_S = 0.5
@@ -49,7 +49,7 @@ RETURNING_MAX = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MixSizes:
-    """What a node sends to one partner, for all fragments together."""
+    """The sizes of a node's transfers to one partner, for all fragments together."""
 
     mix: str
     """The run's `sync.mix`."""
@@ -65,7 +65,8 @@ class MixSizes:
     """The most members of a Mix2; 1 in a run without one."""
 
     def num_partners(self, num_members: int) -> int:
-        """In one Mix1. A node that is alone plans as if it had one."""
+        """Returns the number of partners in one Mix1. A node that is alone plans as if it had
+        one."""
         most = {"pairwise": 1, "hypercube": 1, "exponential": 2, "ring": 2}
         return max(1, min(num_members - 1, most.get(self.mix, self.group_max - 1)))
 
@@ -79,7 +80,8 @@ class MixSizes:
         return self.difference_bytes is None and self.sends_differences(num_members)
 
     def mix1_bytes(self, num_members: int, density: float) -> float:
-        """To all partners of a round. A sparse value takes two bits, and those of its position."""
+        """Returns the bytes sent to all partners of a round. A sparse value takes two bits, and
+        those of its position."""
         each: float = self.whole_bytes
         if self.sends_differences(num_members):
             position_bits = -density * math.log2(density) - (1 - density) * math.log2(1 - density)
@@ -89,10 +91,11 @@ class MixSizes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MixPlan(RoundPlan):
-    """`density` and `sync_s` are those of Mix1, and `dense_s` is for one vector of the last mix."""
+    """The plan of gossip rounds. `density` and `sync_s` are those of Mix1, and `dense_s` is for one
+    vector of the last mix."""
 
     mix2_s: float
-    """How long a learner is expected to wait in the Mix2 of a round."""
+    """The time that a learner is expected to wait in the Mix2 of a round."""
     mix2_rounds: int
     """The last of each so many rounds has a Mix2. It is a power of two, so that plans
     which differ still share the rounds of the rarer one."""
@@ -101,7 +104,8 @@ class MixPlan(RoundPlan):
 def plan_mixes(
     least: SyncTimes, sizes: MixSizes, measured: Measurements, num_members: int
 ) -> MixPlan:
-    """`least` has the spec's H. It needs the step time of at least one learner."""
+    """Plans the rounds. `least` has the spec's H. It needs the step time of at least one
+    learner."""
     pace_s = max(STEP_MIN_S, statistics.median_low(measured.steps_s))
     uplink = max(UPLINK_MIN, statistics.median_low(measured.uplinks or [UPLINK_ASSUMED]))
     control_bytes = least.num_fragments * CONTROL_BYTES

@@ -1,4 +1,4 @@
-"""Decides whether a sync is safe on this machine, from its load, latency model and policy.
+"""Decides from load, latency model and policy whether a sync is safe now.
 
 The daemon calls `measured` once a second, and the core asks for a decision per fragment. A node
 that decides to wait asks the others for time; `schedule.is_put_off` says whether it gets any.

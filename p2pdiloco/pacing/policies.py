@@ -52,7 +52,7 @@ class Pressure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moment:
-    """What a policy looks at.
+    """The inputs of a policy.
 
     `steps` and `tokens` since the learner received `version` - 1 of the fragment, `staleness_s`
     seconds ago; `loss_fall` nats since then. A sync comes from `opens` steps on and by `closes`.
@@ -73,12 +73,12 @@ class Moment:
 
     @property
     def left_s(self) -> float:
-        """How long the sync can still be put off."""
+        """The time for which the sync can still be put off."""
         return max(0, self.closes - self.steps) * self.step_s
 
 
 class Decision(NamedTuple):
-    """`wait_steps` is how many steps it may take at most until a sync; 0 for one now."""
+    """A policy's answer. `wait_steps` is the most steps until a sync; 0 for one now."""
 
     sync: bool
     reason: str
@@ -92,7 +92,7 @@ class Policy(Protocol):
 
 
 def decide(policy: Policy, moment: Moment) -> Decision:
-    """What the policy says, within the window."""
+    """Returns the policy's decision, clamped to the window."""
     steps, left = moment.steps, moment.closes - moment.steps
     if steps < moment.opens:
         return Decision(False, f"{steps} of {moment.opens} steps are done", left)
@@ -204,7 +204,8 @@ class CostHistory:
         self._known = None
 
     def known(self) -> tuple[float, float, float]:
-        """(mean of the cheap ones, mean of the dear ones, mean length of dear spells in seconds)"""
+        """Returns the mean costs of cheap and of dear moments, and the seconds of a mean dear
+        spell."""
         if self._known is None:
             mean = fmean(self.costs)
             dear = [cost for cost in self.costs if cost > mean]
@@ -230,8 +231,8 @@ class Calibrated:
     """Syncs when the answers that share the machine are safe, else at the least bad moment.
 
     Safe: the calibrated bound of an answer's latency during a sync lies within the target. If it
-    does not, a sync comes when it would make no more answers late now than after waiting. The
-    `outlook` predicts both; until it can, the cruder `history` does. The caller feeds them once a
+    does not, a sync comes when it would make no more answers late now than after waiting. The load
+    forecast predicts both; until it can, the cruder `history` does. The caller feeds them once a
     second. While nothing is measured, the pressure gate decides.
     """
 

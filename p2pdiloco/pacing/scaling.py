@@ -1,4 +1,4 @@
-"""How batch, learning rates and outer step follow the period and the number of members.
+"""Scales batch, learning rates and outer step with period and swarm size.
 
 The spec has the settings of one machine alone. The mean of n learners has the signal of one and
 1/n of the variance, so the swarm can step further, and a learner's own unmerged work says less
@@ -31,7 +31,8 @@ class Counters(Protocol):
 
 
 def effective_members(parts: Iterable[Counters]) -> float:
-    """How many equal learners would give a merge the same variance; about 1 if one dominates."""
+    """Returns the number of equal learners whose merge has the same variance; about 1 if one
+    dominates."""
     weights = [part.tokens * part.tokens / part.steps for part in parts]
     total = math.fsum(weights)
     return min(MEMBERS_MAX, max(1.0, total * total / math.fsum(w * w for w in weights)))
@@ -49,7 +50,8 @@ def lookahead_factor(members: float) -> float:
 
 
 def keep_factor(members: float) -> float:
-    """The same for what it learns while a merge is under way, which has no buffer to wait in."""
+    """The factor on the work that a learner keeps while a merge is under way. That work has no
+    buffer to wait in."""
     return 1 / math.sqrt(math.sqrt(members))
 
 

@@ -1,4 +1,4 @@
-"""When the next round of a fragment is due, how long it may be put off, and how long it may wait.
+"""The schedule of rounds: when one is due, may be put off, and may wait.
 
 Self-clocking: a period is H inner steps of the *median* ready learner, counted per fragment since
 its last receipt, so slow learners do not hold the swarm and fast ones do not empty it. The first
@@ -30,7 +30,7 @@ class SyncTimes:
     quorum: int
     grace_factor: float
     slack_steps: int = 0
-    """By how many steps a round may be put off; less than H."""
+    """The most steps by which a round may be put off; less than H."""
     grace_least_s: float = 0.0
     """The minimum grace window, for runs whose learners are idle until the merge anyway."""
 
@@ -93,7 +93,8 @@ def next_offset(
 def is_due(
     times: SyncTimes, fragment: int, version: int, steps: Sequence[int], offset: int = 0
 ) -> bool:
-    """`steps` has each ready learner's steps on this version, or 0 if it has not received it."""
+    """Whether the next round is due. `steps` has each ready learner's steps on this version, or 0
+    if it has not received it."""
     return has_median_done(steps, window(times, fragment, version, offset).opens)
 
 
@@ -124,7 +125,7 @@ GRACE_UNKNOWN_S = 1.0
 """This caps the grace window until xi_sync has been measured."""
 
 GRACE_UNKNOWN_STEPS = 2
-"""Where steps are slow the cap is so many of them: a learner reports only between two steps."""
+"""The cap in steps, where steps are slow: a learner reports only between two steps."""
 
 
 def grace_s(times: SyncTimes, step_s: float, quorum_s: float, sync_s: float | None) -> float:

@@ -1,4 +1,7 @@
-"""What a node wants done. Each says which event answers it; `Send` and `Note` have no answer."""
+"""The actions that a node asks its shell to carry out.
+
+Each names the event that answers it; `Send` and `Note` have no answer.
+"""
 
 from dataclasses import dataclass
 
@@ -13,7 +16,7 @@ from p2pdiloco.protocol.wire import Message
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Best effort; the protocol repeats what matters with the next heartbeat."""
+    """Send a message, best effort: the protocol repeats what matters with the next heartbeat."""
 
     peer: PeerId
     message: Message
@@ -167,7 +170,8 @@ class CommitRecord:
 
 @dataclass(frozen=True, slots=True)
 class FetchRecords:
-    """Answer: RecordsFetched or RecordsFailed. `peer` may be this node: its disk is a donor too."""
+    """Ask a donor for its merge records. Answer: RecordsFetched or RecordsFailed. `peer` may be
+    this node: its disk is a donor too."""
 
     peer: PeerId
     fragment: int
@@ -217,12 +221,12 @@ class OpenMix:
     mix: MixId
     partners: tuple[PeerId, ...]
     density: float | None = None
-    """Of sparse differences, in an adaptive run."""
+    """The density of sparse differences, in an adaptive run."""
 
 
 @dataclass(frozen=True, slots=True)
 class FetchMix:
-    """Answer: MixFetched or MixFailed."""
+    """Fetch a partner's vector. Answer: MixFetched or MixFailed."""
 
     mix: MixId
     peer: PeerId

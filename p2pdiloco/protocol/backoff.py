@@ -9,7 +9,8 @@ FORGIVEN_AFTER_S = 3600.0
 
 
 class Backoff:
-    """The first pause lasts `first_s`, each further one twice as long, at most `longest_s`."""
+    """Pauses by peer. The first lasts `first_s`, each further one twice as long, at most
+    `longest_s`."""
 
     def __init__(self, first_s: float, longest_s: float):
         self.first_s = first_s

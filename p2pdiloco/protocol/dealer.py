@@ -1,10 +1,10 @@
-"""Deals the training data out, so that an epoch shows each example once. Nobody is in charge.
+"""Deals out the training data, so that an epoch shows each example once.
 
-A member reads on from a random free place in the `Deck` until it meets blocks that another has read
-or claimed, and then takes another free place of the earliest epoch that has one. Members are thus
-far apart for most of an epoch, late news costs little, and each needs only the shards that it
-reads. What has been read is a grow-only set that spreads with the heartbeats. Of two claims on the
-same blocks, that of the smaller peer id holds.
+Nobody is in charge. A member reads on from a random free place in the `Deck` until it meets blocks
+that another has read or claimed, and then takes another free place of the earliest epoch that has
+one. Members are thus far apart for most of an epoch, late news costs little, and each needs only
+the shards that it reads. What has been read is a grow-only set that spreads with the heartbeats. Of
+two claims on the same blocks, that of the smaller peer id holds.
 
 A member also says what it has read and not yet merged. If it leaves, the others share that out.
 
@@ -29,17 +29,18 @@ from p2pdiloco.protocol.wire import READING_SPANS_MAX, Reading
 AHEAD_S = 20.0
 """A member claims what it reads in this time: several heartbeats, and the download of a shard."""
 AHEAD_EPOCHS_MAX = 0.25
-"""But all claims together cover no more of an epoch, so that a short one is shared too."""
+"""All claims together cover at most this much of an epoch, so that a short one is shared too."""
 AHEAD_STEPS_MIN = 2
 """The learner draws its next batch before the core hears of the last."""
 GONE_S = 30.0
 """A silent member may still merge its work, so that is dealt again only after this long."""
 NEWS_BEATS = STRETCH_MAX + 1
-"""What was read is news for this many heartbeats, since a slow link skips some."""
+"""Blocks that were read are news for this many heartbeats, since a slow link skips some."""
 SPANS_MAX = 512
-"""Of what was read. Each reader adds about one. Beyond this, the smallest gaps count as read."""
+"""The most spans in the set of read blocks. Each reader adds about one. Beyond this, the smallest
+gaps count as read."""
 OWN_SPANS_MAX = 32
-"""Of a claim, of the unmerged blocks, and of those that are taken over."""
+"""The most spans of a claim, of the unmerged blocks, and of those that are taken over."""
 
 
 class Dealer:
@@ -58,19 +59,21 @@ class Dealer:
         self._next: int | None = None
         """The block after the learner's last one."""
         self._news = deque([Spans()], maxlen=NEWS_BEATS)
-        """What the learner has read in each of the last heartbeat periods, the newest first."""
+        """The blocks that the learner has read in each of the last heartbeat periods, the newest
+        first."""
         self._step_blocks = 1
         self._dealt: list[Span] = []
 
     def save(self) -> list[int]:
-        """A restart loses the unmerged work, so those blocks are saved as unread."""
+        """Returns the state to save. A restart loses the unmerged work, so its blocks count as
+        unread."""
         return list(flattened(Spans(self._unmerged).outside(self._read)))
 
     def resume(self, saved: Sequence[int]) -> None:
         self._read = Spans(unflattened([max(0, int(number)) for number in saved]))
 
     def learner_started(self) -> None:
-        """An earlier learner has taken its unmerged work with it."""
+        """Records a new learner: the previous one's unmerged work is lost."""
         self._again = [*self._unmerged, *self._again][:OWN_SPANS_MAX]
         self._begun, self._unmerged, self._dealt = [], [], []
         self._deal(is_starting=True)
@@ -172,8 +175,9 @@ class Dealer:
         return rng.randint(start + num_blocks, stop - num_blocks), stop
 
     def _report(self) -> None:
-        """News is repeated with all that adjoins it, so that a lost heartbeat leaves no hole.
-        One random span goes along, for newcomers and for members that do not hear the reader."""
+        """Builds the report for heartbeats. News is repeated with all that adjoins it, so that a
+        lost heartbeat leaves no hole. One random span goes along, for newcomers and for members
+        that do not hear the reader."""
         node, read, most = self._node, self._read, READING_SPANS_MAX
         claim, unmerged = [] if self._next is None else self._claim[:most], self._unmerged[-most:]
         news = [read.around(start) for spans in self._news for start, _ in spans]
@@ -204,7 +208,8 @@ class Dealer:
         return not (member and member.alive(self._node.now - GONE_S * membership.slowness))
 
     def _credible(self, numbers: Sequence[int]) -> Iterable[Span]:
-        """Honest members are ahead of the merged tokens by their lost and pending work."""
+        """Returns the reported spans, cut to what is plausible: honest members are ahead of the
+        merged tokens only by their lost and pending work."""
         deck = self._deck
         limit = 2 * (self._progress.tokens_merged // deck.epoch_tokens + 1) * deck.epoch_blocks
         return [(start, min(stop, limit)) for start, stop in unflattened(numbers)]
@@ -223,7 +228,8 @@ class Dealer:
         return self._deck.blocks_of(max(num + sum(carried.values()) for num, carried in fragments))
 
     def _speeds(self) -> dict[PeerId, float]:
-        """Of the members that read what they are dealt, which an attached script does not."""
+        """Returns the speeds of the members that read dealt blocks, which an attached script does
+        not."""
         node = self._node
         heard = node.membership.ready(node.now)
         speeds = {m.peer: h.tokens_per_s for m, h in heard if h.reading and h.reading.claim}

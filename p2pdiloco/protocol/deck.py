@@ -1,4 +1,4 @@
-"""The order of the training data that all members share, as an endless line of numbered blocks.
+"""The order of the data that all members share, as endless numbered blocks.
 
 Each epoch has all shards in turn, and each shard is shuffled and cut into `SHARD_BLOCKS` equal
 blocks. Numbers thus mean the same on every node, although only a node that holds a shard knows how
@@ -25,5 +25,5 @@ class Deck:
         return self.num_shards * SHARD_BLOCKS
 
     def blocks_of(self, tokens: float) -> int:
-        """About how many blocks have this many tokens."""
+        """Returns about how many blocks hold this many tokens."""
         return round(tokens * self.epoch_blocks / self.epoch_tokens)

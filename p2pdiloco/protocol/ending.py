@@ -1,4 +1,4 @@
-"""Ends a run in order: stop the learner, merge the last work, wait until all hold the result.
+"""Ends a run: stop the learner, merge the last work, wait until all agree.
 
 Whether the run is at its end follows from the orders and the progress alone, so an amendment or a
 rollback can take it up again. A model is *confirmed* once another node was seen to end with it. The
@@ -28,7 +28,7 @@ ALONE_S = 45.0
 
 
 class Progress(Protocol):
-    """What the end needs to know of the strategy."""
+    """The strategy's state, as far as the end of a run needs it."""
 
     @property
     def tokens_merged(self) -> int: ...
@@ -45,7 +45,8 @@ def rank_of(heads: Sequence[Head]) -> tuple[int, int, list[str]]:
 
 
 class Ending:
-    """`explanation` says what the end waits for, or how it went."""
+    """The state machine of a run's end. `explanation` says what the end waits for, or how it
+    went."""
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
         self.node, self._progress = node, progress
@@ -86,7 +87,7 @@ class Ending:
             self._wait("fetching the newest model")
 
     def beat(self) -> None:
-        """Looks whether the node is finished; once per heartbeat period."""
+        """Checks whether the node is finished; once per heartbeat period."""
         node = self.node
         if not node.is_ending:
             return
@@ -149,7 +150,8 @@ class Ending:
             node.sealed_by = node.me
 
     def _witnesses(self) -> list[Heartbeat]:
-        """Those that leave are not replaced, since in a large swarm older heartbeats are stale."""
+        """Returns the heartbeats to compare with. Members that leave are not replaced, since in a
+        large swarm older heartbeats are stale."""
         node = self.node
         return [
             member.heartbeat

@@ -1,4 +1,7 @@
-"""What can happen to a node. Each is named in the past; the shell or the simulator makes them."""
+"""The events that a node handles.
+
+Each is named in the past tense. The shell or the simulator makes them.
+"""
 
 from dataclasses import dataclass
 
@@ -93,7 +96,7 @@ class ContributionPrepared:
     tokens: int
     num_bytes: int
     payload_digest: str = ""
-    """A robust run needs it, here and in the events below."""
+    """The payload's digest, which a robust run needs here and in the events below."""
 
 
 @dataclass(frozen=True, slots=True)

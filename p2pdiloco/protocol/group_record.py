@@ -1,4 +1,4 @@
-"""The first stage of a two-stage merge: whose contributions an aggregator has merged.
+"""The record of an aggregator's group, the first stage of a two-stage merge.
 
 A merge record embeds these, so that every member can settle its ledger from the lineage alone. A
 member takes ten bytes: a hash of its id, salted with the parent's digest, and its tokens.
@@ -37,7 +37,7 @@ class GroupRecord:
         AfterValidator(_whole_entries),
     ]
     signature: Annotated[bytes, Field(max_length=64)]
-    """The aggregator's, over `bytes_to_sign`."""
+    """The aggregator's signature over `bytes_to_sign`."""
 
     @property
     def num_members(self) -> int:

@@ -85,7 +85,8 @@ class Heartbeats:
         self._rests_until = {peer: until for peer, until in rests if until > state.now}
 
     def _send(self, peer: PeerId, message: Heartbeat) -> None:
-        """The peer's rest follows from the uplink in this very message, as its timeout will."""
+        """Sends a heartbeat. The pause until the next follows from the uplink in this very message,
+        as the peer's timeout will."""
         state, membership = self.state, self.state.membership
         state.send(peer, message)
         member = membership.members.get(peer)
@@ -137,7 +138,8 @@ class Heartbeats:
         )
 
     def _head(self, register: FragmentProgress) -> Head:
-        """Reuses the object while the head is unchanged, since receivers keep heartbeats."""
+        """Returns a fragment's head, the same object while unchanged, since receivers keep
+        heartbeats."""
         kept, chain = self._heads[register.index], register.chain
         if chain and (kept.version, kept.digest) != (chain.version, chain.digest):
             kept = Head(chain.version, chain.digest, chain.tokens_total)

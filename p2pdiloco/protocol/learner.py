@@ -1,4 +1,4 @@
-"""Tracks the learner under any strategy: which versions it holds, and how much it has trained."""
+"""Tracks the learner's versions and training, under any strategy."""
 
 from math import isfinite
 
@@ -45,7 +45,7 @@ def hand_over(node: CoreState, register: FragmentProgress) -> None:
 
 
 def follow_amendments(node: CoreState) -> None:
-    """The inner rates change when the first fragment reaches the amendment's version."""
+    """Changes the inner rates once the first fragment reaches an amendment's version."""
     if node.orders and node.orders.orders:
         version = max(register.version for register in node.registers)
         amendment = amendment_of(node.orders.amendment_for(version))

@@ -1,4 +1,4 @@
-"""The token ledger of one node: every token it ever processed has exactly one fate per fragment.
+"""A node's token ledger: each token has exactly one fate per fragment.
 
     processed = merged + pending + rejected + lost
 
@@ -48,9 +48,8 @@ class Settlement:
     """("rejected" | "lost", reason) -> tokens; with `merged` they sum to `tokens`."""
 
     def add(self, tokens: int, merged: int, offered: int, kind: str, reason: str) -> None:
-        """`offered` tokens were ready in a round; those not merged are `kind` for `reason`, the
-        rest overlapped.
-        """
+        """Adds tokens. `offered` ones were ready in a round; those not merged are `kind` for
+        `reason`, the rest overlapped."""
         offered = min(max(offered, merged), tokens)
         self.tokens += tokens
         self.merged += merged
@@ -154,7 +153,7 @@ class Ledger:
             self._deposit(fragment, version, settlement)
 
     def carry(self, fragment: int, version: int) -> None:
-        """Everything pending is in this node's state of `version`, and in nobody else's."""
+        """Moves all pending tokens into this node's state of `version`, which nobody else has."""
         carried, tokens = self.carried[fragment], self.pending[fragment]
         self.pending[fragment] = 0
         if tokens:
@@ -164,7 +163,8 @@ class Ledger:
             carried[next_oldest] += carried.pop(oldest)
 
     def share(self, fragment: int, version: int) -> None:
-        """Another node has mixed our state of `version`: what was carried in it is merged."""
+        """Counts the tokens carried in our state of `version` as merged: another node has mixed
+        it."""
         for made in [v for v in self.carried[fragment] if v <= version]:
             tokens = self.carried[fragment].pop(made)
             settlement = self._withdraw(fragment, made)

@@ -55,7 +55,7 @@ class Signer(Protocol):
 
 
 class Attestation(NamedTuple):
-    """What a contributor has signed together with its counters."""
+    """A contributor's signature over its payload and counters."""
 
     payload_digest: Digest
     payload_bytes: Annotated[int, Field(ge=1, lt=2**40)]
@@ -147,12 +147,12 @@ class Record:
 
     @property
     def period_steps(self) -> int:
-        """How long the period of this merge was."""
+        """The length of this merge's period, in inner steps."""
         return period_of(self.contributors)
 
     @property
     def weight(self) -> tuple[int, int]:
-        """The heavier of two heads wins."""
+        """The lineage's weight: the heavier of two heads wins."""
         return self.tokens_total, -int(self.digest, 16)
 
     @property
@@ -185,7 +185,8 @@ def _packed(record: Record) -> bytes:
 
 
 def unpack_record(data: bytes) -> Record:
-    """Shape and bounds only; `check_record` looks at the rest. Raises PeerError."""
+    """Parses a record, checking only shape and bounds; `check_record` does the rest. Raises
+    PeerError."""
     if len(data) > RECORD_BYTES_MAX:
         raise PeerError(f"a merge record of {len(data)} bytes; at most {RECORD_BYTES_MAX} are read")
     try:
@@ -230,7 +231,7 @@ def describe(record: Record) -> str:
 
 
 class Verdict(enum.Enum):
-    """How a record relates to a chain."""
+    """The relation of a record to a chain."""
 
     KNOWN = "known"
     EXTENDS = "extends the head"

@@ -1,4 +1,4 @@
-"""Membership and failure detection, from direct heartbeats and gossiped sightings.
+"""Membership and failure detection, from heartbeats and gossiped sightings.
 
 A member's timeout is the mean interval of its news plus four mean deviations, as for TCP's
 retransmissions (RFC 6298). Heartbeats slow down as the swarm grows, so no size needs a setting.
@@ -50,7 +50,7 @@ REPORTERS_MAX = 32
 
 @dataclass(slots=True)
 class Member:
-    """What is known of another node; `last_news` is -inf until it was heard of.
+    """The local view of another node; `last_news` is -inf until it was heard of.
 
     `ready` and `uplink_mb_s` come from the newest heartbeat or sighting, and `heartbeat` is the
     last direct one. Without further news the member counts as alive until `alive_until`.
@@ -71,14 +71,15 @@ class Member:
 
     @property
     def name(self) -> str:
-        """What it calls itself, if that is fit to be shown; otherwise its short id."""
+        """The member's own name, if that is fit to be shown; otherwise its short id."""
         return shown_name(self.peer, self.heartbeat.name if self.heartbeat else "")
 
     def alive(self, now: float) -> bool:
         return now <= self.alive_until and not self.left
 
     def news(self, news: Heartbeat | Sighting, known: int, now: float, slowness: float) -> None:
-        """`known` is the incarnation seen so far; a member that left may have restarted since."""
+        """Records news of the member. `known` is the incarnation seen so far; one that left may
+        have restarted since."""
         if self.last_news > float("-inf") and news.incarnation == self.incarnation:
             # where a new life begins, the gap says how long it was away, not how often it speaks
             gap = min(now - self.last_news, SUSPECT_MAX_S * slowness)
@@ -105,7 +106,7 @@ class Membership:
     """The member with the newest news comes last."""
     revision: int = 0
     changed: dict[PeerId, None] = field(default_factory=dict)
-    """The strategy clears it."""
+    """The members whose candidacy may have changed. The strategy clears it."""
     _voices: dict[PeerId, Member] = field(default_factory=dict)
     """The members that sent a direct heartbeat; the newest comes last."""
     trusts_hearsay: bool = True
@@ -215,7 +216,7 @@ class Membership:
 
     @property
     def slowness(self) -> float:
-        """By how much everything takes longer than in a small swarm."""
+        """The factor by which everything takes longer than in a small swarm."""
         return max(1.0, sqrt(len(self.members) / UNHURRIED_MEMBERS))
 
     @property

@@ -1,4 +1,4 @@
-"""What anybody can check of a robust run's merge record without a tensor.
+"""Checks of a robust run's merge record that need no tensor.
 
 These limits also bind a synchronizer that merges nobody's contribution but its own.
 """
@@ -45,7 +45,8 @@ def is_attested(signer: Signer, run_id: str, parent: str, part: Contributor) -> 
 
 
 def has_possible_tokens(part: Contributor, config: NodeConfig) -> bool:
-    """One more step is allowed for, because the steps that a learner keeps are rounded."""
+    """Whether the steps can hold the tokens. One more step is allowed, since kept steps are
+    rounded."""
     return part.tokens <= (part.steps + 1) * config.step_tokens_max
 
 

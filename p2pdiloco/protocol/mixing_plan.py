@@ -1,4 +1,4 @@
-"""The types by which a node's configuration and its actions say who mixes with whom."""
+"""The types that say who mixes with whom in gossip."""
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
@@ -31,8 +31,8 @@ Topology: TypeAlias = Callable[[PeerId, Collection[PeerId], int, str], Row]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipPlan:
-    """`mix1` mixes parameters in the background. `mix2`, if set, mixes outer gradients while the
-    learner is blocked."""
+    """The mixes of a round. `mix1` mixes parameters in the background. `mix2`, if set, mixes outer
+    gradients while the learner is blocked."""
 
     mix1: Topology
     mix2: Topology | None

@@ -1,4 +1,4 @@
-"""Spreads the owner's orders: whoever hears of a log that lacks some sends them."""
+"""Spreads the owner's orders to peers whose logs lack them."""
 
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
@@ -35,7 +35,8 @@ def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
 
 
 def drop_revoked(node: CoreState) -> None:
-    """Those whose invite is revoked fall silent instead, since the shell refuses their messages."""
+    """Drops revoked members. Those of a revoked invite fall silent instead, since the shell refuses
+    their messages."""
     for peer in [peer for peer in node.membership.members if node.is_revoked(peer)]:
         node.membership.drop(peer)
 
@@ -51,6 +52,6 @@ def _announce(node: CoreState, new: Sequence[Order]) -> None:
 
 
 def _message(orders: Sequence[Order]) -> Ordered:
-    """Takes as many as fit."""
+    """Returns a message with as many of the orders as fit."""
     sizes = accumulate(len(order.pack()) for order in orders[:ORDERS_AT_ONCE])
     return Ordered(tuple(orders[: max(1, sum(size <= ORDER_BYTES_MAX for size in sizes))]))

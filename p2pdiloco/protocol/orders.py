@@ -1,4 +1,4 @@
-"""The owner's orders: a signed, numbered log that every member keeps and passes on.
+"""The owner's orders: a signed, numbered log that every member passes on.
 
 Each order stands on its own signature, and the log is their sorted set. If an owner restores a
 backup and uses a number twice, both orders therefore count, and the same on every node.
@@ -50,7 +50,8 @@ class Revocation:
 
 @dataclass(frozen=True, slots=True)
 class Amendment:
-    """All that differs from the spec, including earlier amendments. None is the spec's value."""
+    """All settings that differ from the spec, including earlier amendments. None is the spec's
+    value."""
 
     inner_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     muon_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
@@ -71,7 +72,7 @@ class Finish:
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """`issued_at` is in seconds since 1970, and is only displayed."""
+    """One signed order. `issued_at` is in seconds since 1970, and is only displayed."""
 
     number: Annotated[int, Field(ge=1, le=ORDERS_MAX)]
     issued_at: Annotated[int, Field(ge=0, lt=2**36)]
@@ -156,7 +157,7 @@ class OrderLog:
 
     @property
     def amendment(self) -> Amendment:
-        """The newest, or one that changes nothing."""
+        """The newest amendment, or one that changes nothing."""
         return amendment_of(self._amendments[-1] if self._amendments else None)
 
     def amendment_for(self, version: int) -> Order | None:

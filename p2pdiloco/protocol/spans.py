@@ -1,11 +1,11 @@
-"""A set of whole numbers, kept as sorted ranges that neither overlap nor touch."""
+"""A set of integers, kept as sorted ranges that neither overlap nor touch."""
 
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 
 Span = tuple[int, int]
-"""From the first number up to, but without, the second."""
+"""A half-open range."""
 
 
 class Spans:
@@ -24,7 +24,7 @@ class Spans:
         return self._edges[2 * index], self._edges[2 * index + 1]
 
     def add(self, span: Span) -> None:
-        """A span that is empty or reversed adds nothing."""
+        """Adds a span. An empty or reversed one adds nothing."""
         start, stop = span
         if start < stop:
             i, j = bisect_left(self._edges, start), bisect_right(self._edges, stop)
@@ -44,7 +44,7 @@ class Spans:
         return list(zip(edges[::2], edges[1::2], strict=True))
 
     def outside(self, spans: Iterable[Span]) -> list[Span]:
-        """What is left of `spans` without the set, in their order."""
+        """Returns the parts of `spans` that are not in the set, in their order."""
         return [gap for span in spans for gap in self.gaps(span)]
 
     def limit(self, num_spans: int) -> None:
@@ -60,7 +60,7 @@ def size_of(spans: Iterable[Span]) -> int:
 
 
 def joined(spans: Iterable[Span]) -> list[Span]:
-    """The same sequence of numbers in as few spans as possible."""
+    """Returns the same sequence of numbers in as few spans as possible."""
     result: list[Span] = []
     for start, stop in spans:
         if result and result[-1][1] == start:
@@ -80,7 +80,7 @@ def sliced(spans: Iterable[Span], first: int, last: int) -> list[Span]:
 
 
 def packed(spans: Iterable[Span]) -> bytes:
-    """For another process of this node."""
+    """Packs spans for another process of this node."""
     return b"".join(struct.pack("<QQ", *span) for span in spans)
 
 

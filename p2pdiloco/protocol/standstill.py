@@ -1,4 +1,4 @@
-"""Notices a learner that has stopped stepping without dying: an idle notebook, a hung process.
+"""Detects a stalled learner, such as an idle notebook or a hung process.
 
 Until its next step it has no speed, like a learner that is not running. Every strategy, and every
 release, leaves those out when it plans its rounds and decides which are due.
@@ -12,11 +12,12 @@ STILL_STEPS, STILL_MIN_S = 10, 5.0
 STILL_MIN_FIXED_S = 20.0
 """Without a plan, a learner that misses a round loses its period, so an evaluation gets longer."""
 PATIENCE_S = 60.0
-"""What a learner gets on top for its first step, and at the end of the run for its last answer."""
+"""The extra time for a learner's first step, and for its last answer at the end of the run."""
 
 
 def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
-    """Call it after each event. `is_held` says that the strategy makes the learner wait."""
+    """Updates whether the learner is stalled; call it after each event. `is_held` says that the
+    strategy makes the learner wait."""
     if is_held or _shows_life(node, event):
         node.active_at = node.now
     was_still, node.stands_still = node.stands_still, _stands_still(node)
@@ -27,14 +28,14 @@ def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
 
 
 def _shows_life(node: CoreState, event: events.Event) -> bool:
-    """At the end of the run a learner only answers."""
+    """Whether an event shows progress. At the end of the run a learner only answers."""
     if isinstance(event, events.FragmentInstalled | events.ContributionPrepared):
         return node.is_ending
     return isinstance(event, events.StepsDone | events.LearnerStarted)
 
 
 def _stands_still(node: CoreState) -> bool:
-    """In an rl run it is normal that a learner waits, for as long as its rollouts take."""
+    """Whether the learner is stalled. In an rl run it may wait for as long as its rollouts take."""
     if not node.learner_alive or node.settling or node.config.rolls_out:
         return False
     step_s = node.step_s_before if node.stands_still else node.step_s

@@ -1,4 +1,4 @@
-"""Asks donors for the state of a fragment: at first, when it is behind, or after damage.
+"""Asks donors for a fragment's state: at first, when behind, or if damaged.
 
 Each fragment has at most one request and one catch-up under way, and a failure backs off. The
 strategy decides which of a donor's states to trust.
@@ -100,7 +100,8 @@ class StateFetcher:
         self.ask(register, node.me)
 
     def _distrust(self, register: FragmentProgress) -> None:
-        """The learner may hold the same corrupt values, so the state will be installed again."""
+        """Marks the state as diverged. The learner may hold the same corrupt values, so it will be
+        installed again."""
         register.distrusted, register.handed = True, None
 
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:

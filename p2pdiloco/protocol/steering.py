@@ -1,4 +1,4 @@
-"""Steers the learner's batch and learning rates by the run's progress and its plan.
+"""Steers the learner's batch and learning rates by the run's progress.
 
 The progress is in tokens, so the decay ends with the run however many members come and go.
 """
@@ -35,8 +35,8 @@ def steer(node: CoreState, tokens_merged: int) -> None:
 
 
 def _tokens_unmerged(node: CoreState) -> float:
-    """Estimates the whole swarm's from ours, and from our part in the last merge. The speeds in
-    heartbeats are not used, since one false claim would end everybody's learning."""
+    """Estimates the swarm's unmerged tokens from ours, and from our part in the last merge. The
+    speeds in heartbeats are not used, since one false claim would end everybody's learning."""
     current = [r for r in node.registers if r.chain and r.installed == r.version]
     if not current:
         return 0.0

@@ -1,8 +1,8 @@
-"""Turns noisy findings about members into suspicions, and shared suspicions into verdicts.
+"""Turns noisy findings into suspicions, and shared suspicions into verdicts.
 
 One finding proves little, so each node adds up its own (a CUSUM test; Page, 1954). Heartbeats carry
-the suspicions. A member is named only if more than a third of the swarm suspects it, so fewer
-faulty members than that cannot frame an honest one.
+the suspicions. A member counts as faulty only if more than a third of the swarm suspects it, so
+fewer faulty members than that cannot frame an honest one.
 """
 
 from collections import Counter
@@ -33,7 +33,8 @@ ACCUSERS_MIN = 2
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`evidence` speaks for the fault if it is positive, and against it if it is negative."""
+    """One observation of a member. `evidence` speaks for the fault if positive, and against it if
+    negative."""
 
     peer: PeerId
     fault: Fault
@@ -47,7 +48,8 @@ class Suspicion(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Accusation:
-    """Why a member is named. `proof` is the digest of a false merge record that it has signed."""
+    """The reason why a member counts as faulty. `proof` is the digest of a false merge record that
+    it has signed."""
 
     reason: str
     num_accusers: int = 0
@@ -56,7 +58,7 @@ class Accusation:
 
 @dataclass
 class Evidence:
-    """What one node has found by itself."""
+    """The evidence that one node has found by itself."""
 
     _sums: dict[Suspicion, float] = field(default_factory=dict)
     _held: dict[Suspicion, None] = field(default_factory=dict)
@@ -88,7 +90,7 @@ class Evidence:
 
 
 def accusations(views: Iterable[Iterable[Suspicion]], num_voters: int) -> dict[PeerId, Accusation]:
-    """Names members, given the suspicions of those of the voters that were heard."""
+    """Returns the faulty members, given the suspicions of the voters that were heard."""
     votes: dict[PeerId, Counter[Fault]] = {}
     for view in views:
         for peer, fault in dict(view).items():

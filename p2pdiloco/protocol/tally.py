@@ -1,7 +1,8 @@
-"""Counts the tokens of a run that has no lineage: a grow-only counter (Shapiro et al., 2011).
+"""Counts the tokens of a run without a lineage, by a grow-only counter.
 
-Each member adds to its own count, and heartbeats pass on a sample of all counts. The higher of two
-values for a member wins, so those that have left still count, and nothing counts twice.
+As in Shapiro et al. (2011), each member adds to its own count, and heartbeats pass on a sample of
+all counts. The higher of two values for a member wins, so those that have left still count, and
+nothing counts twice.
 """
 
 import random
@@ -18,7 +19,8 @@ COUNT_MAX = 2**63 - 1
 @dataclass
 class Tally:
     counts: dict[int, int] = field(default_factory=dict)
-    """By `tag_of_peer`. Beyond `MEMBERS_MAX` members, the smallest count is dropped."""
+    """The count of each member, by `tag_of_peer`. Beyond `MEMBERS_MAX` members, the smallest count
+    is dropped."""
     total: int = 0
 
     def add(self, me: PeerId, tokens: int) -> None:

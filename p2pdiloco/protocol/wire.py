@@ -30,7 +30,8 @@ from p2pdiloco.protocol.orders import Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
-"""What a run asks for unless it uses something newer. A node speaks the version of its run."""
+"""The version that a run asks for unless it uses something newer. A node speaks the version of its
+run."""
 PROTOCOL_VERSION_MAX = 6
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
@@ -53,7 +54,8 @@ PROOFS_MAX = 32
 TALLIES_MAX = 32
 """A heartbeat of a run that gossips carries the token counts of this many members."""
 READING_SPANS_MAX = 3
-"""Of each kind in a `Reading`. For most of an epoch there is one, of about six bytes."""
+"""The most spans of each kind in a `Reading`. For most of an epoch there is one, of about six
+bytes."""
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 
 
@@ -94,16 +96,16 @@ class Reading(NamedTuple):
     """Blocks of the training data, as the start and length of each span; see `Dealer`."""
 
     claim: _Spans
-    """What the sender reads next."""
+    """The blocks that the sender reads next."""
     unmerged: _Spans
-    """What it has read, and would take with it if it left."""
+    """The blocks that it has read, and that would be lost if it left."""
     read: _Spans
-    """Some of what anybody has read."""
+    """Some of the blocks that anybody has read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """What a node says about itself every second, and whom it has heard of.
+    """A node's report, every second, of its own state and of the peers that it has heard of.
 
     `incarnation` grows at each restart of the node, `sequence` at each heartbeat. `local_steps` are
     inner steps per fragment since it last received it: the metadata of Decoupled DiLoCo (1.3).
@@ -149,7 +151,7 @@ class Heartbeat:
     tallies: Annotated[
         tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
     ] = ()
-    """See `Tally`."""
+    """A sample of the members' token counts; see `Tally`."""
     reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
     batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """Scripts with the same tag have begun with the same batches. Earlier releases ignore it."""
@@ -256,8 +258,8 @@ have both, and counts the exchange. void: it does not count the exchange."""
 
 
 class Link(NamedTuple):
-    """How an exchange of vectors with the receiver stands, seen from the sender. Without names of
-    fields on the wire.
+    """The state of an exchange of vectors with the receiver, seen from the sender. It is a bare
+    tuple on the wire.
 
     `weight` is what the sender's row of the mixing matrix gives the receiver; the smaller of both
     counts. `stage` is how far it got.
@@ -272,7 +274,7 @@ class Link(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Mixing:
-    """Where the exchanges of gossip with the receiver stand."""
+    """The state of the sender's gossip exchanges with the receiver."""
 
     links: Annotated[tuple[Link, ...], Field(min_length=1, max_length=2 * FRAGMENTS_MAX)]
     kind: Literal["mixing"] = "mixing"
@@ -292,7 +294,7 @@ def pack(message: Message) -> bytes:
 
 
 def unpack(data: bytes | memoryview) -> Message:
-    """Raises PeerError for anything that is not exactly one well-formed message."""
+    """Parses a message. Raises PeerError for anything but exactly one well-formed message."""
     if len(data) > MESSAGE_BYTES_MAX:
         raise PeerError(f"a message of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are read")
     try:

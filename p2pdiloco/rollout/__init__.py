@@ -1,1 +1,1 @@
-"""Rollouts: one model that answers many requests at once, and whose tokens anyone can re-check."""
+"""Batched generation whose tokens anyone can verify."""

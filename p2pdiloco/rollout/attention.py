@@ -1,4 +1,4 @@
-"""Causal attention with a sliding window and a soft cap, in memory linear in the length.
+"""Causal attention with sliding window and soft cap, in linear memory.
 
 Shapes: B sequences, H query heads, K key-value heads, W queries, L keys, D head size.
 """

@@ -1,4 +1,4 @@
-"""What the rollout worker needs of an engine. There are two: `engine` and `vllm_engine`."""
+"""The interface of a generation engine: `engine` or `vllm_engine`."""
 
 from collections.abc import Mapping, Sequence
 from typing import Protocol
@@ -24,7 +24,7 @@ class Backend(Protocol):
 
     @property
     def referee(self) -> TieBreaker:
-        """Its margin is what replays allow for."""
+        """The tie-breaker, whose margin is what replays allow for."""
 
     @property
     def version(self) -> int:
@@ -71,7 +71,8 @@ class Backend(Protocol):
         """Sequences of this length that run at once."""
 
     def submit(self, request: Request) -> None:
-        """Queues a request. `QueueFull` if too many wait, `ValueError` if it can never run."""
+        """Queues a request. Raises `QueueFull` if too many wait, `ValueError` if it can never
+        run."""
 
     def cancel(self, request_id: str) -> None:
         """Cancels a request, which the next step reports. Unknown or finished ids are ignored."""
@@ -80,7 +81,7 @@ class Backend(Protocol):
         """Overwrites the weights in place, between two steps. Running requests go on: their next
         tokens are of the new version, and nothing that the old weights computed is used for them.
 
-        ValueError if the weights are of another model.
+        Raises ValueError if the weights are of another model.
         """
 
     def learn(self, tokens: Sequence[int]) -> None:
@@ -90,4 +91,4 @@ class Backend(Protocol):
         """Measures the pace. The backend must be idle."""
 
     def step(self) -> list[Progress]:
-        """What a pass of the model added to each request, and which were cancelled."""
+        """Runs one pass. Returns the new tokens of each request, and which were cancelled."""

@@ -1,4 +1,4 @@
-"""The KV cache, with one budget for the rows of running sequences and for reusable prefixes.
+"""The KV cache: one budget for running sequences and reusable prefixes.
 
 A sequence is admitted only if all rows fit at the greatest admitted length, so nothing is ever
 preempted. Prefixes use the remaining memory, with LRU eviction.
@@ -14,7 +14,8 @@ from p2pdiloco.rollout.rows import LENGTH_STEP, Rows
 
 
 class Cache:
-    """Row i belongs to the i-th running sequence; `release` moves the last one into the gap."""
+    """The rows and the prefixes. Row i belongs to the i-th running sequence; `release` moves the
+    last one into the gap."""
 
     def __init__(self, model: PreTrainedModel, num_bytes: int, *, reuse: bool = True) -> None:
         """`num_bytes` bounds what stays allocated; a change of geometry briefly needs one layer

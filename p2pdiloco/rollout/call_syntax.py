@@ -1,4 +1,4 @@
-"""How a model writes tool calls, learnt from the text that its template makes of probe calls.
+"""Infers a model's tool-call syntax from how its template renders probes.
 
     before  BODY  between  BODY  after
 
@@ -40,7 +40,8 @@ class Call:
 
     @classmethod
     def checked(cls, name: object, arguments: object) -> "Call":
-        """ValueError unless they are a name, and an object that JSON in UTF-8 can carry."""
+        """Returns a call. Raises ValueError unless given a name and an object that UTF-8 JSON can
+        carry."""
         if not (isinstance(name, str) and re.fullmatch(_WORD, name)):
             raise ValueError("a call needs the name of a function")
         if not isinstance(arguments, dict) or _is_too_deep(arguments):
@@ -55,9 +56,9 @@ class _Body(Protocol):
 
 
 class CallSyntax:
-    """`one` and `two` are turns with so many probe calls, without the header and the end token.
-    `two` is None where a turn has one call at most. ValueError if the syntax is of no known kind.
-    """
+    """A model's syntax of tool calls. `one` and `two` are turns with so many probe calls, without
+    the header and the end token. `two` is None where a turn has one call at most. Raises ValueError
+    if the syntax is of no known kind."""
 
     def __init__(self, one: str, two: str | None) -> None:
         self._body, start = _body_of(one)
@@ -133,7 +134,8 @@ class _NameAndJson:
 
 
 class _NameAndPairs:
-    """Values are bare text, so the tool's schema tells which of them are JSON."""
+    """A body of a name and pairs. Values are bare text, so the tool's schema tells which are
+    JSON."""
 
     def __init__(self, probe: str) -> None:
         parts = re.split(f"{NAME}|{KEY}|{VALUE}|{OTHER_KEY}|{OTHER_VALUE}", probe)
@@ -220,7 +222,8 @@ def _spaced(delimiter: str) -> str:
 
 
 def _pattern(delimiter: str) -> re.Pattern[str]:
-    """Begins with a literal, which keeps a search through white space linear."""
+    """Compiles a delimiter. It begins with a literal, which keeps a search through white space
+    linear."""
     return re.compile(_spaced(delimiter).removeprefix(r"\s*"))
 
 

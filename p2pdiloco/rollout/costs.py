@@ -1,4 +1,4 @@
-"""How many draft tokens pay for themselves, from what steps have cost on this machine.
+"""The cost model that picks the speculative draft length.
 
 A step over the sequences of a batch commits one token each, and those of their drafts that hold. It
 takes T(batch, tokens) seconds, measured. With the draft tokens of the batch ranked by the chance
@@ -44,7 +44,7 @@ class CostTable:
         """An engine without drafts has no widths but 1."""
         self._widths = widths
         self._seconds: dict[int, list[float]] = {}
-        """By batch size, one entry for each of the widths."""
+        """The measurements by batch size, one entry for each of the widths."""
         self._rows: dict[int, list[float]] = {}
         """Interpolated rows by batch size, cached until the measurements change."""
 
@@ -146,7 +146,7 @@ class Reliability:
         self._held = [0.0] * _NUM_BINS * _NUM_LENGTHS
 
     def observe(self, chance: float, length: int, held: bool) -> None:
-        """A drafted token, all of whose predecessors were right, was right or wrong."""
+        """Records whether a drafted token, all of whose predecessors were right, was right."""
         index = _bin(chance, length)
         if self._trials[index] >= _TRIALS_MAX:
             self._trials[index] /= 2
@@ -167,7 +167,8 @@ class Reliability:
 def paying_lengths(
     path_chances: Sequence[Sequence[float]], batch: int, seconds: Callable[[int, int], float]
 ) -> list[int]:
-    """How much of each draft to try, for a step of `batch` sequences whose cost is `seconds`."""
+    """Returns the length of each draft to try, for a step of `batch` sequences that costs
+    `seconds`."""
     ranked = sorted(
         ((chance, index) for index, chances in enumerate(path_chances) for chance in chances),
         key=lambda entry: -entry[0],

@@ -1,4 +1,4 @@
-"""The rollout engine: continuous batching with drafts that pay for themselves.
+"""The rollout engine: continuous batching with speculative decoding.
 
 One step: `schedule` decides which tokens the model sees, `run` computes their logits, `postprocess`
 commits what the sampling rule gives. A sequence's new tokens are what it has pending (a chunk of
@@ -39,7 +39,7 @@ _SMOOTHING = 0.05
 """The weight of a step in the average size of the rows. It is small because prefixes must last
 until their next turn, and a brief lull must not admit a burst."""
 _TRIALS = 3
-"""The fastest counts: other programs only ever slow a step down."""
+"""The timings of each step. The fastest counts: other programs only ever slow a step down."""
 _TRIALS_S_MAX = 0.04
 """A step that takes longer is timed once, since all that time delays the worker's start."""
 _ADAPTER_SWAPS_PER_PROBE = 16
@@ -56,7 +56,7 @@ class Limits:
     """Sequences that run at once."""
     num_waiting_max: int = 256
     chunk_tokens: int = 256
-    """Prompt tokens per step: what decoding sequences may have to wait for."""
+    """Prompt tokens per step, for which decoding sequences may have to wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +66,10 @@ class _Work:
     running: Running
     segment: Segment
     num_wanted: int
-    """How many final tokens of the segment need logits; none for an unfinished prompt."""
+    """The number of the segment's final tokens that need logits; 0 for an unfinished prompt."""
     draft: list[int] = field(default_factory=list)
     guess: Draft = field(default_factory=Draft)
-    """What the draft was cut from."""
+    """The whole guess that the draft was cut from."""
 
 
 class Engine:
@@ -87,7 +87,7 @@ class Engine:
     ) -> None:
         """`clock` gives seconds; what a step takes decides how much is drafted, nothing else.
 
-        Without a drafter nothing is drafted, without `reuse` each prompt is computed whole.
+        Without a drafter nothing is drafted, without `reuse` each prompt is computed whole. Raises
         UserError if the engine cannot compute this model.
         """
         self._forward, self.referee = take_over(model)
@@ -361,7 +361,7 @@ class Engine:
         return Progress(running.request.id, tuple(tokens), finish, running.num_reused)
 
     def _end(self, request_id: str) -> None:
-        """A finished request leaves its prefix to later turns, and its answer to drafts."""
+        """Ends a request, leaving its prefix to later turns and its answer to the drafter."""
         ended = self.scheduler.finish(request_id)
         if self._drafter is not None:
             self._drafter.stop(request_id)

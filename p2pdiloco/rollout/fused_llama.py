@@ -1,4 +1,4 @@
-"""The packed pass of a Llama with little Python: a third of the calls, the same mathematics.
+"""A fused packed pass for Llama: the same math in a third of the calls.
 
 A small model spends most of a step in the layers' Python, not in arithmetic. For the architecture
 most used (`model_type` "llama" as presets and most checkpoints have it) this pass calls the same
@@ -6,8 +6,8 @@ kernels without the modules: normalization is one call, and queries, keys and va
 product, as are gate and up. Their weights become views of joint tensors, so that what overwrites a
 parameter in place is seen here; nothing is kept twice. LoRA matrices are joined in the same way.
 
-Its logits differ from the modules' in the last bits only, which the referee (verify.py) allows for;
-`lean_pass` gives None for models that it does not know for sure.
+Its logits differ from the modules' in the last bits only, which the tie-breaker (verify.py) allows
+for; `lean_pass` gives None for models that it does not know for sure.
 
 Shapes: T tokens of the pass, N wanted ones, E width, H query heads, K key-value heads, D head size.
 """
@@ -32,7 +32,8 @@ Pass = Callable[[Sequence[Segment], Rows, Sequence[int]], Tensor]
 
 
 def lean_pass(model: PreTrainedModel) -> Pass | None:
-    """The pass of this model, if it is a Llama, with or without LoRA. Joins weights in place."""
+    """Returns the fused pass, if the model is a Llama, with or without LoRA. Joins weights in
+    place."""
     config = model.config
     plain = (
         type(model) is LlamaForCausalLM

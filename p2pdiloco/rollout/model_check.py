@@ -1,4 +1,4 @@
-"""Takes a model over for the engine, or refuses it.
+"""Prepares a model for the engine and checks its logits, or refuses it.
 
 Architectures can mix tokens in ways that the packed pass does not see. So a few sequences are
 prefilled and decoded together, and their logits must be those of the unmodified model.
@@ -39,7 +39,8 @@ _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, Type
 
 @torch.no_grad()
 def take_over(model: PreTrainedModel) -> tuple[Pass, TieBreaker]:
-    """Prepares the model in place. UserError unless the engine computes what the model does."""
+    """Prepares the model in place. Raises UserError unless the engine computes what the model
+    does."""
     _require_supported(model)
     try:
         sequences = _sequences(model)

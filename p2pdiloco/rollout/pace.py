@@ -1,4 +1,4 @@
-"""Measures the engine's speed on real work, drafts included, for the dispatcher.
+"""Measures the engine's speed on real work, for the dispatcher.
 
 The cost table (costs.py) says what a step of so many tokens takes. What a sequence gains from its
 drafts depends on the texts, and is learnt from the steps that decode: how much longer or shorter a
@@ -14,7 +14,7 @@ _RATIO_MAX = 2.0
 
 
 class Pace:
-    """Times are by the engine's clock. It is empty until `costs` are measured."""
+    """The measured speeds, by the engine's clock. It is empty until `costs` are measured."""
 
     def __init__(self, costs: CostTable) -> None:
         self._costs = costs
@@ -39,7 +39,7 @@ class Pace:
 
     @property
     def prefill_tokens_per_s(self) -> float:
-        """This is 0 before the first prefill."""
+        """The prefill speed; 0 before the first prefill."""
         return self._prefilled / self._prefill_s if self._prefill_s else 0.0
 
     @property

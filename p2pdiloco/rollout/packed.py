@@ -1,11 +1,11 @@
-"""One forward pass over the new tokens of many sequences, packed without padding.
+"""One forward pass over the new tokens of many sequences, without padding.
 
 A transformers model runs on one row of T tokens, those of all sequences one after another, with
 explicit positions, so its matrix products see no padding. Only attention knows sequences: our
 attention function (`ATTENTION`, chosen by `prepare`) writes the new keys and values into the
 working cache and attends group by group. A group is a span of cache rows whose queries are padded
 to one width. An architecture works if its tokens meet only in the attention interface, causally,
-with or without a sliding window; takeover.py refuses the others.
+with or without a sliding window; model_check.py refuses the others.
 
 Called without a `packed` argument the same model is a plain causal model on one or more sequences.
 
@@ -54,14 +54,14 @@ class _Group:
     tokens: slice
     """The group's span of the pass."""
     length: int
-    """L."""
+    """L, the group's longest context."""
     source_RW: Tensor | None
     """Index of the token of the pass at each padded place. None if there is no padding and the
     tokens come in the order of the rows."""
     place_T: Tensor
     """Flat padded place of each token of the group, in the order of the pass."""
     positions: list[list[int]]
-    """Of each padded place. Padding has the lowest position of the group."""
+    """The position of each padded place. Padding has the lowest position of the group."""
     _views: dict[Window | None, tuple[slice, Tensor | None]] = field(default_factory=dict)
 
     def view(self, window: Window | None, like: Tensor) -> tuple[slice, Tensor | None]:
@@ -77,7 +77,7 @@ class _Group:
 
 
 class Packed:
-    """Where the tokens of one pass stand. The segments come `in_pass_order`."""
+    """The layout of one pass's tokens. The segments come `in_pass_order`."""
 
     def __init__(self, segments: Sequence[Segment], rows: Rows) -> None:
         self._rows = rows

@@ -28,7 +28,7 @@ def require_answerable(model: PreTrainedModel, request: Request) -> None:
 
 @torch.inference_mode()
 def overwrite(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
-    """Gives the model these weights, in place. ValueError if they are of another model."""
+    """Gives the model these weights, in place. Raises ValueError if they are of another model."""
     parameters = dict(model.named_parameters())
     if has_adapter(model):  # the base stays
         parameters = {name: value for name, value in parameters.items() if name in weights}

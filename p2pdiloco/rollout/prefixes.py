@@ -1,4 +1,4 @@
-"""Keys and values of token prefixes that were computed before: a tree over blocks of tokens.
+"""The prefix cache: a tree of the keys and values of token blocks.
 
 A path from the root spells a prefix; each node holds one block's keys and values. Turns of one
 trajectory share their history, trajectories of a group their prompt. The tree belongs to one policy
@@ -25,13 +25,13 @@ class _Node:
 
 
 class PrefixTree:
-    """Whole blocks only. The caller bounds it by `evict`."""
+    """A tree of whole blocks, which the caller bounds by `evict`."""
 
     def __init__(self) -> None:
         self._root = _Node(None, (), None)
         self._by_age: OrderedDict[_Node, None] = OrderedDict()
-        """Least recently used first. A child is never younger than its parent, so the first is a
-        leaf."""
+        """The nodes, least recently used first. A child is never younger than its parent, so the
+        first is a leaf."""
 
     @property
     def num_slots(self) -> int:

@@ -1,4 +1,4 @@
-"""Turns text and messages into a model's prompt, and its answer back into text.
+"""Encodes text and messages as a model's prompt, and decodes its answer.
 
 What the model has written stays in tokens. Only what comes after it is rendered, so a template that
 rewrites earlier turns cannot change them.
@@ -33,7 +33,8 @@ def end_tokens_of(
 
 
 class Prompter:
-    """Methods raise ValueError, with the cause, for messages that the template cannot render."""
+    """Renders prompts for one model. Methods raise ValueError, with the cause, for messages that
+    the template cannot render."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, end_tokens: Iterable[int]) -> None:
         self.tokenizer = tokenizer
@@ -66,7 +67,7 @@ class Prompter:
         *,
         has_end_token: bool,
     ) -> list[int]:
-        """What follows the answer with which `messages` end, up to the start of the next one."""
+        """Returns the tokens between the answer with which `messages` end and the next one."""
         before = self._render(messages, tools, opens_turn=False)
         after = self._render([*messages, *replies], tools, opens_turn=True)
         ends, later_ends = list(self._ends.finditer(before)), list(self._ends.finditer(after))

@@ -13,7 +13,7 @@ class QueueFull(P2PDilocoError):
 
 
 class Finish(Enum):
-    """Why a request ended."""
+    """The reason why a request ended."""
 
     STOP = "stop"
     LENGTH = "length"
@@ -27,7 +27,7 @@ class Request:
     id: str
     """Unique among the requests of an engine at one time."""
     trajectory: str
-    """With seed and position it names the noise; turns of one trajectory share it."""
+    """The trajectory's name, which keys the noise together with seed and position."""
     prompt: tuple[int, ...]
     """The whole trajectory so far."""
     num_tokens_max: int
@@ -64,7 +64,7 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What a step added to a request."""
+    """The tokens that a step added to a request."""
 
     id: str
     tokens: tuple[Token, ...]

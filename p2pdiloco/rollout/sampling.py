@@ -1,4 +1,4 @@
-"""The rule that turns logits into a token, and how sure of the token one can be.
+"""The sampling rule: a token from logits, and whether it is certain.
 
 With canonical logits z, the token at a position is
 
@@ -11,7 +11,7 @@ those the ones before which less than the share top_p of their mass lies, at tem
 
 Nobody has z itself: float32 logits differ in the last bits with the shape of the batch. `decide`
 takes logits that are within `margin` of z, each, and says of its answer whether every z that close
-gives the same one. What is uncertain is for the referee (verify.py).
+gives the same one. The tie-breaker (verify.py) decides uncertain tokens.
 
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
@@ -42,7 +42,7 @@ _LOGITS_AT_ONCE = 1 << 17
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sampling:
-    """How the tokens of one request are drawn."""
+    """The sampling parameters of one request."""
 
     seed: int = 0
     temperature: float = 1.0
@@ -163,7 +163,7 @@ class _Cut:
 
     @classmethod
     def of(cls, samplings: Sequence[Sampling], logits_NV: Tensor) -> "_Cut":
-        """Greedy rows keep everything: the largest logit is in every cut."""
+        """Builds the cut. Greedy rows keep everything: the largest logit is in every cut."""
         vocabulary, device = logits_NV.shape[1], logits_NV.device
         top_k = [
             min(s.top_k, vocabulary) if s.top_k and s.temperature else vocabulary for s in samplings
@@ -180,7 +180,7 @@ class _Cut:
 
     @property
     def applies(self) -> bool:
-        """Some row keeps less than everything."""
+        """Whether some row keeps less than everything."""
         return self.k_max > 0 or self.p_min < 1
 
     @property
@@ -189,7 +189,7 @@ class _Cut:
         return torch.where(self.temperature_N > 0, self.temperature_N, 1.0)
 
     def least_kept(self, logits_NV: Tensor, margin: float) -> Tensor:
-        """No token below this logit can be kept."""
+        """Returns the logit below which no token can be kept."""
         vocabulary = logits_NV.shape[1]
         num_ranked = vocabulary if self.p_min < 1 else self.k_max + 1
         ranked_NR = logits_NV.topk(num_ranked).values
@@ -220,7 +220,7 @@ class _Cut:
         )
 
     def _least_mass(self, logits_NV: Tensor, weights_NV: Tensor, margin: float) -> Tensor:
-        """At least this much mass, of these weights, is surely in the top k."""
+        """Returns the least mass, of these weights, that is surely in the top k."""
         if self.k_max == 0:
             return weights_NV.sum(dim=1)
         ranked_NR = logits_NV.topk(self.k_max + 1).values

@@ -1,4 +1,4 @@
-"""Schedules requests with a bounded queue, in-order admission and chunked prefill."""
+"""Schedules requests: bounded queue, in-order admission, chunked prefill."""
 
 from collections import deque
 from collections.abc import Collection, Iterable
@@ -20,7 +20,8 @@ class Scheduler:
         self.running: list[Running] = []
 
     def add(self, request: Request) -> None:
-        """Raises `QueueFull`, or `ValueError` for a request that can never run."""
+        """Queues a request. Raises `QueueFull`, or `ValueError` for a request that can never
+        run."""
         if not self._cache.could_admit(request.length_max):
             raise too_long(request, self._cache.num_slots_max)
         require_place(request, self.waiting, self.running, self._num_waiting_max)
@@ -77,7 +78,7 @@ class Scheduler:
         return next(rows, None) if self._cache.reuses else None
 
     def _is_coming(self, candidate: Running, twin: int | None) -> bool:
-        """A running sequence is about to compute more of this prompt than is stored.
+        """Whether a running sequence is about to compute more of this prompt than is stored.
 
         So the first of a group computes the shared prompt and the others copy it.
         """

@@ -1,4 +1,4 @@
-"""Drafts from what was written before: SuffixDecoding (arXiv 2411.04975).
+"""Drafts tokens from earlier text: SuffixDecoding (arXiv 2411.04975).
 
 If the end of a sequence occurred before, what followed then is a good guess at what follows now.
 Each request looks in its own text and in the texts that the swarm has finished. Continuations are
@@ -43,10 +43,10 @@ class Draft:
 
 
 class Drafter(Protocol):
-    """What the engine needs of a source of drafts."""
+    """The engine's interface to a source of drafts."""
 
     def start(self, request: str, prompt: Sequence[int]) -> None:
-        """A request begins."""
+        """Starts tracking a request."""
 
     def extend(self, request: str, tokens: Sequence[int]) -> None:
         """Appends tokens to a request's text."""
@@ -61,7 +61,7 @@ class Drafter(Protocol):
         """Forgets a request. An unknown one is ignored."""
 
     def learn(self, tokens: Sequence[int]) -> None:
-        """A finished response, from here or from another node."""
+        """Learns a finished response, from here or from another node."""
 
 
 class SuffixDrafter:
@@ -152,13 +152,13 @@ class _Automaton:
         self.link = [-1]
         self.length = [0]
         self.count = [0]
-        """Occurrences."""
+        """The occurrences of each state."""
         self.num_tokens = 0
         self.last = 0
         """The state of the whole current text."""
 
     def begin(self) -> None:
-        """The next token starts a new text."""
+        """Starts a new text at the next token."""
         self.last = 0
 
     def append(self, token: int) -> None:
@@ -220,7 +220,7 @@ class _Cursor:
     length: int = 0
 
     def advance(self, token: int) -> None:
-        """The text has grown by a token."""
+        """Appends a token to the text."""
         automaton = self.automaton
         self._settle()
         while self.state > 0 and token not in automaton.next[self.state]:
@@ -232,7 +232,7 @@ class _Cursor:
             self._settle()
 
     def matches(self) -> Iterator["_Match"]:
-        """Longest first."""
+        """Yields the matches, longest first."""
         self._settle()
         length = self.length
         for state in self.automaton.suffixes(self.state):
@@ -240,7 +240,7 @@ class _Cursor:
             length = self.automaton.length[self.automaton.link[state]]
 
     def _settle(self) -> None:
-        """The automaton may have split the state since: the shorter strings are now in its link."""
+        """Follows a split of the state, after which the shorter strings are in its link."""
         links, lengths = self.automaton.link, self.automaton.length
         while self.state > 0 and self.length <= lengths[links[self.state]]:
             self.state = links[self.state]
@@ -302,7 +302,7 @@ class _Text:
         self._unread.clear()
 
     def _own_matches(self) -> Iterator[_Match]:
-        """The end of the text itself has nothing after it and is not counted."""
+        """Yields matches in the text itself, except its end, which has nothing after it."""
         own = self._own
         for state in own.suffixes(own.last):
             if own.count[state] > 1:

@@ -80,7 +80,8 @@ class _Reader(Protocol):
 
 
 class ToolFormat:
-    """`ends` matches the end tokens. ValueError, with the cause, if calls cannot be read."""
+    """A model's format of tool calls; `ends` matches the end tokens. Raises ValueError with the
+    cause if calls cannot be read."""
 
     def __init__(
         self, tokenizer: PreTrainedTokenizerBase, render: Render, ends: re.Pattern[str]
@@ -92,7 +93,7 @@ class ToolFormat:
         self._write_calls = self._writer(prompt)
         one = self._turn([_PROBE])
         self.opening = one.partition(NAME)[0].lstrip()
-        """What the model writes before the name of the first function."""
+        """The text that the model writes before the name of the first function."""
         try:
             self._reader = self._checked(self._reader_of(tokenizer, prompt, one))
         except ValueError as error:
@@ -105,7 +106,7 @@ class ToolFormat:
 
     @property
     def mark(self) -> str:
-        """What precedes this text in an answer belongs to no call. Empty if there is no such."""
+        """The text before which an answer holds no call; empty if there is none."""
         return self._reader.mark
 
     def render(
@@ -147,7 +148,7 @@ class ToolFormat:
         return False
 
     def _turn(self, calls: Sequence[Call]) -> str:
-        """What the model writes for these calls, without its end token."""
+        """Returns the text that the model writes for these calls, without its end token."""
         plain, calling = (
             self.render([_ASKED, turn], _TOOLS, opens_turn=False).rpartition(_QUESTION)[2]
             for turn in (_ANSWERED, _calling("", calls, ""))

@@ -10,14 +10,14 @@ A draft token is kept if it is the token that the rule gives at its place; the f
 replaced by the one that the rule gives. Speculation cannot change a token, only save passes.
 
 An error that all logits share changes nothing, so it is not counted. The logits after a sequence's
-first token are left to the referee: trained models have huge activations there, and errors several
-times as large as anywhere else.
+first token are left to the tie-breaker: trained models have huge activations there, and errors
+several times as large as anywhere else.
 
-Where this ends. The margin is measured, not proven: `SAFETY` times the largest error seen, and each
-verdict of the referee measures it again (`num_exceeded` counts errors beyond the margin then in
-use: should one occur, an earlier token may have been decided wrongly). Two machines agree on z up
-to about 1e-6, because transformers normalizes in float32, so at that rate per token their verdicts
-may differ. In a mixture of experts a router near a tie moves logits by more than any margin
+Limits: the margin is measured, not proven: `SAFETY` times the largest error seen, and each verdict
+of the tie-breaker measures it again (`num_exceeded` counts errors beyond the margin then in use:
+should one occur, an earlier token may have been decided wrongly). Two machines agree on z up to
+about 1e-6, because transformers normalizes in float32, so at that rate per token their verdicts may
+differ. In a mixture of experts a router near a tie moves logits by more than any margin
 (routing.py), so from there on tokens may depend on the batch. Such errors do not widen the margin.
 """
 
@@ -116,7 +116,7 @@ def settle(
     """The tokens to commit: those of the draft that the rule confirms, and the next one.
 
     `choices` has one more entry than the draft; `choices[i]` holds if all of `draft[:i]` does.
-    `verdict(i)` is the referee's choice there.
+    `verdict(i)` is the tie-breaker's choice there.
     """
     settled: list[Choice] = []
     for index, choice in enumerate(choices):

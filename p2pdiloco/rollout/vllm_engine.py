@@ -1,15 +1,15 @@
-"""The other backend: vLLM computes the logits, our rule takes the tokens. An extra: `[vllm]`.
+"""The vLLM backend: vLLM computes the logits, and our rule picks the tokens.
 
-vLLM's sampler knows nothing of noise by (seed, trajectory, position), which replays need. So it is
-left nothing to choose: a logits processor of ours (`_processor`) applies the rule (sampling.py) to
-each row of logits, asks the referee (verify.py) where their rounding leaves the token open, notes
-the token with its log-probability, and masks all others; the sampler, told to be greedy, takes it.
-The tokens are thus those of `engine`, on any batch. What is different:
+An extra: `[vllm]`. vLLM's sampler knows nothing of noise by (seed, trajectory, position), which
+replays need. So it is left nothing to choose: a logits processor of ours (`_processor`) applies the
+rule (sampling.py) to each row of logits, asks the tie-breaker (verify.py) where their rounding
+leaves the token open, notes the token with its log-probability, and masks all others; the sampler,
+told to be greedy, takes it. The tokens are thus those of `engine`, on any batch. What is different:
 
 - Nothing is drafted: vLLM refuses logits processors together with speculation.
 - A prompt is computed in one step. vLLM samples from unfinished prompts too, and throws that away;
-  the referee would take such logits for rounding errors.
-- vLLM keeps its own weights, beside those of `model`, which the referee and replays need.
+  the tie-breaker would take such logits for rounding errors.
+- vLLM keeps its own weights, beside those of `model`, which the tie-breaker and replays need.
 - New weights interrupt what runs: it is withdrawn, and submitted anew as far as it has come.
 - Weights are handed over by the names that transformers gives them. A model that vLLM computes
   otherwise, or cannot load by these names, is refused at once (`ERROR_MAX`).
@@ -91,8 +91,8 @@ class VllmEngine:
     ) -> None:
         """Takes the model over. No sequence may grow beyond `length_max` tokens.
 
-        UserError if vLLM computes on another kind of device than the model's, or does not compute
-        this model.
+        Raises UserError if vLLM computes on another kind of device than the model's, or does not
+        compute this model.
         """
         self.model = model.eval().requires_grad_(False)
         self.version = version
@@ -256,7 +256,8 @@ class VllmEngine:
     # ------------------------------------------------------------------ what it answers
 
     def _choose(self, names: Sequence[str], logits_NV: Tensor) -> Sequence[int]:
-        """Called by vLLM in the middle of a step, with the logits of all that run."""
+        """Picks the tokens. vLLM calls it in the middle of a step, with the logits of all that
+        run."""
         if self._probe is not None:
             return [self._probe.take(logits_NV[0])]
         places = [Position.after(self._running[name]) for name in names]
@@ -403,7 +404,7 @@ def _processor(choose: Choose, vocabulary: int) -> type:
     class Chosen(LogitsProcessor):  # type: ignore[misc]
         def __init__(self, _config: object, _device: torch.device, _is_pinned: bool) -> None:
             self._names: dict[int, str] = {}
-            """By row."""
+            """The request names, by row."""
 
         def is_argmax_invariant(self) -> bool:
             return False

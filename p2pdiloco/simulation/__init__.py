@@ -1,4 +1,6 @@
-"""Runs the production protocol code in virtual time. Each layer imports only those below it:
+"""Runs the production protocol code in virtual time.
+
+Each layer imports only those below it:
 
     order_trials, misconduct     trials of protocol 4
     trial, goodput*              whole experiments

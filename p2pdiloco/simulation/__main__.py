@@ -1,4 +1,7 @@
-"""`python -m p2pdiloco.simulation SEED [gossip | adaptive | robust]` prints a trial's history."""
+"""Prints a trial's history.
+
+Usage: `python -m p2pdiloco.simulation SEED [gossip | adaptive | robust]`
+"""
 
 import sys
 

@@ -17,7 +17,7 @@ from p2pdiloco.simulation.runtime import STALL_S, Runtime
 
 SCREEN_S = AUDIT_S = 0.05
 EVIDENCE, PARTS_MIN = 0.35, 3
-"""As in `optim.screening`: the weight of a finding, and how many parts a comparison needs."""
+"""The weight of a finding, and the parts that a comparison needs, as in `optim.screening`."""
 ERROR_RATE = 0.02
 """The share of findings that are wrong."""
 

@@ -1,4 +1,4 @@
-"""Everything that a node, its machine and its disk keep has a bound."""
+"""Checks that all that a node, its machine and its disk keep is bounded."""
 
 from p2pdiloco.protocol.backoff import PAUSES_MAX
 from p2pdiloco.protocol.lineage import RECORDS_KEPT

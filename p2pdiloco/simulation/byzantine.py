@@ -24,7 +24,7 @@ from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.election import term_of
 
 TIMES = 4
-"""How often a node misbehaves while the fault lasts."""
+"""The number of times that a node misbehaves while the fault lasts."""
 
 
 @dataclass(frozen=True, slots=True)

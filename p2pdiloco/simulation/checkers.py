@@ -1,6 +1,7 @@
-"""Checks the invariants ("promises") during a simulation. A violation names the seed.
+"""Checks the invariants ("promises") during a simulation.
 
-`tests/library/simulation/test_checkers.py` plants bugs in the core to show that they are caught.
+A violation names the seed. `tests/library/simulation/test_checkers.py` plants bugs in the core to
+show that they are caught.
 """
 
 from collections import Counter
@@ -132,7 +133,8 @@ class Checkers:
                 )
 
     def _check_fence(self, machine: Machine, action: actions.PrepareContribution) -> None:
-        """A round with an older (term, attempt) than one that was joined gets no contribution."""
+        """Checks that a round older in (term, attempt) than one that was joined gets no
+        contribution."""
         assert machine.node
         chain = machine.node.state.registers[action.round.fragment].chain
         assert chain
@@ -147,9 +149,8 @@ class Checkers:
     def installing(
         self, machine: Machine, fragment: int, version: int, state: State | None
     ) -> None:
-        """The learner receives the replica's state, and only once, since an install discards its
-        steps. A state that was reloaded after memory corruption counts as new.
-        """
+        """Checks that the learner receives the replica's state, and only once, since an install
+        discards its steps. A state that was reloaded after memory corruption counts as new."""
         learner = machine.learner
         if state is None or state.version != version:
             raise self.broken(
@@ -167,7 +168,7 @@ class Checkers:
         merged: Sequence[Contribution],
         parts: Sequence[Contributor],
     ) -> None:
-        """Outer gradients are merged into their base state, with their own counters."""
+        """Checks that outer gradients are merged into their base state, with their own counters."""
         for contribution, part in zip(merged, parts, strict=True):
             if contribution.base != state.digest:
                 raise self.broken(
@@ -191,7 +192,8 @@ class Checkers:
             raise self.broken(machine.name, f"{record} counts a contributor twice")
 
     def finished(self, machine: Machine) -> None:
-        """A member that leaves at the end has counted as merged what its lineage says."""
+        """Checks that a member that leaves at the end has counted as merged what its lineage
+        says."""
         assert machine.node
         sight = sight_of(machine, self.world.now)
         self.hold(machine.name, promises.ledger_adds_up(sight))
@@ -201,7 +203,8 @@ class Checkers:
             self.hold(machine.name, promises.ledger_meets_records(sight, merged))
 
     def woke(self, machine: Machine) -> None:
-        """A woken node handles its expired deadline, or the daemon would wake it in a loop."""
+        """Checks that a woken node handles its expired deadline, or the daemon would wake it in a
+        loop."""
         node = machine.node
         if node and node.deadline is not None and node.deadline < machine.local(self.world.now):
             raise self.broken(machine.name, "it was woken and did not deal with its deadline")
@@ -235,9 +238,8 @@ class Checkers:
         return changes or self.world.num_events % SAMPLED == 0
 
     def _check_lineage(self, machine: Machine, node: Node, fragment: int) -> None:
-        """Versions go back only to switch to a heavier lineage or to repair a damaged state. Equal
-        heads mean equal states.
-        """
+        """Checks that versions go back only for a heavier lineage or to repair a damaged state, and
+        that equal heads mean equal states."""
         register = node.state.registers[fragment]
         chain, key = register.chain, (machine.name, fragment)
         before = self._positions.get(key)
@@ -311,21 +313,22 @@ class Checkers:
     # ---------------------------------------------------------------- on demand
 
     def one_lineage(self) -> None:
-        """The heads of each fragment lie on one chain."""
+        """Checks that the heads of each fragment lie on one chain."""
         parents = {digest: record.parent for digest, record in self.world.records.items()}
         self.hold("swarm", promises.on_one_chain(self.sights(), parents))
 
     def one_head(self) -> None:
-        """Everybody settled on the same heads."""
+        """Checks that everybody has settled on the same heads."""
         self.hold("swarm", promises.one_head(self.sights()))
 
     def took_turns(self, tolerance: float) -> None:
-        """Equal machines made about equally many merges."""
+        """Checks that equal machines made about equally many merges."""
         merges = {str(name): self.merges[name] for name in self.world.machines}
         self.hold("swarm", promises.taken_in_turns(merges, merges, tolerance))
 
     def took_some_turns(self, terms_min: int, share_max: float) -> None:
-        """After `terms_min` terms, no machine has made more than `share_max` of the merges."""
+        """Checks that after `terms_min` terms no machine has made more than `share_max` of the
+        merges."""
         term_merges = self.world.swarm.term_merges
         terms = {term_of(record.version, term_merges) for record in self.world.records.values()}
         if len(terms) >= terms_min:
@@ -334,7 +337,7 @@ class Checkers:
             self.hold(busiest, promises.at_most("of the merges are its own", share, share_max))
 
     def spared_uplinks(self, copies_max: float) -> None:
-        """No synchronizer served more than `copies_max` copies of one of its merges."""
+        """Checks that no synchronizer served more than `copies_max` copies of one of its merges."""
         most = max(self.world.errands.copies.values(), default=0.0)
         self.hold("swarm", promises.at_most(COPIES, most, copies_max))
 
@@ -344,13 +347,14 @@ class Checkers:
         self.hold("swarm", promises.at_most(COPIES, usual, copies_max))
 
     def merged_since(self, since: float) -> None:
-        """Every fragment was merged again after that moment."""
+        """Checks that every fragment was merged again after `since`."""
         for p in range(self.world.swarm.num_fragments):
             if self.last_merge.get(p, 0.0) <= since:
                 raise self.broken("swarm", f"fragment {p} was not merged since {since:.1f} s")
 
     def resumed_since(self, since: float) -> None:
-        """All nodes train at full speed on one lineage, and every fragment was merged again."""
+        """Checks that all nodes train at full speed on one lineage, and every fragment was merged
+        again."""
         self.one_lineage()
         self.merged_since(since)
         for machine in self.world.learners:
@@ -359,9 +363,8 @@ class Checkers:
                 raise self.broken(machine.name, "its learner does not train at its pace")
 
     def mixed_since(self, since: float) -> None:
-        """Every node that is not in cooldown has mixed every fragment after `since`, and all nodes
-        are at most one round apart.
-        """
+        """Checks that every node that is not in cooldown has mixed every fragment after `since`,
+        and all nodes are at most one round apart."""
         world = self.world
         for p in range(world.swarm.num_fragments):
             rounds = [state.version if (state := m.replica[p]) else -1 for m in world.learners]
@@ -377,9 +380,8 @@ class Checkers:
     def mixed_alike(
         self, since: float, until: float, one_sided_max: float, spread_max: float
     ) -> None:
-        """Both ends count an exchange or neither does: always in this fault-free period, and nearly
-        always before it. Therefore no node drifts away.
-        """
+        """Checks that both ends count an exchange or neither does: always in this fault-free
+        period, and nearly always before it. Therefore no node drifts away."""
         mixings = self.world.mixings
         if late := mixings.one_sided(since, until):
             raise self.broken("swarm", f"{late} exchanges count at one end, and nothing failed")
@@ -394,7 +396,7 @@ class Checkers:
         self.hold("swarm", f"{unsettled} do not settle" if unsettled else None)
 
     def kept_pace(self, before: Sequence[Sight]) -> None:
-        """No learner waited for anything since `before`."""
+        """Checks that no learner has waited for anything since `before`."""
         for earlier in before:
             machine = self.world.machines[PeerId(earlier.name)]
             if machine.is_observer:
@@ -413,7 +415,8 @@ class Checkers:
         return chain
 
     def ledgers_meet_lineages(self) -> None:
-        """Each running node's merged tokens match the records, which add up to `tokens_total`."""
+        """Checks that each running node's merged tokens match the records, which add up to
+        `tokens_total`."""
         merged: Counter[PeerId] = Counter()
         for p in range(self.world.swarm.num_fragments):
             heads = [m.node.state.registers[p].chain for m in self.world.up if m.node]

@@ -1,4 +1,7 @@
-"""The runtime plus the handlers that move data. Learners and checkers build on this layer."""
+"""The runtime plus the handlers that move data.
+
+Learners and checkers build on this layer.
+"""
 
 from p2pdiloco.simulation.audits import Audits
 from p2pdiloco.simulation.handlers import ActionHandlers

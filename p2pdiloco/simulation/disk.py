@@ -1,4 +1,7 @@
-"""A simulated disk that stores digests only. It survives a crash and can be full or slow."""
+"""A simulated disk that stores digests only.
+
+It survives a crash and can be full or slow.
+"""
 
 import hashlib
 from collections.abc import Sequence
@@ -32,7 +35,7 @@ class State:
     digest: str
 
     def apply(self, payload_digest: str, rate: float | None = None) -> "State":
-        """`rate` is an amended outer learning rate."""
+        """Returns the state after a merge; `rate` is an amended outer learning rate."""
         step = (payload_digest, rate) if rate else payload_digest
         return State(self.version + 1, digest("state", self.digest, step))
 
@@ -129,9 +132,9 @@ class FragmentLog:
 
 @dataclass
 class Disk:
-    """`saved` is the node's last save, which a restart passes through JSON. Writes are serial and
-    take `write_s` each. `waiting` of them are pending, and the last ends at `free_at`.
-    """
+    """A machine's disk. `saved` is the node's last save, which a restart passes through JSON.
+    Writes are serial and take `write_s` each. `waiting` of them are pending, and the last ends at
+    `free_at`."""
 
     fragments: list[FragmentLog]
     saved: dict[str, Any] | None = None
@@ -142,7 +145,7 @@ class Disk:
     free_at: float = 0.0
     orders: list[Order] = field(default_factory=list)
     proofs: dict[str, list[str]] = field(default_factory=dict)
-    """By the digest of a false record, those of its inputs."""
+    """The digests of a false record's inputs, by the record's digest."""
 
     @classmethod
     def empty(cls, num_fragments: int, incarnation: int = 0) -> "Disk":

@@ -1,4 +1,4 @@
-"""Goodput and uptime of a run under failures: the paper's table, beside what it published.
+"""Goodput and uptime under failures, beside the paper's published table.
 
 *Goodput* is the share of the allocated chip time spent on inner steps that were finished. What does
 not count: stops, chips that are out of use, the step that a failure aborts, and a learner's start
@@ -55,9 +55,8 @@ BETWEEN_FAILURES_MIN_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """Shares from 0 to 1; means over the seeds. `low` and `high` are the ends of the 95 % interval
-    of the mean, which one seed does not give.
-    """
+    """One cell of the table. Shares from 0 to 1; means over the seeds. `low` and `high` are the
+    ends of the 95 % interval of the mean, which one seed does not give."""
 
     row: str
     chips: int
@@ -80,7 +79,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """What to simulate. Raises UserError where it makes no sense."""
+    """The parameters of a simulation. Raises UserError where it makes no sense."""
 
     cluster: Cluster = field(default_factory=Cluster)
     chips: tuple[int, ...] = CHIPS
@@ -201,7 +200,7 @@ def half_width(samples: Sequence[float]) -> float | None:
 
 
 def to_json(question: Question, cells: Sequence[Cell], mixed: Sequence[Mixed]) -> dict[str, object]:
-    """What `p2pdiloco simulate --json` writes."""
+    """Returns the document that `p2pdiloco simulate --json` writes."""
     return {
         "cluster": asdict(question.cluster),
         "chips": list(question.chips),

@@ -50,7 +50,7 @@ PAPER_SWARM = Swarm(
 
 @dataclass(frozen=True, slots=True)
 class Merging:
-    """What the protocol did in one window of the World."""
+    """The protocol's statistics in one window of the World."""
 
     window_s: float
     efficiency: float
@@ -79,7 +79,7 @@ class Decoupled:
 def run_decoupled(
     cluster: Cluster, num_chips: int, num_learners: int, span_s: float, seed: int
 ) -> Decoupled:
-    """`span_s` is how long the failure process is followed."""
+    """Simulates one cell, following the failure process for `span_s`."""
     rng = random.Random(f"failures {seed}")
     share = num_chips / num_learners
     jobs = [window(elastic_runs(cluster, share, rng), 0.0, span_s) for _ in range(num_learners)]
@@ -94,7 +94,7 @@ def run_decoupled(
 
 
 def merge_under_failures(cluster: Cluster, num_chips: int, num_learners: int, seed: int) -> Merging:
-    """Raises PromiseBroken if the protocol breaks a promise."""
+    """Runs one window of the World. Raises PromiseBroken if the protocol breaks a promise."""
     window_s = cluster.step_s * max(WINDOW_STEPS_MIN, WINDOW_LEARNER_STEPS / num_learners)
     rng = random.Random(f"window {seed}")
     settled_s = 2 * (cluster.return_s + cluster.standby_s)

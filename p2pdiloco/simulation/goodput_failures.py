@@ -1,4 +1,4 @@
-"""Chips that fail and return, and how long everything takes.
+"""The failure model: chips that fail and return, and recovery times.
 
 Chips fail independently, each once per `interruption_s` in the mean, so a cluster of N chips sees a
 Poisson process of rate N / interruption_s (Decoupled DiLoCo: MTBF = MTBI / N).

@@ -1,4 +1,4 @@
-"""Measures the cost of waiting for stragglers in a swarm with two kinds of accelerator.
+"""Measures the cost of stragglers in a swarm with two kinds of accelerator.
 
 The paper's experiment: 4 learners of one kind, 4 of another whose steps take 18 % longer, and 10 %
 of variance on top. *K = M* is the synchronous baseline, where every learner
@@ -26,7 +26,7 @@ GRACE_FACTOR = 0.8
 
 @dataclass(frozen=True, slots=True)
 class Mixed:
-    """`contributors` is their mean number per merge."""
+    """The result of one policy; `contributors` is their mean number per merge."""
 
     policy: str
     published: float
@@ -35,7 +35,7 @@ class Mixed:
 
 
 def run_mixed(seed: int) -> tuple[Mixed, ...]:
-    """Goodput is the share of the learners' time in which they compute."""
+    """Runs each policy. Goodput is the share of the learners' time in which they compute."""
     num_learners = float(len(STEP_TIMES_S))
     return (
         Mixed("K = M, everybody waits", 0.84, synchronous_goodput(seed), num_learners),
@@ -45,7 +45,7 @@ def run_mixed(seed: int) -> tuple[Mixed, ...]:
 
 
 def synchronous_goodput(seed: int) -> float:
-    """A barrier after every step, and a network that costs nothing."""
+    """Returns the goodput with a barrier after every step, and a network that costs nothing."""
     rng = random.Random(f"barriers {seed}")
     worked_s = passed_s = 0.0
     for _ in range(BARRIERS):

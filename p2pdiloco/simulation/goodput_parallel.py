@@ -60,7 +60,7 @@ def elastic_runs(cluster: Cluster, num_chips: float, rng: random.Random) -> Iter
 
 
 def _until_stop(failures: Failures, standby_s: float) -> tuple[int, bool, float]:
-    """(slices that returned meanwhile, whether a failure ends it, when)"""
+    """Returns the slices that came back meanwhile, whether a failure ends the run, and when."""
     num_back, due = 0, math.inf
     while failures.next_return_s < min(failures.next_s, due):
         due = min(due, failures.take_return() + standby_s)

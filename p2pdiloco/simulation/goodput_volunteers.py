@@ -1,8 +1,9 @@
-"""Goodput of volunteers at home without a central synchronizer, which the paper does not cover.
+"""Goodput of volunteers at home, which the paper does not cover.
 
-Each machine is on and off for heavy-tailed periods of hours, and is either killed or stopped
-gracefully. All run the production protocol over `network.HOME_LINKS` (10 to 40 Mbit/s up, half
-behind NATs). A joining node downloads what it lacks, and the synchronizer is one of the nodes.
+There is no central synchronizer. Each machine is on and off for heavy-tailed periods of hours, and
+is either killed or stopped gracefully. All run the production protocol over `network.HOME_LINKS`
+(10 to 40 Mbit/s up, half behind NATs). A joining node downloads what it lacks, and the synchronizer
+is one of the nodes.
 """
 
 import math
@@ -24,7 +25,7 @@ from p2pdiloco.simulation.world import World
 
 SESSION_S = 3 * 3600.0
 ABSENCE_S = 6 * 3600.0
-"""Means of how long a machine is on and off."""
+"""The mean times that a machine is on and off."""
 SESSION_SHAPE = 0.7
 """Weibull shape of both periods. Below 1, most sessions are short and a few last for days."""
 PAST_S = 14 * 24 * 3600.0
@@ -44,7 +45,8 @@ LEAD_S = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Volunteers:
-    """Shares are relative to the nodes' online time after the warm-up, or 0 if there was none."""
+    """The results of a run. Shares are relative to the nodes' online time after the warm-up, or 0
+    if there was none."""
 
     num_volunteers: int
     hours: float
@@ -56,11 +58,11 @@ class Volunteers:
     merged: float
     """Share of online time spent on steps that came into the model, the mean over fragments."""
     merged_median: float
-    """The same for the median node."""
+    """`merged` for the median node."""
     uptime: float
     merges_per_hour: float
     contributors: float
-    """Mean per merge."""
+    """The mean number of contributors per merge."""
     forks: int
     fates: dict[str, float]
     """Fate -> share of the token-fragments that were processed, from the beginning."""
@@ -69,8 +71,8 @@ class Volunteers:
 def run_volunteers(
     num_volunteers: int, hours: float, seed: int, adaptive: bool = False
 ) -> Volunteers:
-    """With `adaptive` the run has the settings that new runs get, otherwise fixed, dense rounds.
-    Raises PromiseBroken if the protocol breaks a promise."""
+    """Simulates a run. With `adaptive` the run has the settings that new runs get, otherwise fixed,
+    dense rounds. Raises PromiseBroken if the protocol breaks a promise."""
     swarm = Swarm(
         num_machines=num_volunteers,
         num_fragments=NUM_FRAGMENTS,

@@ -1,4 +1,4 @@
-"""Simulates the actions that move data: pulls, merges, record fetches and chunked catch-ups."""
+"""Simulates the actions that move data: pulls, merges and catch-ups."""
 
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""Simulates learners: endless inner steps, with installs and snapshots at step boundaries."""
+"""Simulates learners: inner steps, with installs and snapshots in between."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""A simulated host: its clock, disk, learner and replica of the weights, without tensors.
+"""A simulated host without tensors: clock, disk, learner and replica.
 
 A state is only its digest, made from the parent's digest and the payload's, so two replicas agree
 when and only when they applied the same merges in the same order.
@@ -88,18 +88,18 @@ class Offer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conduct:
-    """How a member of a robust run departs from the protocol. The default is honest."""
+    """The misbehaviour of a member of a robust run. The default is honest."""
 
     is_harmful: bool = False
     steps_factor: int = 1
     tokens_factor: int = 1
-    """It claims these multiples of its counters."""
+    """The multiples of its counters that it claims."""
     merges_falsely: bool = False
-    """As synchronizer, it signs a payload that is not the merge of the contributions."""
+    """Whether, as synchronizer, it signs a payload that is not the merge of the contributions."""
     withholds: bool = False
-    """It serves nothing to auditors."""
+    """Whether it serves nothing to auditors."""
     rewrite: Callable[[Message], Message] | None = None
-    """It sends what this makes of each message."""
+    """Rewrites each message that it sends."""
 
 
 HONEST = Conduct()
@@ -156,7 +156,7 @@ class LearnerModel:
     counts_all: bool = False
     """Whether the counters of kept work go on whole, as in a scaled run."""
     steps_max: int | None = None
-    """In an rl run, it waits for the merge after this many steps."""
+    """The steps after which it waits for the merge, in an rl run."""
 
     def start(self) -> None:
         self.alive, self.stepping, self.life = True, False, self.life + 1
@@ -255,7 +255,7 @@ class Machine:
     """The key of the invite that its certificate shows."""
     conduct: Conduct = HONEST
     is_faulty: bool = False
-    """Whether it has ever misbehaved, so that it may be named."""
+    """Whether it has ever misbehaved, so that it may count as faulty."""
 
     def forget(self) -> None:
         """Clears the state that is lost when the process ends."""

@@ -1,6 +1,6 @@
-"""Trials of a robust run with members that keep the protocol's form and abuse its content.
+"""Trials of a robust run whose members send well-formed but false content.
 
-Each raises PromiseBroken. That no honest member is named is checked after every event.
+Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
 """
 
 import random

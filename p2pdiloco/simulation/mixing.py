@@ -1,4 +1,4 @@
-"""Simulates the actions of gossip: nodes exchange and mix vectors, and learners install them.
+"""Simulates gossip's actions: exchanging, mixing and installing vectors.
 
 A vector is one number, and an outer gradient a draw of unit noise: enough to see whether the
 members keep their sum and how far they drift apart.
@@ -15,9 +15,8 @@ MIX_S = 0.02
 
 
 class Mixings:
-    """`values` maps each state's digest to its value, which is 0 at genesis. `counted` records
-    which ends counted each exchange, and when.
-    """
+    """The gossip of a world. `values` maps each state's digest to its value, which is 0 at genesis.
+    `counted` records which ends counted each exchange, and when."""
 
     def __init__(self, world: Runtime):
         self.world = world

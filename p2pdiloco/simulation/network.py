@@ -1,4 +1,4 @@
-"""A simulated network with limited bandwidth, delay, loss, duplicates, partitions and NATs.
+"""A simulated network: bandwidth, delay, loss, duplicates, partitions, NATs.
 
 Bodies (outer gradients, merges, states) queue on the sender's uplink and the receiver's downlink,
 so n requests to one machine take n times as long. Control messages are a few kilobytes: they are
@@ -18,9 +18,8 @@ MBIT = 1e6 / 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quality:
-    """`delay_s` is the mean of an exponential jitter on top of the links' latency, which reorders
-    messages. `loss` and `duplicate` are probabilities per message.
-    """
+    """The quality of a network. `delay_s` is the mean of an exponential jitter on top of the links'
+    latency, which reorders messages. `loss` and `duplicate` are probabilities per message."""
 
     delay_s: float = 0.02
     loss: float = 0.0

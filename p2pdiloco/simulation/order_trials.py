@@ -1,6 +1,6 @@
-"""Trials of protocol 4: drawn faults in a robust run, and while the owner's orders take effect.
+"""Trials of protocol 4: random faults in robust runs and during orders.
 
-Each raises PromiseBroken. That no honest member is named is checked after every event.
+Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
 """
 
 import random
@@ -55,7 +55,7 @@ END_S = 300.0
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """`took_s` is the time from the cause until what the trial waits for."""
+    """A trial's result; `took_s` is the time from the cause until what the trial waits for."""
 
     world: World
     took_s: float
@@ -199,7 +199,7 @@ def _has_reached_end(world: World) -> None:
 
 
 def has_ended(world: World) -> None:
-    """All members have left finished, and with the same model as the observer."""
+    """Checks that all members have left finished, and with the same model as the observer."""
     checkers, models = world.checkers, dict(world.final_models)
     for machine in world.up:
         models.pop(machine.name, None)

@@ -1,4 +1,4 @@
-"""Simulates the run's owner, who signs orders and hands them to the first peer."""
+"""Simulates the owner, who signs orders and hands them to the first peer."""
 
 from collections.abc import Iterable
 

@@ -12,7 +12,7 @@ from p2pdiloco.protocol.ledger import Totals
 
 @dataclass(frozen=True, slots=True)
 class FragmentSight:
-    """What a node holds of a fragment.
+    """A node's state of one fragment.
 
     `head` is the digest of the newest merge record, at version 0 that of the genesis state; `state`
     that of anchor and momentum, None if it could not be read at the same moment as `head`.

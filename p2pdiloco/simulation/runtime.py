@@ -1,4 +1,4 @@
-"""The bottom layer of the simulator: an event queue in virtual time, machines and their network."""
+"""The simulator's bottom layer: a virtual-time event queue and machines."""
 
 import heapq
 import random
@@ -62,14 +62,14 @@ class Swarm:
     gossip: GossipPlan | None = None
     """If set, the swarm gossips and has no synchronizer."""
     blocks: bool = False
-    """Synchronous DiLoCo."""
+    """Whether it is synchronous DiLoCo."""
     mixes_below_quorum: bool = False
     adaptive: Payloads | None = None
     """If set, rounds adapt, nodes know their uplinks, and sparse payloads vary in size."""
     keep_in_flight: float = 0.0
     contributors_max: int = CONTRIBUTORS_MAX
     rolls_out: bool = False
-    """Learners wait for the merge after H steps, as in an rl run."""
+    """Whether learners wait for the merge after H steps, as in an rl run."""
     takes_orders: bool = False
     """Protocol 4, which the settings below need. Members leave once they are finished."""
     is_robust: bool = False

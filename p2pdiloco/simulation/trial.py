@@ -1,4 +1,4 @@
-"""A trial injects faults drawn from a seed, then checks that the swarm recovers and settles."""
+"""Injects faults drawn from a seed, and checks that the swarm recovers."""
 
 import random
 from collections.abc import Callable
@@ -37,7 +37,7 @@ STEP_S = 1.0
 
 
 def run_trial(seed: int, trace: Trace | None = None) -> World:
-    """Raises PromiseBroken; returns the world at the end."""
+    """Runs a trial and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
     payload_bytes = rng.choice((30_000, 200_000))
     swarm = Swarm(

@@ -1,4 +1,4 @@
-"""Starts and stops production nodes on simulated machines and executes their actions.
+"""Runs production nodes on simulated machines and executes their actions.
 
 The simulator adds plausible delays and checks invariants. Every decision is the nodes' own.
 """
@@ -26,7 +26,7 @@ from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, TOKENS_PER_STEP,
 from p2pdiloco.spec import ORDERS_PROTOCOL_VERSION, STEERING_PROTOCOL_VERSION
 
 ANNOUNCED_S = 60.0
-"""How long discovery still lists a machine after it went down."""
+"""The time for which discovery still lists a machine after it went down."""
 
 
 class World(DataPlane):
@@ -36,7 +36,7 @@ class World(DataPlane):
         self.checkers = Checkers(self)
         self.owner = Owner(self)
         self.final_models: dict[PeerId, list[State | None]] = {}
-        """What each member held when it last left because it was finished."""
+        """The states that each member held when it last left because it was finished."""
         self.last_seen: dict[PeerId, float] = {}
         self._names = sorted(self.machines)
         self._history = hashlib.blake2b(digest_size=16)

@@ -1,1 +1,4 @@
-"""How learners are combined. `base.Strategy` is the interface, and `selection` picks one."""
+"""Strategies that combine learners.
+
+`base.Strategy` is the interface, and `selection` picks one.
+"""

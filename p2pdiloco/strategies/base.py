@@ -1,4 +1,4 @@
-"""What a strategy is: it takes events and messages, has a deadline, and emits actions."""
+"""The strategy interface: events and messages in, deadline and actions out."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Quorum merges, with gossip between the learners while the swarm is below its quorum."""
+"""Quorum merges, with gossip while the swarm is below its quorum."""
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId

@@ -1,4 +1,4 @@
-"""What a run's spec says about its rounds, in the terms of the core."""
+"""Derives the core's settings for rounds from a run's spec."""
 
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.pacing.adaptive import Payloads

@@ -1,4 +1,4 @@
-"""What every first peer has: its role in the DHT, its key, and the genesis weights to serve.
+"""The first peer's network side: DHT role, key and genesis weights.
 
 `p2pdiloco_daemon.first_peer` runs it.
 """

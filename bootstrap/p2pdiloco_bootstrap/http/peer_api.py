@@ -47,7 +47,7 @@ STEPS_HEADER = "X-Steps"
 TOKENS_HEADER = "X-Tokens"
 
 VERSION_MAX = 10**16 - 1
-"""What fits into the paths below; no run comes near."""
+"""The largest version that the routes' paths accept; no run comes near."""
 
 _HEX_DIGEST = "[0-9a-f]{64}"
 _DIGEST = f"{{digest:{_HEX_DIGEST}}}"
@@ -85,7 +85,7 @@ class RecordsPage:
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """An encoded outer gradient, with what was trained for it."""
+    """An encoded outer gradient, with the counters of the training behind it."""
 
     steps: int
     tokens: int
@@ -94,7 +94,7 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class MixVector:
-    """An encoded vector, or its difference to what the receiver holds of round `held`."""
+    """An encoded vector, or its difference from the receiver's copy of round `held`."""
 
     held: int | None
     payload: bytes
@@ -104,10 +104,10 @@ class GossipSource(Protocol):
     """The content that a gossiping node serves. None is answered with 404."""
 
     predictions: bytes | None
-    """They are packed by `p2pdiloco.learn.predictions`."""
+    """The learner's predictions, packed by `p2pdiloco.learn.predictions`."""
 
     async def vector_for(self, peer: PeerId, mix: MixId, held: int | None) -> MixVector | None:
-        """`held` is the round whose vector the peer says it has."""
+        """Returns the vector for a partner, which says that it has that of round `held`."""
 
 
 class ContentSource(Protocol):

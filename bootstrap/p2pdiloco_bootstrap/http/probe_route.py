@@ -1,4 +1,4 @@
-"""`POST /v1/probe` discards a member's upload, by which that member measures its uplink."""
+"""`POST /v1/probe`: a discarded upload by which a member times its uplink."""
 
 import asyncio
 from collections.abc import Callable

@@ -75,7 +75,7 @@ async def replace_relayed_links(
 
 
 def _can_be_dialed(addresses: Sequence[str]) -> bool:
-    """Whether these are those of a peer that needs no relay."""
+    """Whether a peer with these addresses needs no relay."""
     return any(multiaddrs.is_public(address) for address in addresses) and not any(
         multiaddrs.is_relayed(address) for address in addresses
     )

@@ -1,7 +1,7 @@
-"""A client of p2pd's control socket: one protobuf request and response per connection.
+"""A client of p2pd's control socket.
 
-Unlike hivemind's client, it closes the connection on an error or a timeout instead of leaving that
-to the garbage collector.
+Each connection carries one protobuf request and its response. Unlike hivemind's client, it closes
+the connection on an error or a timeout instead of leaving that to the garbage collector.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ class Control:
         return stream
 
     async def negotiate(self, peer: str, protocols: Sequence[str]) -> tuple[str, Stream]:
-        """The same for the first of `protocols` that the peer speaks, which is returned too."""
+        """Opens a stream for the first of `protocols` that the peer speaks, and returns both."""
         request = p2pd_pb2.StreamOpenRequest(peer=base58_decode(peer), proto=protocols)
         response, stream = await self._send("STREAM_OPEN", streamOpen=request)
         return response.streamInfo.proto, stream

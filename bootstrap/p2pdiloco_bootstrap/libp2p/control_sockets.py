@@ -1,4 +1,4 @@
-"""Chooses the paths of the sockets between a host and its p2pd, and removes stale ones."""
+"""Paths of the sockets between a host and its p2pd, and their cleanup."""
 
 import os
 import secrets
@@ -15,7 +15,7 @@ _SOCKET_PREFIX_BYTES_MAX = 75
 """macOS allows 103 bytes in the path of a unix socket, Linux 107; hivemind's name takes 26."""
 
 SHARED_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
-"""These come before the variables, on which a node and its script may disagree."""
+"""Tried before the environment variables, on which a node and its script may disagree."""
 _FOLDER_VARIABLES = ("XDG_RUNTIME_DIR", "TMPDIR")
 
 
@@ -36,7 +36,7 @@ def socket_prefix(identity_path: Path) -> Iterator[str]:
 
 
 def socket_directory(identity_path: Path) -> Path:
-    """Where the identity's sockets are, or else the first place that can hold them. Raises
+    """Returns the directory of the identity's sockets, or the first that can hold them. Raises
     UserError if there is none."""
     own, places = identity_path.parent.resolve(), _places(identity_path)
     for place in places:

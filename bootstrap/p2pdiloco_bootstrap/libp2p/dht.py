@@ -1,4 +1,4 @@
-"""Runs hivemind's DHT node and client on our p2pd, and translates their errors."""
+"""hivemind's DHT node and client on our p2pd, with translated errors."""
 
 import asyncio
 import logging
@@ -127,7 +127,7 @@ async def p2p_client(
 
 @contextmanager
 def _closing_connections(connector: Any) -> Iterator[None]:
-    """hivemind leaves the connection of a request open if p2pd dies before it has answered."""
+    """Closes the connections that hivemind leaves open if p2pd dies before it has answered."""
     connect, writers = connector.open_connection, list[asyncio.StreamWriter]()
 
     async def open_connection() -> Any:

@@ -1,7 +1,7 @@
-"""Finds the members of a run through signed, expiring DHT records (see `member_records`).
+"""Finds a run's members through signed, expiring DHT records.
 
 Each member keeps one record under one of the run's `NUM_SHARDS` keys, and renews it at half its
-lifetime. A record says how to reach a peer; liveness comes from heartbeats.
+lifetime. A record (see `member_records`) says how to reach a peer; liveness comes from heartbeats.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ _PEERS_ASKED_FOR_TIME = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """What a member says about itself; checked to be said by the key of `peer`."""
+    """A member's DHT record, verified to be signed with the key of `peer`."""
 
     peer: str
     addresses: tuple[str, ...]
@@ -63,13 +63,13 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class ClockOffset:
-    """How far the peers' clocks are ahead of ours: the median of `num_peers`."""
+    """The lead of the peers' clocks over ours: the median over `num_peers`."""
 
     offset_s: float
     num_peers: int
 
     def problem(self) -> str | None:
-        """The sentence for log and page, or None where the clock is right enough."""
+        """Returns a warning for the log and the page, or None if the clock is close enough."""
         if abs(self.offset_s) <= CLOCK_TOLERANCE_S:
             return None
         direction = "behind" if self.offset_s > 0 else "ahead of"
@@ -111,7 +111,7 @@ class Discovery:
             await self.announce(self._roles)
 
     async def keep_announced(self, roles: Sequence[str] = ()) -> None:
-        """Renews our record for ever, and says when our clock is not that of the others."""
+        """Renews our record until cancelled, and warns when our clock differs from the peers'."""
         said = None
         while True:
             stored = False

@@ -32,7 +32,8 @@ REFUSED_S = 2.0
 """A refusal is remembered for this long, so that a stranger's requests cost no more handshakes."""
 
 HANDSHAKES_MAX = 256
-"""At once, in each direction. A restarted first peer meets 1,000 members in a few seconds."""
+"""The most concurrent handshakes in each direction. A restarted first peer meets 1,000 members in a
+few seconds."""
 HANDSHAKES_PER_PEER = 2
 
 SWEEP_S = 2.0
@@ -50,7 +51,7 @@ class NotAdmitted(ConnectionError):
 
 
 class Handshakes:
-    """The admission of one host. `run` must be running for `check` to finish."""
+    """The certificate handshakes of one host. `run` must be running for `check` to finish."""
 
     def __init__(self, gate: Gate, control: Control) -> None:
         self.gate = gate
@@ -106,7 +107,8 @@ class Handshakes:
         return None if self.gate.admits(peer) else outcome or self._known_refusal(peer)
 
     def _known_refusal(self, peer: str) -> Refusal:
-        """The verdict of the same handshake may have brought the peer's revocation."""
+        """Returns why a peer is refused. The handshake's verdict may have brought its
+        revocation."""
         certificate = self.gate.certificates.get(peer)
         return (certificate and self.gate.refusal_of(certificate)) or Refusal.MISSING
 
@@ -154,7 +156,7 @@ class Handshakes:
         return refusal
 
     async def _sweep(self) -> None:
-        """Meets every connected peer, and disconnects those that stay strangers."""
+        """Shakes hands with every connected peer, and disconnects those that are not admitted."""
         now = asyncio.get_running_loop().time
         since: dict[str, float] = {}
         while True:

@@ -1,4 +1,4 @@
-"""A node on the network: p2pd, the DHT, and HTTP in both directions over libp2p streams.
+"""A libp2p host: p2pd, the DHT, and HTTP over libp2p streams.
 
 `open_host` starts all of it and stops it on exit. A host opens even if no bootstrap peer answers:
 it keeps trying, and `host.bootstraps()` gives the reason for each address. With a gate, it calls
@@ -100,7 +100,7 @@ class HostOptions:
 
 
 class Directory(Protocol):
-    """Where a host's addresses are written and those of others read: a `Discovery`."""
+    """Publishes a host's addresses and looks up those of others; see `Discovery`."""
 
     async def announce_again(self) -> None:
         """Renews the host's record with its current addresses, or raises OSError."""
@@ -125,7 +125,7 @@ class Host:
         self.identity = identity
         self.gate = options.gate
         self.last_addresses: tuple[str, ...] = ()
-        """What `addresses` returned last."""
+        """The last result of `addresses`."""
         self.dht = dht
         """hivemind's DHTNode."""
         self._options = options
@@ -183,7 +183,7 @@ class Host:
         return await self._control.connections()
 
     def bootstraps(self) -> tuple[BootstrapStatus, ...]:
-        """Which bootstrap peers we are connected to, and why not the others."""
+        """Returns whether each bootstrap peer is connected, and if not, why."""
         return self._neighbours.statuses()
 
     def remember(self, peer: str, addresses: Sequence[str]) -> None:
@@ -388,7 +388,7 @@ def _marked(protocol: str, stream: Stream) -> Stream:
 
 
 def _members_only(handshakes: Handshakes) -> Middleware:
-    """Checks each request, since a connection outlasts the revocation of its peer."""
+    """Returns a middleware that checks each request, since a connection outlasts a revocation."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -456,7 +456,8 @@ def _by_peer(bootstraps: Iterable[str]) -> dict[str, tuple[str, ...]]:
 
 
 def _check_port_is_free(host: str, port: int) -> None:
-    """p2pd sets SO_REUSEPORT: a second one on a port would start, and each get half the calls."""
+    """Refuses a port in use. p2pd sets SO_REUSEPORT, so a second one would start there, and each
+    would get half the connections."""
     try:
         probe_port(host, port)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""How many connections, relay slots and circuits a host carries."""
+"""Limits on a host's connections, relay slots and circuits."""
 
 import resource
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Keeps a host connected to its bootstrap peers, and its DHT routing table filled.
+"""Keeps a host connected to bootstrap peers, and its routing table filled.
 
 A p2pd connection does not add a peer to the routing table, and the DHT drops a peer after one late
 answer. Two halves of a swarm that drop each other would stay partitioned, so every connected peer
@@ -148,7 +148,7 @@ class Neighbours:
             await self._dht.find_nearest_nodes([self._dht.node_id])
 
     async def _ping(self, peer: str) -> None:
-        """The handshake comes first, because it would not fit into the timeout of a DHT call."""
+        """Pings a peer after the handshake, which would not fit into the timeout of a DHT call."""
         try:
             if self._require_member:
                 await self._require_member(peer)

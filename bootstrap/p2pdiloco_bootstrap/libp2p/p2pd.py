@@ -1,4 +1,4 @@
-"""The child process p2pd: hivemind's build of go-libp2p, which carries all our traffic.
+"""Runs p2pd, hivemind's build of go-libp2p, which carries all our traffic.
 
 We start it ourselves rather than through `hivemind.P2P.create`, for three things it cannot do:
 control sockets in a directory of ours, no signal from the terminal's Ctrl-C before we have said
@@ -30,7 +30,7 @@ _LINES_KEPT = 20
 
 
 class DaemonEnded(ConnectionError):
-    """p2pd has ended though nobody asked it to."""
+    """p2pd has exited unexpectedly."""
 
 
 class NetworkDaemon:
@@ -61,7 +61,7 @@ class NetworkDaemon:
         raise _start_failed("\n".join(self._lines))
 
     async def _drain(self) -> None:
-        """Reads to the end: a child whose pipe is full would stop."""
+        """Reads the output to its end, since a child blocks on a full pipe."""
         while await self._read_line():
             pass
 

@@ -1,7 +1,7 @@
-"""Compresses the headers and control messages of an HTTP stream against those that came before.
+"""Stream compression of HTTP headers and control messages.
 
-They repeat most of their bytes: names of fields, peer ids, the digests of unchanged heads. Other
-bodies pass as they are, since payloads do not compress and a probe must keep its size.
+They repeat most bytes of earlier ones: names of fields, peer ids, the digests of unchanged heads.
+Other bodies pass as they are, since payloads do not compress and a probe must keep its size.
 
 Each direction is a sequence of frames. A frame starts with three bytes, big-endian: twice its
 length, plus one if it is deflated. The deflated frames of a direction continue one raw DEFLATE
@@ -27,7 +27,7 @@ _MESSAGE_START = b"POST /v1/message "
 
 
 class Packing:
-    """One end of a stream."""
+    """The compressor and decompressor at one end of a stream."""
 
     def __init__(self) -> None:
         self._deflater = zlib.compressobj(wbits=-WINDOW_BITS, memLevel=MEMORY_LEVEL)
@@ -36,7 +36,7 @@ class Packing:
         """Whether the next write may begin a request or a response."""
         self._header = b""
         self._bytes_left = 0
-        """Of the frame that is being read."""
+        """The unread bytes of the current frame."""
         self._is_deflated = False
 
     def pack(self, data: bytes | bytearray | memoryview) -> bytes:
@@ -54,7 +54,7 @@ class Packing:
         return b"".join(pieces)
 
     def unpack(self, data: bytes) -> bytes:
-        """Takes the next bytes, cut anywhere, and returns what they stand for. Raises PeerError."""
+        """Takes the next bytes, cut anywhere, and returns them decoded. Raises PeerError."""
         self._has_turn = True
         view, pieces, room = memoryview(data), list[bytes | memoryview](), INFLATED_BYTES_MAX
         while view:

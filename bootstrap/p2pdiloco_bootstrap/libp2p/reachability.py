@@ -1,9 +1,9 @@
-"""Finds out whether peers can dial this host, and otherwise keeps slots at relays.
+"""NAT traversal: reachability checks, relay slots and hole punching.
 
 A host that nobody can dial keeps slots at relays: bootstrap peers first, then any peer that it is
 connected to and that relays whole bodies, which is every member that can be dialed. A relay that
 dies is replaced by another one within seconds. p2pd could do this only with relays that are named
-when it starts. Whether we can be dialed we ask peers, who try (AutoNAT, libp2p specs).
+when it starts. Peers test whether we can be dialed by dialing back (AutoNAT, libp2p specs).
 
 Two hosts behind NATs that give all connections of a host the same port become connected directly:
 p2pd punches a hole for each *new* relayed connection (DCUtR, libp2p specs), once it knows its own
@@ -47,7 +47,7 @@ RELAYS_ASKED = 4
 """The most relays asked for a slot per poll."""
 
 ASK_S = (10.0, 300.0)
-"""First and longest pause between questions whether we can be dialed; it doubles."""
+"""The first and longest delay between requests for a dial-back; it doubles."""
 
 ASK_TIMEOUT_S = 30.0
 """The timeout of a dial-back; the peer gives up after 15 s."""
@@ -60,7 +60,7 @@ PUNCHES_AFTER_S = 45.0
 unanswered dial takes another 15 s."""
 
 PUNCH_PAUSE_S = (45.0, 6 * 3600.0)
-"""First and longest time until a relayed connection makes room for another try."""
+"""The first and longest time until a relayed connection is closed to retry the hole punch."""
 
 AUTONAT_PROTOCOL = "/libp2p/autonat/1.0.0"
 _DIALED, _NOT_DIALED = 0, 100
@@ -71,7 +71,7 @@ class HeldSlot:
     """A slot that a relay keeps for us."""
 
     addresses: tuple[str, ...]
-    """They do not include our peer id."""
+    """Our addresses through the relay, without our peer id."""
     renewed_at: float
 
 
@@ -102,7 +102,7 @@ class Reachability:
         self._recheck = asyncio.Event()
 
     def relayed_addresses(self) -> list[str]:
-        """Where others dial us through relays, without our peer id."""
+        """Returns our addresses through relays, without our peer id."""
         return [address for slot in self._slots.values() for address in slot.addresses]
 
     def sentence(self) -> str:
@@ -195,7 +195,7 @@ class Reachability:
         return blake2b(f"{self._peer}{peer}".encode(), digest_size=8).digest()
 
     async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool:
-        """Asks for a slot, also one that we have; whether the relay grants a good one."""
+        """Reserves or renews a slot. Returns whether the relay granted a usable one."""
         try:
             slot = await reserve(self._control, relay)
         except ConnectionError as error:
@@ -238,7 +238,7 @@ class Reachability:
         return None
 
     async def _dial_back(self, peer: str) -> int | None:
-        """AutoNAT's status of the peer's try to dial us; None when it does not answer."""
+        """Returns AutoNAT's status of the peer's dial-back, or None if it does not answer."""
         request = dial_request(self._peer, map(multiaddrs.encode, self._own_addresses))
         try:
             async with self._control.calling(

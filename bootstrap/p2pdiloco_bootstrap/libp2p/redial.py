@@ -37,7 +37,7 @@ class _Retry:
 
 @dataclass(slots=True)
 class Redialer:
-    """`find` looks a peer up and dials it, or raises OSError."""
+    """Redials with `find`, which looks a peer up and dials it, or raises OSError."""
 
     find: Callable[[str], Awaitable[None]]
     _retries: dict[str, _Retry] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Starts a relay that carries whole bodies, and reserves slots at other relays.
+"""Starts a circuit relay with high limits, and reserves slots at others.
 
 p2pd has two relay services, one with go-libp2p's defaults (128 KiB per connection, 2 minutes) and
 one with the limits of its flags (4 GiB, 30 minutes). Every p2pd runs the first; the second comes up
@@ -50,7 +50,7 @@ class Slot:
     bytes_max: int
     """Per relayed connection, each way; 0 when it refuses."""
     addresses: tuple[str, ...]
-    """Where others dial us through it: `.../p2p/RELAY/p2p-circuit`, without our peer id."""
+    """Our addresses through it: `.../p2p/RELAY/p2p-circuit`, without our peer id."""
 
     @property
     def is_good(self) -> bool:
@@ -58,7 +58,7 @@ class Slot:
 
 
 async def reserve(control: Control, relay: str) -> Slot:
-    """Asks a relay to which our p2pd can open a stream; ConnectionError when it does not answer.
+    """Reserves a slot at a relay that our p2pd can reach. Raises ConnectionError without an answer.
 
     The slot is ours for an hour, and as long as we stay connected.
     """
@@ -99,7 +99,7 @@ async def stop_relaying(p2p: Any) -> None:
 async def running_relay(
     arguments: Sequence[str], peer: str, sockets: str
 ) -> AsyncIterator[NetworkDaemon]:
-    """As `running_p2pd`, for a public host `peer`; `sockets` is the prefix of control sockets."""
+    """Runs p2pd as a relay for the public host `peer`. `sockets` is the control sockets' prefix."""
     probe_socket = f"{sockets}probe.sock"
     probe_arguments = [f"-listen=/unix{probe_socket}", "-noListenAddrs=1", "-idleTimeout=30s"]
     for attempt in range(STARTS_MAX):
@@ -119,7 +119,7 @@ async def running_relay(
 
 
 async def _granted_bytes(probe: Control, relay: str, relay_socket: str) -> int:
-    """How much one connection through `relay` may carry; 0 when it grants no slot."""
+    """Returns the byte limit of one connection through `relay`; 0 if it grants no slot."""
     try:
         async with asyncio.timeout(CONTROL_TIMEOUT_S):
             transports = await Control(relay_socket).addresses()

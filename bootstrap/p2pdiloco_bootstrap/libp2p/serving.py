@@ -1,4 +1,4 @@
-"""Shared parts of the HTTP servers: the sender's identity, request limits, streaming of bodies.
+"""Shared parts of the HTTP servers: sender identity, limits, streaming.
 
 The applications are plain aiohttp ones. `host.py` serves them over libp2p streams, where the sender
 is authenticated; `serving_on_tcp` serves the same on a socket, for tests and benchmarks.
@@ -32,7 +32,7 @@ class FilePart:
 
 
 Body = bytes | bytearray | memoryview | Path | FilePart
-"""What can be sent: a buffer that nobody changes meanwhile, a file, or a part of one."""
+"""A response body: a buffer that nobody changes meanwhile, a file, or a part of one."""
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class Traffic:
     turn: asyncio.Lock = field(default_factory=asyncio.Lock, compare=False, repr=False)
     """Bodies that yield to others line up here for each write."""
     throttle: Throttle = field(default_factory=Throttle, compare=False, repr=False)
-    """The person's upload cap, and the count of all bytes on the wire."""
+    """The user's upload cap, and the count of all bytes on the wire."""
 
 
 def sender() -> str:
@@ -197,7 +197,7 @@ def _asked_range(request: web.Request, num_bytes: int) -> tuple[int, int]:
 
 
 class _BodyResponse(web.StreamResponse):
-    """Its headers leave with the first chunk, which saves a packet and an acknowledgement."""
+    """A response whose headers leave with the first chunk, to save a packet and an ACK."""
 
     _send_headers_immediately = False
 
@@ -216,7 +216,7 @@ class _Buffer:
 
 @dataclass(frozen=True, slots=True)
 class _File:
-    """Read in threads, one chunk at a time, so that a slow disk does not stop the loop."""
+    """A file that is read by chunks in threads, so that a slow disk does not block the loop."""
 
     descriptor: int
     offset: int

@@ -1,4 +1,4 @@
-"""HTTP over libp2p streams: both ends of aiohttp, put onto connections that p2pd opened.
+"""aiohttp's client and server on libp2p streams that p2pd has opened.
 
 A stream reaches us as a unix socket, with asyncio's reader and writer on top. Here the protocol of
 that socket is exchanged for aiohttp's; nothing is copied twice and back-pressure stays asyncio's.
@@ -39,7 +39,8 @@ class PackedStream(NamedTuple):
 
 
 class InvalidPeerId(ValueError, ConnectionError):
-    """Ids also come from other peers' messages, so an invalid one is just an unreachable peer."""
+    """A malformed peer id. Ids also come from other peers' messages, so it counts as an unreachable
+    peer."""
 
 
 def peer_url(peer: str, path: str) -> URL:
@@ -68,7 +69,7 @@ class AttachedStream(asyncio.Protocol):
         self._writer = writer
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.heard = False
-        """Whether a single byte has come."""
+        """Whether any byte has arrived."""
 
     def data_received(self, data: bytes) -> None:
         self.heard = True

@@ -1,4 +1,4 @@
-"""Asks Linux what the TCP connections of one process have put on the wire, as `ss -ti` does.
+"""Reads a process's TCP byte counters from Linux, as `ss -ti` does.
 
 This needs no privilege. See sock_diag(7), and `struct tcp_info` in linux/tcp.h.
 """
@@ -25,7 +25,7 @@ _STATES = 0xFFF & ~(1 << 3 | 1 << 6 | 1 << 10)
 _HEADER = struct.Struct("=IHHII")
 _REQUEST = struct.Struct("=BBBxI48x")
 _SOCKET = struct.Struct("=44xQ16xI")
-"""Of `inet_diag_msg`: cookie and inode."""
+"""The cookie and inode in `inet_diag_msg`."""
 _ATTRIBUTE = struct.Struct("=HH")
 _TCP_INFO = struct.Struct("=128xQIII52xQ")
 """bytes_received, segs_out, segs_in, notsent_bytes and bytes_sent, which came with Linux 4.19."""
@@ -33,7 +33,7 @@ _TCP_INFO = struct.Struct("=128xQIII52xQ")
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """Bytes with their headers since the reading before, retransmissions included."""
+    """Bytes since the previous reading, including headers and retransmissions."""
 
     sent_bytes: int
     received_bytes: int
@@ -51,7 +51,7 @@ class _Counters:
 
 
 class TcpMeter:
-    """What a connection carries between the last reading and its end is missed."""
+    """Meters a process's TCP traffic. It misses a connection's bytes after its last reading."""
 
     def __init__(self, pid: int) -> None:
         self._descriptors = Path(f"/proc/{pid}/fd")
@@ -59,7 +59,7 @@ class TcpMeter:
         self._foreign: set[int] = set()
 
     def read(self) -> Reading:
-        """This blocks. Raises OSError where the system does not tell."""
+        """Returns the traffic since the last call. It blocks, and raises OSError if unsupported."""
         found = list(_connections())
         self._foreign &= {cookie for cookie, *_ in found}
         self._sort({c: inode for c, inode, *_ in found if inode and c not in self._foreign})

@@ -27,7 +27,8 @@ log = logging.getLogger(__name__)
 
 
 class Throttle:
-    """Without a cap it only counts. The counts never fall, and include headers and framing."""
+    """Enforces the upload cap. Without a cap it only counts. The counts never fall, and include
+    headers and framing."""
 
     def __init__(self) -> None:
         self.sent_bytes = 0
@@ -38,13 +39,13 @@ class Throttle:
         """Whether the system counts p2pd's bytes. If not, they are estimated from the streams."""
         self.bucket: UploadCap[Turn] | None = None
         self.on_change: set[Turn] = set()
-        """These are called when the cap has changed."""
+        """Callbacks for a change of the cap."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_serving = False
 
     @property
     def cap(self) -> float | None:
-        """In bytes per second."""
+        """The upload cap in bytes per second."""
         return self.bucket.cap if self.bucket else None
 
     def set_cap(self, bytes_per_s: float | None) -> None:
@@ -68,19 +69,19 @@ class Throttle:
             self.bucket.withdraw(turn)
 
     def spend(self, cost: float) -> None:
-        """Pays for bytes that have left already."""
+        """Charges the cap for bytes that have already left."""
         if self.bucket:
             self.bucket.spend(cost, _now())
 
     def count_written(self, num_bytes: int) -> None:
-        """So much was given to p2pd."""
+        """Counts bytes written to p2pd."""
         self.written_bytes += cost_of_writing(num_bytes)
         if not self.is_metered:
             self.sent_bytes += round(cost_of_writing(num_bytes))
             self.received_bytes += round(cost_of_reading(num_bytes))
 
     def count_read(self, num_bytes: int) -> None:
-        """So much came from p2pd."""
+        """Counts bytes read from p2pd."""
         if not self.is_metered:
             self.sent_bytes += round(cost_of_reading(num_bytes))
             self.received_bytes += round(cost_of_writing(num_bytes))
@@ -133,7 +134,7 @@ class Throttle:
             self.withdraw(passed.set)
 
     def _serve(self) -> None:
-        """Gives the turns that are due. A turn may ask for the next one."""
+        """Calls the waiting writers that are due. Each may queue its next write."""
         if self._is_serving or self.bucket is None:
             return
         self._is_serving = True

@@ -1,4 +1,4 @@
-"""Stands between aiohttp and the socket of a stream, where every request and response passes.
+"""A transport between aiohttp and a stream that applies the upload cap.
 
 Under a cap, writes wait here and leave in turns, and reading pauses until the acknowledgements are
 paid for. aiohttp sees only the usual back-pressure. Without a cap, bytes pass straight through.
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 class ThrottledStream(asyncio.Transport, asyncio.Protocol):
-    """It is the protocol of the socket's transport, and the transport of `inner`."""
+    """Acts as the protocol of the socket's transport, and as the transport of `inner`."""
 
     def __init__(
         self, inner: asyncio.Protocol, throttle: Throttle, packing: Packing | None
@@ -47,7 +47,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         self._turn_bytes = 0
         """The size of the write that waits for its turn."""
         self._written_bytes = self._read_bytes = 0
-        """Since the direction last changed."""
+        """Bytes since the direction last changed."""
         self._is_socket_full = self._is_inner_paused = self._is_closing = False
         self._owes_for_reading = self._inner_wants_pause = False
 
@@ -137,7 +137,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         return self._is_closing or bool(self._socket.is_closing())
 
     def close(self) -> None:
-        """What was written still leaves first."""
+        """Closes the stream once the buffered writes have left."""
         self._is_closing = True
         self.pause_reading()
         if not self._unsent:

@@ -16,7 +16,8 @@ with warnings.catch_warnings():
     from hivemind.utils.multiaddr import Multiaddr
 
 ADDRESS_LENGTH_MAX = 512
-"""Characters or bytes. One with a DNS name and two peer ids has 400; parsing is quadratic."""
+"""The longest address, in characters or bytes. One with a DNS name and two peer ids has 400;
+parsing is quadratic."""
 
 _P2P_CODE = bytes((0xA5, 0x03))
 _CIRCUIT_CODE = bytes((0xA2, 0x02))
@@ -69,7 +70,7 @@ def decode(encoded: bytes) -> str | None:
 
 
 def decode_circuit(relay: bytes) -> str | None:
-    """The address that leads through a relay, whose own address with `/p2p/RELAY` is given."""
+    """Returns the circuit address through a relay, from the relay's address with `/p2p/RELAY`."""
     transport, _, multihash = relay.partition(_P2P_CODE)
     text = decode(transport) if multihash else None
     return text and f"{text}/p2p/{base58_encode(multihash[1:])}{_CIRCUIT}"

@@ -1,4 +1,4 @@
-"""Membership certificates: chains of Ed25519 signatures from the owner's key to a peer id.
+"""Membership certificates: Ed25519 signature chains from owner to peer.
 
     the owner signs    a grant:             run, the invite's public key, expiry
     the invite signs   a credential:        run, the joiner's peer id
@@ -37,7 +37,7 @@ Signature = Annotated[bytes, Field(min_length=64, max_length=64)]
 
 
 class Refusal(enum.Enum):
-    """Why a peer is not served."""
+    """The reason why a peer is not served."""
 
     MISSING = "no certificate"
     MALFORMED = "a malformed certificate"
@@ -174,7 +174,7 @@ def _is_credential_signed(credential: Credential, run_id: str, owner: str) -> bo
 
 
 def _is_countersigned(link: Link, run_id: str, owner: str, sponsor: str | None) -> bool:
-    """Without a `sponsor`, the signature must be the owner's."""
+    """Verifies a link's countersignature: the `sponsor`'s, or without one the owner's."""
     if link.countersignature is None:
         return False
     admitted_at, signature = link.countersignature
@@ -199,5 +199,6 @@ def _admission_bytes(run_id: str, credential: Credential, admitted_at: int) -> b
 
 
 def _signed_bytes(domain: str, *fields: object) -> bytes:
-    """The domain keeps a signature from fitting anything else that the key signs."""
+    """Returns the bytes to sign. The domain keeps a signature from being valid for anything
+    else."""
     return f"p2pdiloco {domain}\0".encode() + bytes(msgpack.packb(fields))

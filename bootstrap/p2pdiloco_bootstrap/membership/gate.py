@@ -1,7 +1,8 @@
-"""Decides whom a peer of a members-only run serves. `handshake.py` carries its messages.
+"""Admission control for the peers of a members-only run.
 
-Two peers each send a `Hello` with their certificate, and a `Verdict` on the other's. A certificate
-is verified once; expiry and revocation are looked at again for every request.
+`libp2p/handshake.py` carries its messages. Two peers each send a `Hello` with their certificate,
+and a `Verdict` on the other's. A certificate is verified once; expiry and revocation are looked at
+again for every request.
 """
 
 import time
@@ -36,8 +37,8 @@ from p2pdiloco_bootstrap.membership.visits import Visits
 
 HELLO_BYTES_MAX = CERTIFICATE_BYTES_MAX + 128
 ORDERS_BYTES_MAX = 128 * 1024
-"""A verdict carries this much of the orders that the other lacks, some hundred usual ones.
-Heartbeats bring the rest."""
+"""The most bytes of missing orders in a verdict: some hundred usual orders. Heartbeats bring the
+rest."""
 VERDICT_BYTES_MAX = ORDERS_BYTES_MAX + 1024
 
 CERTIFICATES_KEPT = 2 * MEMBERS_MAX
@@ -59,8 +60,8 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A member gets the orders that it lacks, so that even a node that is still fetching files
-    knows who is revoked. A revoked peer gets the one order that says so."""
+    """The answer to a `Hello`. A member gets the orders that it lacks, so that even a node that is
+    still fetching files knows who is revoked. A revoked peer gets the one order that says so."""
 
     refusal: Sentence | None = None
     countersignature: Countersignature | None = None
@@ -82,7 +83,8 @@ def unpack(kind: TypeAdapter[T], data: bytes) -> T:
 
 
 class Gate:
-    """`certificate` is our own, and `owner` a public key in hex. It outlives a restart of p2pd."""
+    """Admits or refuses peers. `certificate` is our own, and `owner` a public key in hex. It
+    outlives a restart of p2pd."""
 
     def __init__(
         self,
@@ -192,7 +194,8 @@ class Gate:
         return certificate
 
     def _chain_length(self, certificate: Certificate) -> int:
-        """A revoked sponsor could backdate an admission, so its chains do not count."""
+        """Returns a chain's length. A chain with a revoked sponsor, who could backdate an
+        admission, counts as unsponsored."""
         sponsors = (link.credential for link in certificate.links[1:])
         is_broken = any(self._orders.revocation_of(s.peer, s.grant.invite) for s in sponsors)
         is_whole = certificate.admitted_at is not None and not is_broken

@@ -1,4 +1,4 @@
-"""A node's identity: an Ed25519 key in a file, its libp2p peer id, and signatures with it.
+"""A node's identity: an Ed25519 key file, its peer id, and signatures.
 
 The file holds the key as libp2p's protobuf `PrivateKey(Type=Ed25519, Data=private 32 B + public
 32 B)`, which p2pd reads as it is. A peer id of an Ed25519 key is the base58 text of an "identity"
@@ -29,7 +29,7 @@ PEER_ID_LENGTH_MAX = 60
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A private key, and the names that follow from it."""
+    """A private key, with its public key and peer id."""
 
     private_key: Ed25519PrivateKey
     peer_id: str
@@ -70,7 +70,7 @@ class Identity:
         return self.private_key.private_bytes_raw()
 
     def sign(self, data: bytes) -> bytes:
-        """64 bytes; the same data gives the same signature."""
+        """Returns a deterministic signature of 64 bytes."""
         return self.private_key.sign(data)
 
 
@@ -81,7 +81,7 @@ def verify(peer_id: str, data: bytes, signature: bytes) -> bool:
 
 
 def verify_with_key(public_key: str, data: bytes, signature: bytes) -> bool:
-    """As `verify`, for a public key in hex, as a run spec names its owner."""
+    """Like `verify`, for a public key in hex, as a run spec names its owner."""
     try:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key)).verify(signature, data)
     except (InvalidSignature, ValueError):
@@ -115,7 +115,7 @@ def base58_encode(data: bytes) -> str:
 
 
 def base58_decode(text: str) -> bytes | None:
-    """The bytes that `base58_encode` gives `text` for; None for characters outside the alphabet."""
+    """Inverts `base58_encode`. Returns None for characters outside the alphabet."""
     number = 0
     for character in text:
         digit = _BASE58.find(character)

@@ -31,7 +31,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 PREFIX = "p2pdiloco:"
 
 INVITE_LENGTH_MAX = 8192
-"""Characters. An invite with 16 bootstrap addresses has about 2,500."""
+"""The longest invite, in characters. An invite with 16 bootstrap addresses has about 2,500."""
 
 BOOTSTRAPS_MAX = 16
 """Addresses in an invite: a handful of peers with a LAN and a public address each."""
@@ -40,7 +40,7 @@ _MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
 _MARKUP = re.compile(r"\x1b\[[\d;]*[A-Za-z~]|&[a-z]{2,4};|</?(?:br|wbr|p|div) ?/?>|\\r|\\n")
 """A terminal's colours, and the line breaks and entities of HTML and JSON."""
 _DASHES = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2212", "-") | {"\u2014": "--"})
-"""What editors and phones make of one hyphen, and of two."""
+"""Undoes the dashes that editors and phones put in place of one hyphen or two."""
 
 _OPEN_VERSION, _KEYED_VERSION = 1, 2
 _CHECKSUM_BYTES = 4
@@ -50,7 +50,7 @@ _SIGNED_PREFIX = b"p2pdiloco invite\0"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Invite:
-    """What an invite says once it has been checked."""
+    """The contents of a verified invite."""
 
     run_id: str
     owner: str
@@ -102,7 +102,7 @@ def make_invite(
 
 
 def parse_invite(text: str, now: float) -> Invite:
-    """As `read_invite`, and checks the expiry. `now` is in seconds since 1970."""
+    """Reads an invite like `read_invite`, and checks its expiry. `now` is in seconds since 1970."""
     invite = read_invite(text)
     invite.require_unexpired(now)
     return invite
@@ -179,7 +179,7 @@ def _encode(packed: bytes) -> str:
 
 
 def _decode(letters: str) -> bytes:
-    """A last letter that is alone in its group of four holds no byte."""
+    """Decodes base64, dropping a last letter that is alone in its group and so holds no byte."""
     whole = letters[:-1] if len(letters) % 4 == 1 else letters
     return base64.urlsafe_b64decode(whole + "=" * (-len(whole) % 4))
 

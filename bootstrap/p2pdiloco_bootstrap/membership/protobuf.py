@@ -1,4 +1,4 @@
-"""As much of protobuf as libp2p's small messages need: varints, bytes, messages within messages."""
+"""Minimal protobuf for libp2p's messages: varints, bytes and nesting."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,7 @@ MESSAGE_BYTES_MAX = 4096
 
 
 def pack(fields: Sequence[tuple[int, Value]]) -> bytes:
-    """(field number, value) in order; a message within the message is given as its bytes."""
+    """Encodes (field number, value) pairs in order. A nested message is given as bytes."""
     packed = b""
     for number, value in fields:
         if isinstance(value, int):
@@ -26,7 +26,7 @@ def delimited(message: bytes) -> bytes:
 
 
 def unpack(message: bytes) -> dict[int, list[Value]]:
-    """Values by field number; reading ends at what is neither number nor bytes."""
+    """Returns the values by field number. It stops at a field that is neither varint nor bytes."""
     fields: dict[int, list[Value]] = {}
     offset = 0
     while offset < len(message):

@@ -1,4 +1,4 @@
-"""Lets the holder of an invite test a connection to a peer without becoming a member.
+"""Lets the holder of an invite test a connection without joining.
 
 A visitor sends its certificate in a header of each request, in place of the handshake. It is not
 countersigned or listed, and gets the spec and the probe only.

@@ -1,1 +1,4 @@
-"""The side of `p2pdiloco.attach` that runs inside somebody's training script (docs/attach.md)."""
+"""The part of `p2pdiloco.attach` that runs inside a training script.
+
+See docs/attach.md.
+"""

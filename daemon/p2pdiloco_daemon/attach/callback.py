@@ -1,4 +1,4 @@
-"""`attach` for `transformers.Trainer` and the trainers that build on it, such as TRL's."""
+"""`attach` as a callback of `transformers.Trainer` and TRL's trainers."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ class SwarmCallback(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, invite: str | None = None, **options: Any) -> None:
         self.swarm: Swarm | None = None
-        """What `attach` has returned, from the start of training on."""
+        """The result of `attach`, once training has begun."""
         self._invite = invite
         self._options = options
 
@@ -32,7 +32,7 @@ class SwarmCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
     ) -> None:
-        """It leaves after the last step, so that the last checkpoint has the last merges."""
+        """Leaves the run after the last step, so that the last checkpoint has the last merges."""
         assert self.swarm
         control.should_training_stop |= self.swarm.finished
         if control.should_training_stop:
@@ -47,6 +47,6 @@ class SwarmCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
     ) -> None:
-        """The model may be an earlier, better checkpoint by now, which must stay as it is."""
+        """Leaves without touching the model, which may be an earlier, better checkpoint by now."""
         if self.swarm:
             self.swarm.close(linger=False)

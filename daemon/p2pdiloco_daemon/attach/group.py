@@ -1,4 +1,4 @@
-"""The processes of a script: one, or all ranks of torch.distributed, of which rank 0 leads."""
+"""A script's process group: one process, or the ranks of torch.distributed."""
 
 from collections.abc import Callable
 from enum import IntEnum
@@ -16,7 +16,8 @@ class _Signal(IntEnum):
 
 
 class Group:
-    """Every rank must make the same calls of `lead` and `shared`."""
+    """The ranks of a script, led by rank 0. Every rank must make the same calls of `lead` and
+    `shared`."""
 
     def __init__(self) -> None:
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
@@ -26,7 +27,7 @@ class Group:
         self.leads = self._ranks is None or self._ranks.rank == 0
 
     def spread(self, tensors: FragmentTensors) -> FragmentAccess:
-        """Within `lead`, all ranks repeat what rank 0 does to the result."""
+        """Wraps `tensors` so that, within `lead`, all ranks repeat rank 0's operations on them."""
         if self._ranks is None:
             return tensors
         self._tensors = GroupTensors(tensors, self._ranks)

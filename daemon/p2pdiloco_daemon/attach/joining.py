@@ -1,4 +1,7 @@
-"""Takes a script from its call of `attach` to the run's weights. Only here does it wait."""
+"""Joins a run and loads its weights: the only place where `attach` waits.
+
+Only here does it wait.
+"""
 
 import sys
 import time
@@ -58,7 +61,8 @@ class Request:
 
 
 class Membership:
-    """What `join` sets up. All but `spec`, `state` and `tensors` is rank 0's alone."""
+    """A script's membership in a run, set up by `join`. All but `spec`, `state` and `tensors`
+    exists on rank 0 only."""
 
     spec: RunSpec
     state: MatchedState
@@ -117,7 +121,7 @@ class Membership:
 
     @property
     def daemons(self) -> list[OwnDaemon]:
-        """Those that this script has started."""
+        """The daemons that this script has started."""
         return [part.daemon for part in (self.link, self._first_peer) if part and part.daemon]
 
     @property
@@ -125,7 +129,7 @@ class Membership:
         return any(map(is_sharded, self.state.values()))
 
     def release(self) -> None:
-        """Closes what this process holds, without a word to the node."""
+        """Closes this process's resources without notifying the node."""
         if self.leader:
             self.leader.hang_up(flush=False)
         if self._attachment:
@@ -137,7 +141,8 @@ class Membership:
             daemon.release()
 
     def leave(self) -> None:
-        """Also waits for the daemons that this script has started, unless the first peer stays."""
+        """Leaves, and waits for the daemons that this script started, unless the first peer
+        stays."""
         try:
             if self.leader:
                 self.leader.hang_up(flush=True)

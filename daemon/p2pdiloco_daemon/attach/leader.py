@@ -1,4 +1,4 @@
-"""Serves a node from the step boundaries of a script: of its only process, or of its rank 0."""
+"""Serves a node's commands at the step boundaries of a script's rank 0."""
 
 import os
 import time
@@ -22,11 +22,12 @@ LINGER_S, SILENCE_S = 5.0, 1.0
 """A leaving script serves the rounds of its last steps this long, unless none comes for so long."""
 
 FIRST_STEP_S = 0.1
-"""What a first step counts as if it comes after a pause, as in a later cell of a notebook."""
+"""The time assumed for a first step after a pause, as in a later cell of a notebook."""
 
 
 class Leader:
-    """`say` shows a line to the user. Only `linger` and `wait` wait."""
+    """Rank 0's side of the exchange with the node. `say` shows a line to the user. Only `linger`
+    and `wait` wait."""
 
     def __init__(
         self, link: NodeLink, tensors: FragmentAccess, device: str, say: Callable[[str], None]
@@ -46,7 +47,7 @@ class Leader:
         self._num_unmerged = 0
         """The steps that no session counts: those of a lost one, and those taken without one."""
         self._problem: str | None = None
-        """What the user was last told, while there is no node."""
+        """The last problem shown to the user, while there is no node."""
 
     @property
     def has_model(self) -> bool:
@@ -54,7 +55,7 @@ class Leader:
 
     @property
     def num_merges(self) -> int:
-        """Of the weights that the model holds."""
+        """The number of merges in the model's current weights."""
         return self._session.server.num_merges if self._session else 0
 
     def adopt(self, attachment: Attachment) -> None:
@@ -108,7 +109,8 @@ class Leader:
                 before, quiet_at = list(session.local.steps), now + SILENCE_S
 
     def tell_unmerged(self, num_uncounted: int) -> None:
-        """Call it on leaving, with the steps since the last `after_steps`."""
+        """Reports unmerged steps on leaving. `num_uncounted` are those since the last
+        `after_steps`."""
         total = self._num_steps + num_uncounted
         pending = max(self._session.local.steps) if self._session else 0
         if num := min(total, pending + self._num_unmerged + num_uncounted):
@@ -126,7 +128,8 @@ class Leader:
             session.connection.close()
 
     def _without_pause(self, steps_s: float, num_steps: int) -> float:
-        """An evaluation or an idle notebook is no slow step, unless the next one takes as long."""
+        """Returns the step time without a one-off pause, such as an evaluation or an idle notebook.
+        It counts only if the next step is as slow."""
         usual_s, self._last_step_s = self._last_step_s * num_steps, steps_s / num_steps
         return usual_s if steps_s > max(STILL_MIN_S, STILL_STEPS * usual_s) else steps_s
 
@@ -192,7 +195,7 @@ class _Session:
 
     @property
     def counts_steps(self) -> bool:
-        """A script cannot be paused, but its steps can be left out."""
+        """Whether steps count now. A script cannot be paused, but its steps can be left out."""
         return self.server.has_model and not self.server.is_paused
 
     def tell_batches(self, tag: int) -> None:

@@ -1,4 +1,7 @@
-"""Finds the node of a script or starts one, and connects to it. No call waits."""
+"""Finds or starts a script's node, and connects to it without blocking.
+
+No call waits.
+"""
 
 import fcntl
 import os
@@ -24,7 +27,7 @@ from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 LOCK_FILE = "attach.lock"
-"""The script that uses a node's directory holds it."""
+"""Locked by the script that uses a node's directory."""
 
 RETRY_S = 0.2
 RESTART_S = (1.0, 60.0)
@@ -35,7 +38,7 @@ FOREIGN_S = 15.0
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """The receiver owns the socket and the descriptor."""
+    """A connection to a node. The receiver owns the socket and the descriptor."""
 
     connection: socket.socket
     memory_fd: int
@@ -47,7 +50,8 @@ class Attachment:
 
 
 class NodeLink:
-    """Without a `directory` it takes the first of the run's default ones that no script uses."""
+    """A script's link to its node. Without a `directory` it takes the first of the run's default
+    ones that no script uses."""
 
     def __init__(self, invite: str | None, directory: Path | None, options: Sequence[str]) -> None:
         self.reason = "starting the node"
@@ -80,7 +84,7 @@ class NodeLink:
         return None
 
     def note_loss(self) -> None:
-        """Call it when an attachment has broken."""
+        """Records that the attachment has broken."""
         self._start_at = time.monotonic() + (0.0 if self.daemon else FOREIGN_S)
 
     def release(self) -> None:
@@ -149,7 +153,8 @@ class NodeLink:
                 raise UserError(f"the node has ended: {reason}")
 
     def _has_left(self) -> bool:
-        """Starting a script is joining, but replacing its node must not undo `p2pdiloco leave`."""
+        """Whether the user has left the run. Starting a script joins it, but a restart of its node
+        must not undo `p2pdiloco leave`."""
         if not self._start_at or load_record(self.directory).ended != "left":
             return False
         self.reason = "the node has left the run; `p2pdiloco join --attach` brings it back"

@@ -26,7 +26,8 @@ class _Seen:
 
 
 class OptimizerSteps:
-    """`last` steps last in an iteration. Another optimizer of its parameters can replace it."""
+    """Finds the optimizer step that ends an iteration. `last` steps last in an iteration. Another
+    optimizer of its parameters can replace it."""
 
     def __init__(self, tensors: Iterable[Tensor], given: Sequence[Optimizer]) -> None:
         self.last = given[-1] if given else None
@@ -41,7 +42,8 @@ class OptimizerSteps:
         return bool(self._own_of(optimizer))
 
     def ends_step(self, optimizer: Optimizer) -> bool:
-        """Call it after each step of an optimizer that `is_own`."""
+        """Returns whether this step ends an iteration. Call it after each step of one that
+        `is_own`."""
         if optimizer is self.last:
             self._counts.clear()
             self._heir = None
@@ -81,7 +83,7 @@ def num_parameters(optimizer: Optimizer) -> int:
 
 
 def _unwrapped(given: object) -> Optimizer:
-    """The wrappers of accelerate and Lightning call no hooks of their own."""
+    """Returns the inner optimizer, since the wrappers of accelerate and Lightning call no hooks."""
     optimizer = getattr(given, "optimizer", given)
     if not (isinstance(optimizer, Optimizer) and hasattr(optimizer, "_optimizer_step_post_hooks")):
         raise UserError(f"attach takes a torch.optim.Optimizer, got {type(given).__name__}")

@@ -24,5 +24,5 @@ def sample_of(tensor: Tensor) -> Tensor:
 
 
 def fingerprints(tensors: Iterable[Tensor]) -> list[str]:
-    """This waits for the device."""
+    """Returns a digest of a sample of each tensor. This waits for the device."""
     return [digest_of(each) if len(each) else "" for each in map(sample_of, tensors)]

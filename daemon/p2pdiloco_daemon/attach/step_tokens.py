@@ -1,8 +1,9 @@
-"""How many tokens a step of a script has, which decides its weight in a merge, and which batches.
+"""Counts the tokens of a script's steps, which weight it in a merge.
 
-Unless the script reports them, they are estimated from the shapes of the model's inputs in the
-first steps. The hooks are then removed, so that they cost nothing. If the loop calls only parts of
-the model, as that of a GAN does, the first part that it calls stands for the model.
+It also fingerprints the first batches. Unless the script reports them, they are estimated from the
+shapes of the model's inputs in the first steps. The hooks are then removed, so that they cost
+nothing. If the loop calls only parts of the model, as that of a GAN does, the first part that it
+calls stands for the model.
 """
 
 import hashlib
@@ -79,7 +80,8 @@ class StepTokens:
 
 
 def tokens_in(inputs: object) -> int:
-    """Of the first tensor: its elements if it holds token ids, and otherwise its rows."""
+    """Returns the size of the first tensor: its elements if they are token ids, or else its
+    rows."""
     if (batch := _batch_in(inputs)) is None:
         return 0
     are_ids = batch.ndim <= 2 and batch.dtype in (torch.int32, torch.int64)

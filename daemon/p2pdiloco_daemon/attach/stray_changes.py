@@ -26,9 +26,10 @@ class _Probe:
     sample: Tensor
     version: int
     num_passes: int = 0
-    """Since the last step."""
+    """Backward passes since the last step."""
     look_at: int = PASSES_MIN
-    """After so many passes. Looking waits for the device, so it outgrows any accumulation."""
+    """The number of passes at which to check next. A check waits for the device, so this grows
+    beyond any gradient accumulation."""
     is_retouched: bool = False
     """Whether it was written to after the step before too."""
 
@@ -52,7 +53,7 @@ class StrayChanges:
         ]
 
     def note_step(self) -> None:
-        """The weights have just changed in a way that is known."""
+        """Records an expected change of the weights."""
         for probe in self._probes:
             probe.version, probe.num_passes = probe.parameter._version, 0
 

@@ -1,4 +1,7 @@
-"""`attach`: makes the loop of a training script a learner of a run (docs/attach.md)."""
+"""`attach`: makes a training script's loop a learner of a run.
+
+See docs/attach.md.
+"""
 
 import atexit
 import math
@@ -32,7 +35,7 @@ from p2pdiloco_daemon.attach.unmerged import Unmerged
 from p2pdiloco_daemon.preflight.merge_costs import adapts
 
 LOOK_PERIOD_S = 0.2
-"""How often the loss is read, which waits for the device."""
+"""The interval between reads of the loss, which wait for the device."""
 
 SERVE_PERIOD_S = 0.1
 """Serving the node takes about 0.5 ms with cold caches, so quick steps share one turn. It is
@@ -97,7 +100,7 @@ def attach(
 
 
 class Swarm:
-    """A script's place in a run, as `attach` returns it. It is closed when the script exits."""
+    """A script's handle on a run, as `attach` returns it. It is closed when the script exits."""
 
     def __init__(
         self, model: nn.Module, optimizer: Optimizer | Sequence[Optimizer] | None, request: Request
@@ -114,7 +117,7 @@ class Swarm:
         self._shown_loss = math.nan
         self._look_at = 0.0
         self._num_steps = self._num_tokens = 0
-        """Since the node was last served."""
+        """Steps and tokens since the node was last served."""
         self._serve_after = 1
         self._steps: OptimizerSteps | None = None
         """None unless it is attached."""
@@ -333,8 +336,8 @@ class Swarm:
 
 
 def _close_earlier(model: nn.Module, request: Request) -> None:
-    """As when a notebook's cell is run again. The same model does not linger, since the script may
-    have loaded other weights into it."""
+    """Closes an earlier `attach` of the same model or node, as when a notebook's cell is run again.
+    The same model does not linger, since the script may have loaded other weights into it."""
     for earlier in _OPEN:
         if unwrapped(earlier._model) is unwrapped(model):
             earlier.close(linger=False)
@@ -350,7 +353,8 @@ def _after_optimizer_step(optimizer: Optimizer, *_arguments: object) -> None:
 
 @cache
 def _watch_optimizers() -> None:
-    """The hook stays, since removing it could disturb a step in another thread."""
+    """Installs the global step hook, for good: removing it could disturb a step in another
+    thread."""
     register_optimizer_step_post_hook(_after_optimizer_step)
 
 
@@ -372,7 +376,8 @@ def _close_all() -> None:
 
 
 def _forget_all() -> None:
-    """A forked data loader must not keep the node's socket open after the script has died."""
+    """Closes the sockets in a forked data loader, which must not keep them open after the
+    script."""
     while _OPEN:
         swarm = _OPEN[-1]
         swarm._unhook()

@@ -1,4 +1,7 @@
-"""Tells a script what it trains or changes that the run does not merge. Rank 0 alone looks."""
+"""Warns a script, on rank 0, about changes that the run does not merge.
+
+Rank 0 alone looks.
+"""
 
 import time
 from collections import Counter
@@ -16,10 +19,11 @@ from p2pdiloco_daemon.attach.optimizer_steps import num_parameters, parameters_o
 from p2pdiloco_daemon.attach.samples import fingerprints
 
 LOOK_SHARE_MAX = 0.002
-"""The share of the script's time that looking through its model may take."""
+"""The largest share of the script's time spent on scanning its model."""
 
 REPEATS_MAX = 3
-"""Of each message, since a script may make an optimizer for every input that it searches."""
+"""The most repeats of each message, since a script may make an optimizer for every input that it
+searches."""
 
 _ADDED = (
     "{names}: not in the model as it was attached, so what this script learns there is not merged; "
@@ -37,7 +41,7 @@ _CHANGED = (
 
 
 class Unmerged:
-    """Make it once the model holds the run's weights."""
+    """Finds changes that are not merged. Create it once the model holds the run's weights."""
 
     def __init__(self, model: nn.Module, state: MatchedState, say: Callable[[str], None]) -> None:
         self._model, self._state, self._say = model, state, say
@@ -51,7 +55,8 @@ class Unmerged:
         self._look_at = 0.0
 
     def check_optimizer(self, optimizer: Optimizer, attached: Iterable[MatchedState]) -> None:
-        """`attached` are all models of this process that take part in a run."""
+        """Warns of unmerged parameters. `attached` are this process's models that take part in a
+        run."""
         if self._optimizers.get(optimizer) == (num := num_parameters(optimizer)):
             return
         self._optimizers[optimizer] = num
@@ -83,7 +88,8 @@ class Unmerged:
         return names
 
     def _added(self) -> list[str]:
-        """FSDP2 swaps the parameters of its modules, so there only new names count."""
+        """Returns the added parameters. FSDP2 swaps a module's parameters, so there only new names
+        count."""
         try:
             now = ModuleState(self._model)
         except UserError:  # as for a lazy module, until its first call

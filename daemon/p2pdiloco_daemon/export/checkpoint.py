@@ -1,4 +1,7 @@
-"""Exports a node's model as a Hugging Face checkpoint. Too slow for the daemon's event loop."""
+"""Exports a node's model as a Hugging Face checkpoint.
+
+It is too slow for the daemon's event loop.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -35,15 +38,15 @@ from p2pdiloco_daemon.storage.store import Store
 @dataclass(frozen=True, slots=True)
 class Exported:
     versions: tuple[int, ...]
-    """Of each fragment."""
+    """The version of each fragment."""
     scored: ScoredModel | None = None
     """Set for the best model."""
     is_state_dict: bool = False
     """Whether only a member's script can build the model."""
     averages: tuple[Average, ...] = ()
-    """Of each fragment, if the node's average of recent models was written."""
+    """Each fragment's average of recent models, if that is what was written."""
     tokens: int | None = None
-    """Merged into every fragment; None in gossip, whose states have no records."""
+    """The tokens merged into every fragment; None in gossip, whose states have no records."""
     warnings: tuple[str, ...] = ()
 
 
@@ -61,7 +64,7 @@ def export_checkpoint(
     keeps one, or else the `newest` anchors; or the first peer's `best`. The node may be running.
     With `gguf`, a type such as "f16", it writes that file and a Modelfile in place of a checkpoint.
 
-    UserError if the node has nothing yet, or `directory` exists and is not empty.
+    Raises UserError if the node has nothing yet, or `directory` exists and is not empty.
     """
     require_free_directory(directory)
     spec, files = _spec_in(node_directory), RunFiles.in_directory(node_directory)
@@ -137,7 +140,7 @@ def _spec_in(directory: Path) -> RunSpec:
 
 
 def _require_convertible(spec: RunSpec) -> None:
-    """Refuses what can be known before the model is loaded."""
+    """Raises for a model that cannot be converted, as far as that is known before loading it."""
     if spec.data_format == "images":
         raise UserError("--gguf is for language models, and this run's classifies images")
     if find_spec("gguf") is None:
@@ -164,7 +167,7 @@ def _export_gguf(task: Task, anchors: Sequence[Vector], folder: Path, kind: str)
 
 
 def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
-    """The base may be a link to a folder that has changed since the node checked it."""
+    """Checks the base model's files: it may be a link to a folder that has changed since."""
     for file in listed(spec):
         path = files.root / file.name
         if path.parent != files.data and not (path.is_file() and sha256_of(path) == file.sha256):
@@ -210,7 +213,7 @@ def _linked(packed: Sequence[bytes]) -> list[Record]:
 def _newest_state(
     replica: Replica, store: Store, fragment: int
 ) -> tuple[FragmentState, list[bytes]]:
-    """Returns the packed records up to that state as well."""
+    """Returns a fragment's newest state, and the packed records up to it."""
     with suppress(UserError, StoreError):  # a running node may replace files while they are read
         return _replayed(replica, store, fragment)
     return _replayed(replica, store, fragment)

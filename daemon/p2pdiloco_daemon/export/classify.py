@@ -1,4 +1,4 @@
-"""The classes of images, by an exported checkpoint of the task vision."""
+"""Classifies images with an exported checkpoint of the vision task."""
 
 import warnings
 from pathlib import Path
@@ -32,7 +32,7 @@ class Classifier:
 
     @torch.no_grad()
     def probabilities(self, path: Path) -> dict[str, float]:
-        """Of each class, the likeliest first."""
+        """Returns each class's probability, the likeliest first."""
         try:
             with warnings.catch_warnings(action="ignore"):
                 image = decode_image(path, path.name).image
@@ -43,6 +43,6 @@ class Classifier:
         return dict(sorted(zip(self.classes, shares, strict=True), key=lambda item: -item[1]))
 
     def describe(self, path: Path) -> str:
-        """For example "1.jpg: cat (93.1%), dog (6.9%)"."""
+        """Returns a line such as "1.jpg: cat (93.1%), dog (6.9%)"."""
         likeliest = list(self.probabilities(path).items())[:CLASSES_SHOWN]
         return f"{shown(path)}: {', '.join(f'{shown(n)} ({share:.1%})' for n, share in likeliest)}"

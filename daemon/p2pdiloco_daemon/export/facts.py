@@ -1,4 +1,4 @@
-"""What the card of an export says about the training, from what this peer has on disk."""
+"""Training facts for an export's model card, from this peer's files."""
 
 import math
 from collections.abc import Sequence
@@ -18,7 +18,8 @@ SCORED_PARAMETERS_MAX = 2 * 10**9
 
 
 def credited_members(directory: Path) -> tuple[str, ...] | None:
-    """Those with merged work who joined with --credit. None except at the first peer."""
+    """Returns the members with merged work who joined with --credit. None except at the first
+    peer."""
     if (book := read_members(directory)) is None:
         return None
     is_untold = not any(member.tokens_merged for member in book.members)  # as in gossip

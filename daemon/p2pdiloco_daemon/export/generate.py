@@ -1,4 +1,4 @@
-"""Text from an exported checkpoint: a continuation, or the answer in a chat."""
+"""Generates text with an exported checkpoint: continuations and chat."""
 
 import json
 from collections.abc import Sequence
@@ -49,7 +49,7 @@ class Sampler:
         return bool(self._tokenizer.chat_template)
 
     def continue_text(self, prompt: str) -> str:
-        """Beyond the positions that the model knows, it sees a sliding window."""
+        """Continues `prompt`, with a sliding window beyond the model's context length."""
         ids = self._tokenizer.encode(prompt) or self._tokenizer.encode("\n")
         if ids and len(ids) + self._num_tokens <= self._length:
             # Decoded behind the prompt, since some tokenizers drop a leading space.

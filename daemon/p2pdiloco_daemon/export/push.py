@@ -1,4 +1,7 @@
-"""Uploads an export to the Hugging Face hub. All calls block."""
+"""Uploads an export to the Hugging Face hub.
+
+All calls block.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,11 +30,12 @@ _SUPERSEDED = (
     *("model*.safetensors", "model.safetensors.index.json", "config.json"),
     *("adapter_config.json", "adapter_model.safetensors"),
 )
-"""Of an earlier export in the repository. Readers would take them for a part of the new one."""
+"""Files of an earlier export in the repository. Readers would take them for a part of the new
+one."""
 
 
 def require_account(repository: str) -> None:
-    """Raises what can be known before the export is made."""
+    """Checks the hub account before the export is made, or raises UserError."""
     try:
         validate_repo_id(repository)
     except HFValidationError as error:
@@ -43,7 +47,7 @@ def require_account(repository: str) -> None:
 
 
 def push(folder: Path, repository: str, message: str, retry: str) -> str:
-    """A repository that does not exist is made, as a private one. Returns its address."""
+    """Uploads `folder`, to a new private repository if there is none. Returns its address."""
     has_weights = any(folder.glob("*.safetensors"))
     with _refusals(f"the export is whole, and `{retry}` sends it again"):
         api = HfApi()
@@ -66,7 +70,7 @@ def _refusals(aftermath: str) -> Iterator[None]:
 
 
 def _cause(error: Exception) -> str:
-    """The client wraps the errors of uploads, and of a card that the hub finds invalid."""
+    """Returns the root cause. The client wraps the errors of uploads and of an invalid card."""
     answer = error if isinstance(error, HfHubHTTPError) else error.__cause__
     if not isinstance(answer, HfHubHTTPError):
         cause = answer if isinstance(answer, Exception) else error

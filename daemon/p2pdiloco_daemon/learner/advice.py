@@ -1,4 +1,7 @@
-"""What a node tells its attached script about the worth of its steps. Each thing is said once."""
+"""Warnings to an attached script whose steps are wasted.
+
+Each is given once.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -11,7 +14,7 @@ WINDOW_S, WINDOW_PERIODS = 60.0, 4
 
 
 class ScriptAdvice:
-    """Make one for each script that attaches."""
+    """The advice for one attached script."""
 
     def __init__(self, node: CoreState) -> None:
         self._node = node

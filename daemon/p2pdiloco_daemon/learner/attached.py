@@ -1,7 +1,7 @@
-"""The daemon's handle on a learner that is somebody's script (docs/attach.md).
+"""The daemon's handle on a learner that is an attached script.
 
-The daemon neither starts nor ends the script. `Stop` therefore has another meaning: the run is
-finished, and `incoming` holds its final model.
+The daemon neither starts nor ends the script (docs/attach.md). `Stop` therefore has another
+meaning: the run is finished, and `incoming` holds its final model.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ KEPT_BYTES_MAX = 1 << 30
 script several times as long as the copy."""
 
 LOOK_S = 0.2
-"""How often the backlog and the end of the run are looked at."""
+"""The interval between checks of the backlog and of the run's end."""
 
 ADVICE_PERIOD_S = 1.0
 
@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 
 def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
-    """UserError unless the run suits the kind of learner that this node has."""
+    """Raises UserError unless the run suits the kind of learner that this node has."""
     if not options.attaches:
         if spec.model.module:
             raise UserError(
@@ -74,7 +74,8 @@ def attached_learner(
     finished: asyncio.Event,
     node: CoreState,
 ) -> AbstractAsyncContextManager["AttachedLearner"]:
-    """Like `running_learner`. `anchors` returns the swarm's model once the node holds all of it."""
+    """Runs an attached learner like `running_learner`. `anchors` returns the swarm's model once the
+    node holds all of it."""
     return kept_alive(
         lambda fd: AttachedLearner(
             options, on_event, executor, fd, listener, anchors, finished, node

@@ -1,4 +1,7 @@
-"""The learner's end of the control socket. It never blocks a step."""
+"""The learner's end of the control socket, which never blocks a step.
+
+It never blocks a step.
+"""
 
 import select
 import socket
@@ -58,7 +61,7 @@ class Control:
         return self._reader.feed(data)
 
     def post(self, message: Message) -> None:
-        """Sends it, now or at a later boundary; order is kept."""
+        """Sends a message, now or at a later boundary, in order."""
         match message, self._waiting[-1] if self._waiting else None:
             case Routed(), _ if self._unsent:
                 pass  # the daemon is not reading, and a newer one follows

@@ -1,4 +1,4 @@
-"""What the daemon writes into the learner's shared memory, piece by piece and without a copy."""
+"""Weights that the daemon streams into shared memory without a copy."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

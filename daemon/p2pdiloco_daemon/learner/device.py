@@ -1,4 +1,4 @@
-"""Which devices a learner trains on."""
+"""Selects the devices that a learner trains on."""
 
 import logging
 import re
@@ -20,7 +20,8 @@ logger = logging.getLogger(__name__)
 
 
 def choose_device(wanted: str) -> str:
-    """A torch device name; `auto` is the fastest that works. UserError if this machine lacks it."""
+    """A torch device name; `auto` is the fastest that works. Raises UserError if this machine lacks
+    it."""
     available, unusable = available_devices(), unusable_gpus()
     if wanted == "auto":
         usable = [name for name in available if _indexed(name) not in unusable]
@@ -41,7 +42,8 @@ def choose_device(wanted: str) -> str:
 
 
 def unusable_gpus() -> dict[str, str]:
-    """Says why, for each GPU that torch counts but cannot compute on. It makes no CUDA context."""
+    """Returns the reason for each GPU that torch counts but cannot compute on. It makes no CUDA
+    context."""
     if torch.version.cuda is None:  # ROCm has no capabilities
         return {}
     with warnings.catch_warnings():
@@ -64,8 +66,9 @@ def _why_unusable(index: int) -> str | None:
 
 
 def _has_code(built_for: Sequence[str], capability: int) -> bool:
-    """Machine code (`sm_80`) runs on later cards of its major version, and PTX (`compute_80`) on
-    all later ones (CUDA Programming Guide, "Binary Compatibility" and "PTX Compatibility")."""
+    """Whether torch has kernels for a card. Machine code (`sm_80`) runs on later cards of its major
+    version, and PTX (`compute_80`) on all later ones (CUDA Programming Guide, "Binary
+    Compatibility" and "PTX Compatibility")."""
     codes = (re.fullmatch(r"(sm|compute)_(\d+)[a-z]?", name) for name in built_for)
     return any(
         int(code[2]) <= capability and (code[1] != "sm" or int(code[2]) // 10 == capability // 10)

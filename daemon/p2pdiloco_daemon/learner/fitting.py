@@ -1,4 +1,4 @@
-"""Measures the learner's device, so that `p2pdiloco.models.fit` can plan for it."""
+"""Measures the learner's device for `p2pdiloco.models.fit`."""
 
 import math
 import time
@@ -44,7 +44,7 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
 
 
 def _weakest(own: Device) -> Device:
-    """What all ranks have. Those on the CPU share one memory."""
+    """Returns the least memory and bf16 support of all ranks. Ranks on the CPU share one memory."""
     num_sharing = 1 if own.cpu_threads is None else dist.get_world_size()
     least = torch.tensor([own.free_bytes // num_sharing, own.bf16_is_faster])
     dist.all_reduce(least, dist.ReduceOp.MIN)

@@ -1,4 +1,4 @@
-"""The learner's side of the exchange of fragments, at the boundaries between its steps.
+"""The learner's side of the fragment exchange, between its steps.
 
 The learner process and an attached script both use it: it installs what has arrived, then takes
 the snapshots that were asked for.
@@ -20,7 +20,7 @@ EXPECTED_INSTALL_S = 2.0
 
 
 class FragmentServer:
-    """Every call raises EOFError once the daemon is gone."""
+    """Serves the daemon's fragment commands. Every call raises EOFError once the daemon is gone."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class FragmentServer:
         self._answer_snapshots()
 
     def send_eager_snapshots(self) -> None:
-        """Call it after a step and `answer`."""
+        """Sends an eager learner's snapshots. Call it after a step and `answer`."""
         if not self._is_eager:
             return
         for p, version in enumerate(self._versions):

@@ -1,4 +1,4 @@
-"""Our own learner on several devices: rank 0 tells the other ranks each thing that it does.
+"""The built-in learner on several devices, with rank 0 directing the rest.
 
 `rank_processes` starts the ranks, `ranks` carries the signals, and `p2pdiloco.learn.parallel`
 shares a step between them.
@@ -28,7 +28,7 @@ from p2pdiloco_daemon.learner.interface import Evaluator
 from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
 
 COLLECTIVE_TIMEOUT = timedelta(minutes=10)
-"""How long a rank waits for another within a step, or for it to build its model."""
+"""The longest wait for another rank within a step, or for it to build its model."""
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ class _Signal(IntEnum):
 
 
 def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
-    """Meets the other ranks in a file without a name, which all have open, and then on loopback.
+    """Joins the process group through an unnamed file that all ranks have open, then loopback.
 
     Tensors on a GPU travel by NCCL, and all others by gloo.
     """
@@ -139,7 +139,7 @@ class Group(LocalFragments):
         return self._evaluated(self._evaluator.predictions)
 
     def serve(self) -> NoReturn:
-        """Does what rank 0 does, and sleeps in between."""
+        """Repeats rank 0's operations, and sleeps in between."""
         while True:
             signal, index, value = self._tensors.follow()
             match _Signal(signal):
@@ -161,7 +161,7 @@ class Group(LocalFragments):
                     self._evaluated(self._evaluator.predictions)
 
     def _send_if_sharded(self, signal: _Signal) -> None:
-        """A replica has all that it takes, and leaves the others asleep."""
+        """Signals the other ranks only if the model is sharded. A replica needs none of them."""
         if self._is_sharded:
             self._ranks.send(signal)
 

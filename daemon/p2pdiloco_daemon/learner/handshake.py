@@ -1,4 +1,4 @@
-"""What a daemon says to a script that connects to its socket, before the script is its learner.
+"""The daemon's handshake with a script that connects to its socket.
 
 After `Welcome` the two speak `learner.messages`, beginning with the script's `Ready`.
 """
@@ -27,7 +27,8 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The descriptor of the shared memory comes with it. Spec and run files are on disk."""
+    """Accepts the script, and comes with the descriptor of the shared memory. Spec and run files
+    are on disk."""
 
     version: str
     page_url: str
@@ -37,5 +38,5 @@ Greeting = Waiting | Refused | Welcome
 
 
 def socket_path(directory: Path) -> Path:
-    """Where the node in this directory listens for a script."""
+    """Returns the socket at which the node in `directory` listens for a script."""
     return socket_directory(directory / SOCKET_OWNER) / f"{SOCKET_OWNER}-{SOCKET_NAME}"

@@ -1,4 +1,4 @@
-"""What the learner process needs of a task's trainer and evaluator."""
+"""Interfaces of a task's trainer and evaluator in the learner process."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,7 +13,7 @@ if TYPE_CHECKING:  # these import transformers, which an attached script may not
 
 
 class Fragments(Protocol):
-    """What the exchange needs of `p2pdiloco.learn.local_fragments.LocalFragments`."""
+    """The part of `p2pdiloco.learn.local_fragments.LocalFragments` that the exchange uses."""
 
     @property
     def steps(self) -> Sequence[int]: ...
@@ -33,7 +33,7 @@ class Fragments(Protocol):
 
 
 class Trainer(Fragments, Protocol):
-    """What the process needs of `p2pdiloco.learn.inner_loop.InnerLoop`."""
+    """The part of `p2pdiloco.learn.inner_loop.InnerLoop` that the process uses."""
 
     @property
     def num_steps(self) -> int: ...
@@ -58,6 +58,6 @@ class Evaluator(Protocol):
     """Evaluates the model between steps."""
 
     def score(self) -> "Score | None":
-        """None if nothing is held out."""
+        """Returns the held-out score, or None if nothing is held out."""
 
     def predictions(self) -> bytes: ...

@@ -94,7 +94,7 @@ __all__ = [
 ]
 
 STOP_ASKED_S = 3.5
-"""How long a stop waits for the current step and the inner checkpoint, before SIGTERM."""
+"""The time allowed for the current step and the inner checkpoint, before SIGTERM."""
 
 LOOP_COPY_BYTES_MAX = 4 << 20
 """Larger vectors are copied in the worker thread: 4 MB take about a millisecond. Their shared
@@ -128,7 +128,7 @@ class RoundLeft:
 
 @dataclass(frozen=True, slots=True)
 class Died:
-    """The process ended by itself. Snapshots asked for before will not be answered."""
+    """The process exited unexpectedly. Snapshots asked for before will not be answered."""
 
     reason: str
     restart_in_s: float
@@ -174,7 +174,8 @@ OnEvent = Callable[[LearnerEvent], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerOptions:
-    """`directory` holds the inner checkpoint; `node_key` selects the node's order of the data."""
+    """Settings of the learner process. `directory` holds the inner checkpoint; `node_key` selects
+    the node's order of the data."""
 
     spec: RunSpec
     fragments: tuple[Fragment, ...]
@@ -473,7 +474,7 @@ class Learner(Supervisor[Command, Message]):
         return values
 
     async def _run_alongside(self, child: Connection[Command]) -> None:
-        """Moves what waits into shared memory, unless the process has yet to read what is there."""
+        """Moves pending weights into shared memory, once the process has read the previous ones."""
         loop = asyncio.get_running_loop()
         while await self._installable.wait():
             self._installable.clear()

@@ -1,4 +1,7 @@
-"""The socket on which a node waits for a script, from its start on. It takes one at a time."""
+"""The socket on which a node accepts scripts, one at a time.
+
+It is open from the node's start.
+"""
 
 import asyncio
 import select
@@ -21,12 +24,12 @@ from p2pdiloco_daemon.learner.handshake import (
 from p2pdiloco_daemon.system.processes.channel import pack
 
 LOOK_S = 0.2
-"""How often a waiting script's node is looked at."""
+"""The interval at which the node's state is polled for a waiting script."""
 
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """The place of a learner. `serve` returns when the script at the socket has left it."""
+    """A free slot for a learner. `serve` returns when the connected script has left it."""
 
     memory_fd: int
     has_model: Callable[[], bool]
@@ -74,7 +77,8 @@ class ScriptListener:
 
 @asynccontextmanager
 async def listening_for_scripts(directory: Path, listener: ScriptListener) -> AsyncIterator[None]:
-    """Only this user can connect. Raises UserError if the socket cannot be made."""
+    """Listens for scripts during the block. Only this user can connect. Raises UserError if the
+    socket cannot be made."""
     with socket_prefix(directory / SOCKET_OWNER), socket.socket(socket.AF_UNIX) as listening:
         path = socket_path(directory)
         try:

@@ -1,4 +1,4 @@
-"""The learner's main loop: it takes inner steps, and handles the daemon's commands between them.
+"""The learner's main loop: inner steps, with commands in between.
 
 It waits only while it is paused, lacks a fragment, or has no episodes in an rl run.
 """
@@ -29,7 +29,7 @@ CHECKPOINT_SHARE_MAX = 0.02
 """The fraction of time that checkpoints may take, so a large model is saved less often."""
 
 EVALUATION_AGE_S = 120.0
-"""Where steps are slow, an evaluation is due after this long, however few there were."""
+"""With slow steps, an evaluation is due after this long, however few there were."""
 
 EVALUATION_SHARE_MAX = 0.05
 """The fraction of time that scheduled evaluations may take, whatever their interval."""
@@ -62,7 +62,7 @@ class LearnerProcess:
         self._eval_every_steps = eval_every_steps
         self._clock = clock
         self._shares = shares
-        """What the trainer learns from, in an rl run."""
+        """The episodes that the trainer learns from, in an rl run."""
         self._share_pieces = bytearray()
         self._is_idle = False
         self._after_step = after_step
@@ -159,7 +159,7 @@ class LearnerProcess:
         self._next_checkpoint = started + period_s
 
     def _evaluate_if_due(self) -> None:
-        """Evaluates where asked or due; not counted as stall."""
+        """Evaluates if requested or due. This does not count as a stall."""
         is_ready = self._server.has_model and not self._server.is_stopping
         if is_ready and (self._evaluation_wanted or self._evaluation_due()):
             self._evaluate()

@@ -1,7 +1,8 @@
-"""The messages between the daemon (`learner.learner`) and its learner (`learner.process`).
+"""Messages between the daemon and its learner process.
 
-Fragments travel in shared memory. One message says when a vector may be read, another when it may
-be written again; nothing else guards the memory.
+`learner.learner` is one end, and `learner.process` the other. Fragments travel in shared memory.
+One message says when a vector may be read, another when it may be written again; nothing else
+guards the memory.
 """
 
 import math
@@ -30,12 +31,12 @@ UNLIMITED = (1 << 63) - 1
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The first message, and the only one before `Ready`: all of a learner but its weights."""
+    """The first message, and the only one before `Ready`: a learner's settings, without weights."""
 
     spec: str
     """The run spec as JSON."""
     directory: str
-    """Where the inner checkpoint is kept."""
+    """The directory of the inner checkpoint."""
     node_key: str
     device: str
     threads: int
@@ -43,7 +44,7 @@ class Start:
     preferences: str = "{}"
     """A `p2pdiloco.models.fit.Preferences` as JSON."""
     num_oom_kills: int = 0
-    """How many learners before this one the system has killed for lack of memory."""
+    """The number of earlier learners that the system has killed for lack of memory."""
     more_devices: str = ""
     """The devices of further ranks, separated by commas."""
     is_sharded: bool = False
@@ -59,7 +60,7 @@ class Install:
     fragment: int
     version: int
     serial: int
-    """Counts the installs of this fragment that were asked for, replaced ones too."""
+    """The number of installs requested for this fragment, including replaced ones."""
     keep: float = 0.0
     """The local values become `incoming` + keep * local, and this share of the counters beyond the
     offered ones goes on."""
@@ -69,7 +70,7 @@ class Install:
     """Whether those counters go on whole, since the outer step makes up for the smaller share."""
 
     def kept(self, steps: int, tokens: int) -> tuple[int, int]:
-        """The counters that go on, given the learner's."""
+        """Returns the part of the learner's counters that carries over."""
         share = 1.0 if self.keep and self.counts_all else self.keep
         return kept_counters(share, steps - self.offered_steps, tokens - self.offered_tokens)
 
@@ -91,7 +92,7 @@ class SetEager:
 
 @dataclass(frozen=True, slots=True)
 class SetProgress:
-    """The learning-rate schedule stands at this step of the run."""
+    """Moves the learning-rate schedule to this step of the run."""
 
     step: int
 
@@ -170,7 +171,7 @@ class SetPaused:
 
 @dataclass(frozen=True, slots=True)
 class Evaluate:
-    """Answered by `Evaluated` once the model is complete."""
+    """Requests an evaluation; answered by `Evaluated` once the model is complete."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +244,7 @@ class StepsDone:
     step_queued_s: float = 0.0
     """The part of `step_s` in which the learner could have run and other programs had the cores."""
     stall_queued_s: float = 0.0
-    """The same part of `stall_s`, which a busy machine causes and the swarm does not."""
+    """The corresponding part of `stall_s`, which a busy machine causes and the swarm does not."""
     learning_rate: float = 0.0
     """AdamW's rate in the last step."""
     blocks: bytes = b""
@@ -280,7 +281,7 @@ class RoundEnded:
 
 @dataclass(frozen=True, slots=True)
 class Blended:
-    """`done` if the local values had grown from the version that was named."""
+    """Answers `Blend`; `done` if the local values were trained from the named version."""
 
     fragment: int
     done: bool
@@ -330,7 +331,7 @@ class ShardOpened:
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """How the learner computes on this machine; sent after `Ready`, and when it changes."""
+    """The learner's precision and batching on this machine; sent after `Ready` and on a change."""
 
     precision: str
     micro_batch_size: int
@@ -340,7 +341,7 @@ class Fitted:
 
 @dataclass(frozen=True, slots=True)
 class Routed:
-    """How the routers of a mixture of experts chose in the `steps` up to `step`."""
+    """The tokens routed to each expert of a mixture of experts in the `steps` up to `step`."""
 
     step: int
     steps: int
@@ -357,7 +358,8 @@ class Routed:
         return cls(step, steps, len(counts), bytes(msgpack.packb(kept)))
 
     def counts(self) -> dict[str, list[int]]:
-        """The layers that had a token. Raises ChannelError unless `of` could have made them."""
+        """Returns the counts of the layers that had a token. Raises ChannelError unless `of` could
+        have made them."""
         try:
             counts = msgpack.unpackb(self.packed_counts)
         except (ValueError, msgpack.UnpackException) as error:
@@ -375,7 +377,7 @@ class Idle:
 
 @dataclass(frozen=True, slots=True)
 class ShareProcessed:
-    """What became of a share; see `p2pdiloco.tasks.rl.shares.ShareResult`."""
+    """The result of a share; see `p2pdiloco.tasks.rl.shares.ShareResult`."""
 
     step: int
     num_episodes: int

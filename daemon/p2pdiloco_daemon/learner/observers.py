@@ -1,4 +1,4 @@
-"""Tell the daemon how the task is doing: its score, and what changes while it trains."""
+"""Reports the task's score, and changes during training, to the daemon."""
 
 from dataclasses import asdict, dataclass
 

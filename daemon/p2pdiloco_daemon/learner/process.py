@@ -1,4 +1,4 @@
-"""The learner process: it builds the task's trainer and runs `learner.loop` with it.
+"""The learner process, which builds the trainer and runs `learner.loop`.
 
 It exits on `Stop` or when the control socket closes. Its arguments are CONTROL_FD MEMORY_FD, and
 its first message is `Start`.
@@ -41,12 +41,13 @@ from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
 
 CHECKPOINT_NAME = "inner.safetensors"
-"""In the node's directory: Adam's moments, cursor and step count, not the weights."""
+"""The inner checkpoint in the node's directory: Adam's moments, cursor and step count, but no
+weights."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Rank:
-    """What one process has built for its own device."""
+    """The task and trainer that one process has built for its device."""
 
     spec: RunSpec
     task: Task
@@ -68,7 +69,7 @@ def main(control_fd: int, memory_fd: int) -> None:
 
 
 def receive_start(control: Control) -> Start:
-    """The first message; the daemon sends nothing more before `Ready`."""
+    """Receives the first message. The daemon sends nothing more before `Ready`."""
     while True:
         control.wait()
         match control.commands():
@@ -90,7 +91,7 @@ def _run_alone(start: Start, control: Control, memory_fd: int) -> None:
 
 
 def _run_group(start: Start, control: Control, memory_fd: int) -> None:
-    """This process is rank 0."""
+    """Runs a learner on several devices, with this process as rank 0."""
     devices = [start.device, *start.more_devices.split(",")]
     store_fd = open_memory_file(0)
 

@@ -1,4 +1,4 @@
-"""The processes of a learner's further ranks, which the learner process forks and watches.
+"""Forks and watches the processes of a learner's other ranks.
 
 They share its process group, and the kernel kills them with it. When any rank fails, the learner
 ends at once with one line that names the rank, and the daemon restarts them all.
@@ -31,11 +31,11 @@ OUT_OF_MEMORY_CODE = 75
 
 LOOK_PERIOD_S = 1.0
 STOPPED_LOOKS_MAX = 30
-"""A rank that is found stopped so often in a row is given up. Looks are counted, not seconds, so
-that a machine may sleep."""
+"""A rank that is found stopped in this many checks in a row is given up. Checks are counted, not
+seconds, so that a machine may sleep."""
 
 CAUSE_S = 1.0
-"""How long rank 0, having failed, waits to see whether another rank's end was the cause."""
+"""The time that a failed rank 0 waits to see whether another rank's exit was the cause."""
 
 _TIMED_OUT = re.compile("timed out|timeout", re.IGNORECASE)
 
@@ -49,7 +49,7 @@ class _Rank:
     num_stopped_looks: int = 0
 
     def read(self) -> str:
-        """What it has written since the last call; empty once it has ended."""
+        """Returns the rank's stderr since the last call; empty once it has ended."""
         data = os.read(self.stderr_fd, STDERR_TAIL_BYTES)
         self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
         return data.decode(errors="replace")
@@ -59,7 +59,7 @@ class _Rank:
         return lines[-1].strip() if lines else "it said nothing"
 
     def position(self) -> str:
-        """The innermost line of Python that it is in, which `faulthandler` tells."""
+        """Returns the Python line that the rank is executing, from `faulthandler`."""
         os.kill(self.pid, signal.SIGUSR1)
         told = ""
         while select.select([self.stderr_fd], [], [], CAUSE_S)[0] and (more := self.read()):
@@ -71,7 +71,7 @@ class _Rank:
 
 @contextmanager
 def running_ranks(devices: Sequence[str], run: Callable[[int], None]) -> Iterator[None]:
-    """The block is rank 0, and `run(rank)` each of the others, until the block ends.
+    """Runs `run(rank)` in a process for each other rank, while the block runs as rank 0.
 
     Enter it in the main thread, before torch has started threads or touched a GPU. An exception in
     the block ends the process.
@@ -89,7 +89,7 @@ def running_ranks(devices: Sequence[str], run: Callable[[int], None]) -> Iterato
 
 
 class _Watch(threading.Thread):
-    """A thread, because the main thread may be waiting for the very rank that has failed."""
+    """Watches the ranks from a thread, since the main one may be waiting for the failed rank."""
 
     def __init__(self, ranks: list[_Rank]) -> None:
         super().__init__(name="ranks", daemon=True)
@@ -133,7 +133,8 @@ class _Watch(threading.Thread):
         self._exit(f"{rank.name} {how}: {rank.last_stderr_line()}", code)
 
     def _exit(self, reason: str, code: int) -> NoReturn:
-        """A rank's SIGKILL becomes the learner's, by which the daemon knows a lack of memory."""
+        """Ends the learner. A rank's SIGKILL is passed on, so that the daemon sees a lack of
+        memory."""
         if _TIMED_OUT.search(reason):
             reason = "; ".join([reason, *(rank.position() for rank in self._ranks)])
         with suppress(OSError):

@@ -16,7 +16,7 @@ from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.optim.merge import Vector
 
 PATIENCE = timedelta(minutes=30)
-"""How long rank 0 waits for the others by default, as in any gloo group."""
+"""The default time that rank 0 waits for the others, as in any gloo group."""
 
 _NO_LIMIT = timedelta(days=3650)
 """The others sleep for as long as rank 0 is paused or waits for the first weights."""
@@ -39,7 +39,7 @@ class Ranks:
         self._header = torch.zeros(3, dtype=torch.float64, device="cpu")
 
     def send(self, signal: int, index: int = 0, value: float = 0.0) -> None:
-        """On rank 0. The caller's own signals are not negative."""
+        """Broadcasts a signal from rank 0. The caller's own signals are not negative."""
         self._header.numpy()[:] = signal, index, value
         self.broadcast(self._header)
 
@@ -85,7 +85,7 @@ class GroupTensors:
         self._tensors.write(p, values, share)
 
     def follow(self) -> tuple[int, int, float]:
-        """Does what rank 0 does, and returns the arguments of its next own `Ranks.send`."""
+        """Repeats rank 0's operations, and returns the arguments of its next own `Ranks.send`."""
         while True:
             signal, p, share = self._ranks.receive()
             if signal >= 0:

@@ -25,7 +25,7 @@ class LearnerReport(view.Learner):
     stepped_at: float | None = None
     """When its process last took a step; None before the first."""
     steps_taken: int = 0
-    """Since the daemon started, whatever restarts have taken back."""
+    """Steps since the daemon started, including those lost in restarts."""
     death: str | None = None
     """Why it died, until a new process has taken a step or waits for rollouts."""
     save_error: str | None = None
@@ -129,7 +129,7 @@ class LearnerReport(view.Learner):
 
 
 def _smoothed(before: float | None, sample: float) -> float:
-    """The moving average restarts after a non-finite loss, which a skipped step may report."""
+    """Returns the moving average. It restarts after a non-finite loss, as of a skipped step."""
     if before is None or not isfinite(before):
         return sample
     return 0.9 * before + 0.1 * sample

@@ -1,4 +1,4 @@
-"""Accumulates the results of the shares that the learner of an rl run has processed."""
+"""Accumulates the results of the shares that an rl learner has processed."""
 
 from dataclasses import dataclass, field
 

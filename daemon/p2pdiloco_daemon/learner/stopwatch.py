@@ -1,4 +1,4 @@
-"""Measures elapsed time, and the part of it that was spent waiting for a core."""
+"""Measures elapsed time, and the part of it spent waiting for a core."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -6,11 +6,11 @@ from contextlib import contextmanager
 from typing import TypeAlias
 
 Clock: TypeAlias = Callable[[], float]
-"""Seconds since some moment."""
+"""A clock in seconds."""
 
 
 class Stopwatch:
-    """Sums up spans of time, and how much of them this thread was ready to run and had no core."""
+    """Sums elapsed time, and the part in which this thread was runnable but had no core."""
 
     def __init__(self, clock: Clock, queued: Clock) -> None:
         self._clock = clock
@@ -33,7 +33,7 @@ class Stopwatch:
 
 
 def queued_clock() -> Clock:
-    """The seconds in which the calling thread waited for a core, so far; only Linux tells."""
+    """Returns a clock of the calling thread's time in the run queue. Only Linux reports it."""
     try:
         fd = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -1,1 +1,4 @@
-"""The I/O that a task needs beside its learner. Text and chat need none."""
+"""The daemon's part of rl runs: rollout worker, dispatch and serving.
+
+Text and chat need none.
+"""

@@ -1,1 +1,1 @@
-"""What a node holds in memory and on disk."""
+"""A node's data in memory and on disk."""

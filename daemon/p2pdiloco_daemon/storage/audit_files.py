@@ -1,4 +1,4 @@
-"""The payloads that this node serves to auditors, in files named by their digests.
+"""The payloads that this node serves to auditors, stored by digest.
 
     DIR/fragments/audit/recent/DIGEST          a contribution that this node has made or merged
     DIR/fragments/audit/proofs/RECORD/DIGEST   the payload and the inputs of a false merge
@@ -68,7 +68,8 @@ class AuditFiles:
             _remove(folder)
 
     def find(self, digest: str) -> Path | None:
-        """A proof may be old, so it is verified before it is first served."""
+        """Returns a payload's path. A proof may be old, so it is verified before it is first
+        served."""
         if (recent := self._recent / digest).is_file():
             return recent
         for path in self._proofs.glob(f"*/{digest}"):
@@ -98,7 +99,7 @@ def _digests(batches: Collection[_Batch]) -> set[str]:
 
 
 def _write_once(path: Path, payload: Buffer) -> None:
-    """Leaves a file alone that exists, since it may be on its way to an auditor."""
+    """Writes a file unless it exists: an existing one may be on its way to an auditor."""
     if not path.exists():
         try:
             path.write_bytes(payload)

@@ -1,6 +1,7 @@
-"""DIR/fragments/P/average: the running average of a fragment's anchors, as a sealed file.
+"""The running average of a fragment's anchors, as a sealed file.
 
-Large ones pass through scratch files, piece by piece. All calls block.
+It is DIR/fragments/P/average. Large ones pass through scratch files, piece by piece. All calls
+block.
 """
 
 import hashlib
@@ -42,7 +43,7 @@ _LABEL = TypeAdapter(Label)
 
 
 class AverageFiles:
-    """A file that is damaged counts as missing, with a warning."""
+    """Reads and writes averages. A damaged file counts as missing, with a warning."""
 
     def __init__(self, directory: Path, scratch: Scratch) -> None:
         self._directory, self._scratch = directory, scratch
@@ -64,7 +65,7 @@ class AverageFiles:
         return None
 
     def write(self, fragment: int, label: Label, values: Vector, digest: str) -> None:
-        """Raises StoreError if the disk fails; the earlier average is then kept."""
+        """Saves an average. Raises StoreError if the disk fails, and keeps the earlier one."""
         body = [values.data.cast("B")]
         head = seal(fragment, 0, _LABEL.dump_json(label), body, digest)
         write_whole(self._path(fragment), head, body)

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 class DiskQueue:
-    """`disk` has one thread, and the caller shuts it down."""
+    """The queue of file operations. `disk` has one thread, and the caller shuts it down."""
 
     def __init__(self, disk: ThreadPoolExecutor) -> None:
         self.saved_at: float | None = None

@@ -1,4 +1,4 @@
-"""What this node has learned but no merge has taken yet, for runs with sparse payloads.
+"""Error feedback for sparse payloads: progress that no merge has taken yet.
 
 Preparing a contribution never changes a buffer. It makes an offer, which replaces the buffer only
 when a record names it. Whenever it is unclear what was merged, the buffer restarts from zero: that
@@ -31,7 +31,8 @@ OfferName: TypeAlias = tuple[RoundId, int]
 
 @dataclass(frozen=True, slots=True)
 class Remainder:
-    """What a merge left of an offer. It is computed as it is read, so a commit costs nothing."""
+    """The part of an offer that a merge left unapplied. It is computed as it is read, so a commit
+    costs nothing."""
 
     offer: SparseGradient
     merge: Buffer
@@ -47,7 +48,7 @@ class Remainder:
 
 @dataclass(frozen=True, slots=True)
 class Lookahead:
-    """What a learner adds to the anchor, in pieces: a share of the step that is still unsent."""
+    """A learner's offset from the anchor, in pieces: a share of the step that is still unsent."""
 
     error: Remainder
     share: float
@@ -65,7 +66,7 @@ class ErrorBuffer:
     error: Remainder | None = None
     """None stands for zero."""
     lookahead: float = 0.0
-    """The share of it that the learner is given with the state."""
+    """The share of the error that the learner is given with the state."""
     _offers: dict[OfferName, SparseGradient] = field(default_factory=dict)
     _named: set[OfferName] = field(default_factory=set)
 

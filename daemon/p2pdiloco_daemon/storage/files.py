@@ -59,7 +59,7 @@ class Entry:
 
 @contextmanager
 def disk_access(path: Path) -> Iterator[None]:
-    """Turn what the operating system refuses into a StoreError."""
+    """Turns the operating system's errors into StoreError."""
     try:
         yield
     except OSError as error:
@@ -129,7 +129,7 @@ def unfinished_export(parent: Path) -> Iterator[Path]:
 
 
 def remove_killed_exports(directory: Path) -> list[Path]:
-    """Removes and returns what they left where an export to `directory` works."""
+    """Removes the leftovers of killed exports to `directory`, and returns their paths."""
     removed = []
     parent = directory if directory.exists() else directory.parent
     for folder in list(parent.glob(f"{_UNFINISHED}*/model")):
@@ -142,7 +142,7 @@ def remove_killed_exports(directory: Path) -> list[Path]:
 
 
 def require_free_directory(directory: Path) -> None:
-    """UserError unless there is nothing at `directory`, or an empty one, and it has a name."""
+    """Raises UserError unless `directory` has a name, and is missing or empty."""
     if not directory.name:
         raise UserError(
             f"{directory} would be replaced under your feet; name a new directory, for example "
@@ -192,7 +192,7 @@ def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
 
 
 def _sync_folder(folder: Path) -> None:
-    """Make the renaming itself survive a power cut."""
+    """Makes a rename survive a power cut."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -204,7 +204,7 @@ def _sync_folder(folder: Path) -> None:
 
 
 def read_head(path: Path, fragment: int, version: int) -> Entry:
-    """StoreError unless header, record and length are as they were written."""
+    """Reads a sealed file's head. Raises StoreError unless header, record and length are intact."""
     with disk_access(path), path.open("rb") as file:
         header = file.read(_HEADER.size)
         checksum = file.read(_CHECKSUM_BYTES)
@@ -236,7 +236,7 @@ def read_body(entry: Entry) -> bytes | None:
 
 
 def read_large_body(entry: Entry, scratch: Scratch) -> memoryview | None:
-    """As `read_body`, into a scratch buffer."""
+    """Like `read_body`, but reads into a scratch buffer."""
     body = scratch.allocate(entry.body_bytes)
     with logging_store_errors(), disk_access(entry.path), entry.path.open("rb") as file:
         file.seek(entry.body_offset)

@@ -1,4 +1,4 @@
-"""Version 0 of each fragment in the first peer's directory, packed as donors serve it."""
+"""Version 0 of each fragment at the first peer, packed as donors serve it."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ def genesis_path(directory: Path, fragment: int) -> Path:
 def write_genesis(
     directory: Path, fragment: int, anchor: Vector, stores_momentum: bool = True
 ) -> str:
-    """Returns the state's digest."""
+    """Writes version 0 of a fragment, and returns the state's digest."""
     state, path = genesis(fragment, anchor, stores_momentum), genesis_path(directory, fragment)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_whole(path, b"", state_parts(state))

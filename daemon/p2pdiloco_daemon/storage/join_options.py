@@ -1,6 +1,6 @@
-"""DIR/join-options.json: the options of the last `join`, with which the service repeats it.
+"""The options of the last `join`, with which the service repeats it.
 
-It holds no invite, and nothing that the node remembers by itself.
+DIR/join-options.json holds no invite, and nothing that the node remembers by itself.
 """
 
 import argparse
@@ -19,13 +19,13 @@ KEPT = (
     *("device", "devices", "shard", "base", "precision", "micro_batch", "gradient_checkpointing"),
     "credit",
 )
-"""By their names in the parsed arguments of `join`."""
+"""The options that are saved, by their names in the parsed arguments of `join`."""
 
 _DEFAULTS = ("--listen=0.0.0.0:0", "--rollout-backend=torch")
 
 
 def option_words(arguments: argparse.Namespace) -> tuple[str, ...]:
-    """One word for each option; together they mean the same in any working directory."""
+    """Returns one word for each option, valid in any working directory."""
     words = []
     for name in KEPT:
         flag = f"--{name.replace('_', '-')}"
@@ -46,13 +46,14 @@ def option_words(arguments: argparse.Namespace) -> tuple[str, ...]:
 
 
 def remember_options(directory: Path, words: Sequence[str]) -> None:
-    """Call it with the directory locked. A full disk does not keep the node from starting."""
+    """Saves the options, with the directory locked. A full disk does not keep the node from
+    starting."""
     with logging_store_errors():
         write_whole(directory / OPTIONS_FILE, json.dumps(list(words)).encode(), ())
 
 
 def remembered_options(directory: Path) -> tuple[str, ...] | None:
-    """None if the last `join` was of a release that did not keep them."""
+    """Returns the saved options, or None if the last `join` was of a release that kept none."""
     path = directory / OPTIONS_FILE
     try:
         words = json.loads(path.read_bytes())

@@ -1,4 +1,7 @@
-"""Writes this node's lineage to the store, and replays it after a restart. All calls block."""
+"""Writes this node's lineage to the store, and replays it after a restart.
+
+All calls block.
+"""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -155,7 +158,7 @@ def replay(
 
 
 def _record_after(chain: Chain, merge: StoredMerge, run_id: str, signer: Signer) -> Record:
-    """PeerError if the merge is not one that leads on from the head of the chain."""
+    """Returns the merge's record. Raises PeerError unless it follows the head of the chain."""
     record = unpack_record(merge.record)
     check_record(record, run_id, signer)
     if record.version != chain.version + 1 or record.parent != chain.digest:
@@ -164,7 +167,7 @@ def _record_after(chain: Chain, merge: StoredMerge, run_id: str, signer: Signer)
 
 
 def _replay_merge(replica: Replica, record: Record, payload: Buffer) -> None:
-    """PeerError if the merge does not lead to the state that its record names."""
+    """Applies a merge. Raises PeerError unless it leads to the state that its record names."""
     state = replica.follow(record, payload)
     if state.digest != record.state_digest:
         raise PeerError(f"{describe(record)} leads to another state than its record says")

@@ -1,4 +1,4 @@
-"""The files in which a node remembers its identity and its run across restarts.
+"""The files that keep a node's identity and run across restarts.
 
 DIR/identity.key    the node's key
 DIR/join.json       run id, owner and bootstrap addresses of the newest invite

@@ -1,4 +1,4 @@
-"""The single interface to a node's data: replica, store, contributions and merges.
+"""The interface to a node's data: replica, store, contributions, merges.
 
 Arithmetic and codecs run in the `worker` thread and file access in the `disk` thread, so nothing
 blocks the event loop or needs a lock. The replica's states are replaced only on the event loop, in
@@ -81,7 +81,8 @@ class Payload:
 
 
 class NodeStorage:
-    """`worker` and `disk` have one thread each, and the caller shuts them down."""
+    """A node's states, rounds and files. `worker` and `disk` have one thread each, and the caller
+    shuts them down."""
 
     def __init__(
         self, replica: Replica, store: Store, worker: ThreadPoolExecutor, disk: ThreadPoolExecutor
@@ -159,7 +160,8 @@ class NodeStorage:
         return gradient.payload
 
     def lookahead(self, fragment: int) -> Lookahead | None:
-        """Every install of the held state must add this, because `prepare` counts on it."""
+        """Returns the offset that every install of the held state must add: `prepare` counts on
+        it."""
         error, share = self._errors[fragment].error, self._errors[fragment].lookahead
         return Lookahead(error, share) if error and share else None
 

@@ -1,4 +1,4 @@
-"""The owner's orders on disk: a msgpack list of packed orders, replaced atomically.
+"""The owner's orders on disk: a msgpack list, replaced atomically.
 
 Every order is verified when it is read, so the file needs no checksum. All calls block.
 """
@@ -43,7 +43,7 @@ def read_orders(path: Path) -> list[Order]:
 
 
 def write_orders(path: Path, orders: Iterable[Order]) -> None:
-    """Raises StoreError if the disk fails."""
+    """Saves the orders. Raises StoreError if the disk fails."""
     write_whole(path, msgpack.packb([order.pack() for order in orders]), ())
 
 

@@ -1,4 +1,7 @@
-"""DIR/run-files/own-paths.json: the paths of `join --data`, for a later `join`. All block."""
+"""The paths of `join --data`, saved for a later `join`.
+
+They are in DIR/run-files/own-paths.json. All calls block.
+"""
 
 import json
 from collections.abc import Sequence
@@ -17,7 +20,7 @@ def remembered_paths(files: RunFiles) -> list[str]:
 
 
 def remember_paths(files: RunFiles, paths: Sequence[str]) -> None:
-    """Raises StoreError."""
+    """Saves the paths, or raises StoreError."""
     if list(paths) != remembered_paths(files):  # a full disk must not keep a node from resuming
         with disk_access(files.root):
             files.root.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""Which names in a peer's directory are ours to replace and remove.
+"""Tells our files in a peer's directory from the user's own.
 
 A directory may hold a person's own files. Before its first use it is checked for the names that a
 peer writes, and then marked. From then on those names are ours, and no others are touched.
@@ -30,7 +30,8 @@ RESERVED_NAMES = ("lock", *_FOLDERS, *_FILES, *TEMPORARY_NAMES)
 
 
 def claim_directory(directory: Path) -> None:
-    """Creates and marks the directory. UserError if something else has a reserved name in it."""
+    """Creates and marks the directory. Raises UserError if something else has a reserved name in
+    it."""
     with suppress(FileExistsError):  # for a file, the next error says more
         directory.mkdir(parents=True)
     if not is_ours(directory):
@@ -44,7 +45,7 @@ def claim_directory(directory: Path) -> None:
 
 
 def require_absent(directory: Path, names: Iterable[str]) -> None:
-    """UserError that lists those of `names` that exist in `directory`."""
+    """Raises a UserError that lists those of `names` that exist in `directory`."""
     if taken := sorted(name for name in names if os.path.lexists(directory / name)):
         raise UserError(
             f"{directory} already contains {', '.join(taken)}, which p2pdiloco would overwrite; "

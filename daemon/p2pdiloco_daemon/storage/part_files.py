@@ -47,7 +47,7 @@ class PartFiles:
         self._folders = folders
 
     def begin(self, fragment: int, part: PartInfo) -> None:
-        """Keep chunks of this state from now on, and of no other state of the fragment."""
+        """Keeps the chunks of this state from now on, and of no other state of the fragment."""
         self.drop(fragment)
         notes = self._notes(fragment, part.version)
         digest = bytes.fromhex(part.state_digest)

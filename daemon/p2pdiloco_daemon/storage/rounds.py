@@ -1,4 +1,4 @@
-"""What a node holds for a round that it runs, and the merge that it makes of it."""
+"""The contributions held for a round that this node runs, and their merge."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -39,11 +39,11 @@ class Pulled:
 
 @dataclass(slots=True)
 class OurRound:
-    """What was pulled for a round, then the merge."""
+    """The contributions pulled for a round, and then its merge."""
 
     pulled: dict[tuple[PeerId, str], Pulled] = field(default_factory=dict)
-    """By peer and, in a robust run, digest. A late pull of an earlier opening must not replace the
-    payload that the record names, or an audit would convict this node."""
+    """The contributions, by peer and, in a robust run, digest. A late pull of an earlier opening
+    must not replace the payload that the record names, or an audit would convict this node."""
     merge: Merge | None = None
     aggregate: Prepared | None = None
 

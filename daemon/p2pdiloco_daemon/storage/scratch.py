@@ -52,11 +52,11 @@ class Scratch:
 
     @property
     def num_bytes(self) -> int:
-        """What its files take on disk."""
+        """The size of its files on disk."""
         return sum(file.num_bytes for file in list(self._files))
 
     def allocate(self, num_bytes: int) -> npt.NDArray[np.uint8]:
-        """Writable zeros."""
+        """Returns a writable buffer of zeros."""
         if self._directory and is_large(num_bytes):
             try:
                 return np.frombuffer(self._map(self._directory, num_bytes), np.uint8)

@@ -1,4 +1,4 @@
-"""The node's directory: per fragment a log of merges with a snapshot now and then.
+"""The on-disk store: per fragment, a log of merges and periodic snapshots.
 
     DIR/lock                           the daemon that owns the directory (flock; holds its pid)
     DIR/NAME.json                      small node state, such as the ledger
@@ -79,7 +79,7 @@ class StoredMerge:
 
 @dataclass(frozen=True, slots=True)
 class StoredFragment:
-    """What a restart begins with: apply `merges`, in order and without gap, to `state`."""
+    """A fragment as a restart loads it: `merges` apply to `state`, in order and without a gap."""
 
     state: FragmentState
     record: bytes | None
@@ -103,12 +103,12 @@ class Store:
         read_only: bool = False,
         is_locked: bool = False,
     ) -> None:
-        """Create what is missing and remove what a crash left half-written.
+        """Creates what is missing, and removes what a crash left half-written.
 
         Read-only it does neither, and may be opened beside the daemon that has the directory.
         `is_locked`: the caller has the directory already, by `lock_directory`.
 
-        UserError if another daemon has the directory, StoreError if it cannot be written.
+        Raises UserError if another daemon has the directory, StoreError if it cannot be written.
         """
         assert snapshot_every >= 1 and max_snapshots >= 1
         self.directory = directory
@@ -142,7 +142,7 @@ class Store:
                         path.unlink()
 
     def close(self) -> None:
-        """Let another daemon have the directory."""
+        """Releases the directory's lock."""
         if self._lock:
             self._lock.close()
 
@@ -217,15 +217,14 @@ class Store:
         write_whole(path, head, parts)
 
     def save_merge(self, fragment: int, version: int, payload: Buffer, record: bytes) -> None:
-        """Keep a committed merge."""
+        """Saves a committed merge."""
         path = self._path(fragment, version, "merge")
         head = seal(fragment, version, record, [payload], payload_digest(payload))
         write_whole(path, head, [payload])
 
     def wants_snapshot(self, fragment: int, version: int, every: int | None = None) -> bool:
-        """At multiples of `every` (by default `snapshot_every`), which are the same at all donors;
-        or when the newest snapshot is older than that, or a merge after it is missing.
-        """
+        """Whether a snapshot is due: at multiples of `every` (by default `snapshot_every`), which
+        all donors share; if the newest is older than that; or if a merge after it is missing."""
         every = every or self._snapshot_every
         newest = self._versions(fragment, "snapshot")[-1:]
         if not newest or version % every == 0:
@@ -274,7 +273,7 @@ class Store:
         return FilePart(entry.path, entry.body_offset, entry.body_bytes)
 
     def merge_part(self, fragment: int, version: int, digest: str) -> FilePart | None:
-        """As `state_part`, for a merge payload."""
+        """Locates a merge payload, like `state_part`."""
         entry = self._entry(fragment, version, "merge")
         if entry is None or entry.digest != digest:
             return None

@@ -1,4 +1,4 @@
-"""Arithmetic on a replica's vectors, one piece at a time, so that large ones stay out of memory."""
+"""Piecewise arithmetic on vectors, which keeps large ones out of memory."""
 
 import math
 from collections.abc import Iterable, Iterator

@@ -1,1 +1,4 @@
-"""Mixing with partners, without a synchronizer (Factored Gossip DiLoCo, arXiv 2606.22768)."""
+"""Mixing with partners, without a synchronizer.
+
+This is Factored Gossip DiLoCo (arXiv 2606.22768).
+"""

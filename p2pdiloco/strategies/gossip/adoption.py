@@ -1,4 +1,4 @@
-"""Takes over the state of another member, where gossip leaves every node with its own.
+"""Adopts another member's state, since gossip leaves each with its own.
 
 At the end of the run each member finishes its round, and all then adopt the same model: the sealed
 one, else one that is confirmed, else the one with the most rounds. Until then an observer copies
@@ -18,7 +18,7 @@ from p2pdiloco.protocol.wire import Head, Heartbeat
 FOLLOW_ROUNDS = 32
 """An observer lags by up to so many rounds. Its copies then add a quarter of one member's Mix1."""
 SPARSE_FOLLOW_ROUNDS = 256
-"""The same for adaptive rounds with sparse differences, which are smaller and more frequent."""
+"""The lag for adaptive rounds with sparse differences, which are smaller and more frequent."""
 
 
 class Adoption:

@@ -1,4 +1,4 @@
-"""Mixes the learners' values by gossip while the swarm has too few members to merge.
+"""Mixes the learners' values by gossip while the swarm is below its quorum.
 
 Nothing is committed below the quorum, and nothing is made up: anchors, momenta and lineage stay as
 they are, counters go on, and every token stays pending. Only the learners' own values move towards
@@ -138,7 +138,7 @@ class BelowQuorum:
             self.node.send(sender, Mixing(tuple(answers)))
 
     def _link(self, sender: PeerId, told: Link) -> Sequence[Link]:
-        """What to answer a partner, if anything. Raises PeerError for a fragment unknown here."""
+        """Returns the answer to a partner, if any. Raises PeerError for a fragment unknown here."""
         self.node.check_fragment(told.fragment)
         p = told.fragment
         round_ = self.rounds[p]
@@ -236,7 +236,8 @@ class BelowQuorum:
             self.mixed += 1
 
     def _lost(self, event: events.ValuesLost) -> None:
-        """Not taken, or not blended: the learner died, or has received another version."""
+        """Handles values that were not taken or blended: the learner died, or has another
+        version."""
         round_ = self.rounds[event.fragment]
         if round_ and round_.links.mix.round == event.round:
             self.rounds[event.fragment] = None

@@ -1,4 +1,7 @@
-"""The pairs of mixes that Factored Gossip DiLoCo names. The round is in `optim/mixing.py`."""
+"""The pairs of mixes that Factored Gossip DiLoCo names.
+
+The round is in `optim/mixing.py`.
+"""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -20,7 +23,7 @@ class Factors:
 DILOCO = Factors(None, everybody)
 """The limit: everything blocks, all workers agree."""
 GLOBAL_M1 = Factors(everybody, None)
-"""Nothing blocks."""
+"""The instance in which nothing blocks."""
 GLOBAL_M1_LOCAL_M2 = Factors(everybody, PAIRS)
 """Only a small group blocks; the size of the paper's groups is not known to us."""
 PAIRWISE = Factors(PAIRS, None)

@@ -39,7 +39,7 @@ class LastMix:
     def __init__(self, node: CoreState, sizes: MixSizes, seed: str) -> None:
         self.node, self._sizes, self._seed = node, sizes, seed
         self._swaps: list[_Swap] | None = None
-        """None before it has begun, and empty if this node takes no part."""
+        """The swaps: None before the last mix has begun, and empty if this node takes no part."""
         self.averaging: set[int] = set()
         """The fragments whose mean is being computed."""
 
@@ -52,7 +52,8 @@ class LastMix:
         return bool(self.averaging) or any(swap.is_open for swap in self._swaps or ())
 
     def begin(self) -> None:
-        """A node takes no part if it has ended before, or its own state is stale or missing."""
+        """Starts the last mix, unless the node has ended before, or its state is stale or
+        missing."""
         node, self._swaps = self.node, []
         is_settled = node.is_confirmed or node.sealed_by or node.stands_still
         if is_settled or not node.ready or not all(map(has_valid_state, node.registers)):
@@ -65,11 +66,12 @@ class LastMix:
         self._repeat()
 
     def abandon(self) -> None:
-        """The run goes on. A mean that is being computed still replaces our state."""
+        """Abandons the last mix, since the run goes on. A mean that is being computed still
+        replaces our state."""
         self._swaps = None
 
     def heard(self, sender: PeerId, told: Link) -> None:
-        """Raises PeerError for a fragment that the run does not have."""
+        """Takes a partner's report. Raises PeerError for a fragment that the run does not have."""
         node = self.node
         node.check_fragment(told.fragment)
         if self._swaps is None:
@@ -129,7 +131,7 @@ class LastMix:
         self.node.send(peer, Mixing((swap.links.link(peer)._replace(round=swap.round),)))
 
     def _time_out_partners(self, swap: _Swap) -> None:
-        """A vector in transit is awaited."""
+        """Gives up partners that have timed out, but waits for a vector in transit."""
         node, links = self.node, swap.links
         uploads_s = node.last_merge_s
         period_s = node.plan.period_s if node.plan else 0.0

@@ -1,4 +1,4 @@
-"""The pairwise exchanges of one mix, and the handshake by which both ends agree on each.
+"""The pairwise exchanges of one mix, and their handshake.
 
 An exchange counts only if both ends have the other's vector; else both keep the identity in its
 place, so that the mixing matrix stays symmetric and doubly stochastic (`topology.py`). Each end
@@ -19,7 +19,7 @@ from p2pdiloco.protocol.wire import Link, LinkStage
 
 @dataclass(slots=True)
 class _End:
-    """What is known of one partner. `weight` is the smaller of both ends'."""
+    """The state of the exchange with one partner. `weight` is the smaller of both ends'."""
 
     weight: float
     offered: bool = False
@@ -52,7 +52,7 @@ class PairExchanges:
         return tuple(self._ends)
 
     def link(self, peer: PeerId) -> Link:
-        """What to tell the partner."""
+        """Returns the report for the partner."""
         end, mix = self._ends[peer], self.mix
         return Link(mix.fragment, mix.round, mix.part, end.stage, end.weight)
 

@@ -1,4 +1,4 @@
-"""What a run spec means for gossip: who mixes with whom, which tensors, and in how much memory."""
+"""Derives gossip's partners, tensors and memory from a run spec."""
 
 from p2pdiloco.compress.codec import PIECE_VALUES, expected_bytes
 from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
@@ -46,7 +46,8 @@ def gossip_autoscales(spec: RunSpec) -> bool:
 
 
 def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
-    """Who mixes with whom, if the run gossips: the paper's instances, and some topologies."""
+    """Returns who mixes with whom, if the run gossips: the paper's instances, and some
+    topologies."""
     if not spec.sync.gossips:
         return None
     mix1: dict[str, Topology] = {
@@ -90,7 +91,8 @@ def whole_wire(wire: WireFormat) -> WireFormat:
 
 
 def last_wire(spec: RunSpec) -> WireFormat:
-    """The last mix rounds the final model, and int8 is too coarse for a fine-tuned one."""
+    """Returns the codec of the last mix, which rounds the final model: int8 is too coarse for a
+    fine-tuned one."""
     wire = whole_wire(spec.sync.mix_wire)
     return "bf16" if wire == "int8" and spec.model.checkpoint else wire
 

@@ -33,7 +33,7 @@ class GossipState(CoreState):
             self.plan = plan_mixes(self.config.times, sizes, measured, num_members)
 
     def _scale(self, heard: Sequence[Heartbeat], num_members: int) -> Scale:
-        """A run without an end is taken to be half done."""
+        """Returns the scaled settings. A run without an end is taken to be half done."""
         speeds = [each for each in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if each]
         tokens = self.end_tokens or 2 * self.tokens_trained
         return Scale(

@@ -1,4 +1,4 @@
-"""Who mixes with whom in a round of gossip, and with what weight.
+"""Topologies: the partners and weights of each round of gossip.
 
 A topology gives each member its row of a mixing matrix W: member i leaves the round with the sum of
 w_ij x_j. It is a pure function of the members, the number of the round and the run's seed, so
@@ -76,7 +76,7 @@ def exponential(me: PeerId, members: Collection[PeerId], round_number: int, seed
 
 
 def ring(me: PeerId, members: Collection[PeerId], _: int, seed: str) -> Row:
-    """A third from each neighbour on the circle of all."""
+    """Takes a third from each neighbour on the circle of all members."""
     order = _order(frozenset(members), seed)
     return _from_both_sides(me, order, 1, 1 / 3 if len(order) > 2 else 0.25)
 
@@ -93,7 +93,8 @@ def _shared(me: PeerId, group: Collection[PeerId]) -> Row:
 
 
 def _from_both_sides(me: PeerId, order: Sequence[PeerId], hop: int, weight: float) -> Row:
-    """The two partners may coincide, or in a small swarm be this node."""
+    """Returns the row with a partner on each side. They may coincide, or in a small swarm be this
+    node."""
     place, weights = order.index(me), dict[PeerId, float]()
     for partner in sorted(order[(place + step) % len(order)] for step in (-hop, hop)):
         weights[partner] = weights.get(partner, 0.0) + weight

@@ -1,4 +1,4 @@
-"""Fetches whole states in a run that gossips: for a joiner, after damage, and to adopt one."""
+"""Fetches whole states in gossip: to join, after damage, or to adopt one."""
 
 import statistics
 

@@ -1,1 +1,4 @@
-"""Quorum merges by a rotating synchronizer (Decoupled DiLoCo, arXiv 2604.21428)."""
+"""Quorum merges by a rotating synchronizer.
+
+This is Decoupled DiLoCo (arXiv 2604.21428).
+"""

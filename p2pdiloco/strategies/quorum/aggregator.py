@@ -1,4 +1,4 @@
-"""The aggregator role: runs a round among one group, and offers the result to the synchronizer.
+"""The aggregator role: merges one group's round for the synchronizer.
 
 The group's round gathers and pulls like any other. Where that would commit, this one reports.
 """

@@ -1,4 +1,4 @@
-"""Spreads a merge, so that the synchronizer does not upload what others can pass on.
+"""Spreads a merge, so that the synchronizer uploads few copies of it.
 
 A member fetches the payload from the first node that tells it of the record. In a large swarm every
 holder tells a few random members. In a small one the synchronizer tells all at once, unless their

@@ -1,4 +1,4 @@
-"""The auditor role: recomputes a sample of the merges, and spreads the proof of a false one.
+"""The auditor role: recomputes sampled merges, and spreads proofs of fraud.
 
 A record names the signed contributions that it was made from, so a false one proves itself to
 anybody who fetches them. Nobody takes a dispute on trust. Each member draws its own sample, which
@@ -20,9 +20,11 @@ from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 AUDITS_PER_MERGE = 1 / 8
-"""The expected number, of all members together. Each makes every contributor upload once more."""
+"""The expected audits of a merge, by all members together. Each makes every contributor upload once
+more."""
 AUDITS_PER_ODD_MERGE = 2.0
-"""The same for a merge that is final, stands out, or comes from an untried synchronizer."""
+"""The expected audits of a merge that is final, stands out, or comes from an untried
+synchronizer."""
 UNTRIED_MEMBERS_MAX = 8
 """In a larger swarm most synchronizers are untried by most members."""
 TOKENS_LEAP = 4
@@ -31,7 +33,8 @@ AUDITS_MAX, DISPUTES_MAX = 2, 4
 WITHHELD, ALONE = 1 / 4, 1 / 12
 """The evidence of one audit that got no input, and of one merge that left everybody out."""
 FADE = 1 / 1000
-"""That evidence fades with each merge, since a named member gets no turn to refute it."""
+"""That evidence fades with each merge, since a member that counts as faulty gets no turn to refute
+it."""
 REPEAT_S, REPEAT_MAX_S = 2.0, 120.0
 
 
@@ -42,7 +45,7 @@ class _Audit:
 
 
 class Auditor:
-    """`on_conviction` is called whenever another member is proven faulty."""
+    """Audits merges. `on_conviction` is called whenever another member is proven faulty."""
 
     def __init__(self, node: QuorumState, on_conviction: Callable[[], None]) -> None:
         self.node = node
@@ -127,7 +130,7 @@ class Auditor:
             node.evidence.add(Finding(maker, "withholding", WITHHELD))
 
     def convict(self, record: Record, flaw: str) -> None:
-        """Names the record's synchronizer for good. One proof of each member is kept."""
+        """Marks the record's synchronizer as faulty for good. One proof of each member is kept."""
         node, maker = self.node, record.synchronizer
         if kept := node.proofs.get(maker):
             if kept.digest != record.digest:
@@ -159,9 +162,9 @@ class Auditor:
         return leaps or 2 * record.norm > record.norm_limit > 0
 
     def _judge_company(self, register: QuorumRegister, record: Record, is_alone: bool) -> None:
-        """A synchronizer that merges only itself escapes every bound against the others. That also
-        happens to honest ones: without adaptive rounds whenever the grace window is short, and if
-        our link is so slow that no other synchronizer merges us either."""
+        """Gathers evidence against a synchronizer that merges only itself, and so escapes every
+        bound. That also happens to honest ones: without adaptive rounds whenever the grace window
+        is short, and if our link is so slow that no other synchronizer merges us either."""
         node = self.node
         node.evidence.fade(("withholding", "exclusive"), FADE)
         was_invited = register.invited_to[0] == record.version

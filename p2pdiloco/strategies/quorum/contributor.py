@@ -1,4 +1,4 @@
-"""The contributor role: answers rounds with outer gradients, and accounts for its tokens.
+"""The contributor role: answers rounds, and accounts for its tokens.
 
 A fragment has at most one offer, for the newest round that asked:
 
@@ -60,7 +60,7 @@ def round_opened(
 
 
 def _time_invitation(node: QuorumState, register: QuorumRegister, message: RoundOpened) -> None:
-    """The time of a sync counts from its last opening, since failed rounds measure an outage."""
+    """Times a sync from its last opening, since failed rounds measure an outage."""
     if register.invited_to[0] != message.round.version:
         node.launch_seen_at = node.now
     if register.invited_to != (invited_to := (message.round.version, message.opening)):
@@ -131,7 +131,8 @@ def decline(node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: 
 
 
 def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
-    """A learner that has not received the round's base yet receives it first."""
+    """Requests the contribution once the learner holds the round's base, which it receives
+    first."""
     offer = register.offer
     if offer and not offer.preparing and register.installed == offer.round.version - 1:
         resume_for_last_step(node)
@@ -199,7 +200,7 @@ def learner_stopped(node: QuorumState, reason: str) -> None:
 
 
 def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
-    """The learner moved on: whatever it had trained on the version before is settled."""
+    """Settles the tokens that the learner had trained on the version before."""
     register = node.registers[event.fragment]
     pending = node.ledger.pending[register.index]
     assert event.tokens == pending, f"the learner counted {event.tokens} tokens, we {pending}"
@@ -212,9 +213,8 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
 
 
 def version_reached(node: QuorumState, register: QuorumRegister) -> None:
-    """The replica moved to a new version: an offer for it, or for one before, is over once the
-    learner receives it.
-    """
+    """Ends an offer for the replica's new version, or an earlier one, once the learner receives
+    it."""
     if register.invited_to[0] == register.version > 0:
         node.add_sync_time(node.now - register.invited_at)
     if register.chain and register.chain.head:
@@ -244,7 +244,7 @@ def _revise(node: QuorumState, register: QuorumRegister, record: Record) -> None
 
 
 def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: int) -> None:
-    """Versions `first` to `last` of our chain are abandoned."""
+    """Accounts for the loss of versions `first` to `last` of our chain."""
     before = node.ledger.totals().lost.get(BRANCH, 0)
     for version in range(first, last + 1):
         node.ledger.revise(register.index, version, 0)

@@ -1,4 +1,4 @@
-"""Elects the synchronizer by a weighted rendezvous hash for each attempt of a term.
+"""Elects the synchronizer of each attempt by a weighted rendezvous hash.
 
 A term is a lease of `term_merges` versions of a fragment, so it follows from the version and needs
 no agreement. Each attempt is hashed independently, so views that differ in one member differ only
@@ -32,7 +32,8 @@ def term_of(version: int, term_merges: int) -> int:
 
 
 class Turn(NamedTuple):
-    """What is elected: an attempt of a term, for one `slot` of concurrent synchronizers."""
+    """The subject of an election: an attempt of a term, for one `slot` of concurrent
+    synchronizers."""
 
     term: int
     attempt: int
@@ -40,7 +41,8 @@ class Turn(NamedTuple):
 
 
 def slot_of(fragment: int, num_candidates: int) -> int:
-    """Fragments are shared out over as many synchronizers as the swarm has room for."""
+    """Returns a fragment's slot. Fragments are shared out over as many synchronizers as fit the
+    swarm."""
     return fragment % (1 + num_candidates // SHARE_MEMBERS)
 
 
@@ -61,7 +63,7 @@ class Drawing:
         return self._best[1] if self._best else None
 
     def in_order(self) -> list[PeerId]:
-        """All of them, best first."""
+        """Returns all members, best first."""
         return [peer for _, peer in sorted(map(self._key, self._members))]
 
     def changed(self, peer: PeerId) -> None:
@@ -80,7 +82,7 @@ class Drawing:
 
 @lru_cache(maxsize=SCORES_KEPT)
 def _key(run_id: str, turn: Turn, peer: PeerId, weight: float) -> tuple[float, PeerId]:
-    """The smaller, the better."""
+    """Returns the sort key; the smallest wins."""
     drawn = f"{run_id}/{turn.term}/{turn.attempt}/{turn.slot}/{peer}"
     return score(hashlib.blake2b(drawn.encode(), digest_size=8).digest(), weight), peer
 

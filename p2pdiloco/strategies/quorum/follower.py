@@ -1,4 +1,4 @@
-"""The node as replica: it learns of newer versions, asks for their records, and catches up.
+"""The replica role: learns of newer versions, and catches up with them.
 
 One mechanism serves the next merge, a joiner, a sleeper, the losing side of a partition and a
 replica that diverged.
@@ -36,9 +36,9 @@ from p2pdiloco.strategies.quorum.validation import check_new
 NEWS_S = 1.0
 """In a large swarm, a node waits this long for an announced record before it asks for it."""
 MAKER_NEWS_S = 8.0
-"""It waits longer if the synchronizer announced it, whose uplink should serve only a few."""
+"""The longer wait if the synchronizer announced it, whose uplink should serve only a few."""
 AUDITED_LAG = 3
-"""Of the merges that a node replays, it may audit this many newest ones."""
+"""The number of newest replayed merges that a node may audit."""
 
 
 class Follower(StateFetcher):
@@ -173,7 +173,8 @@ class Follower(StateFetcher):
     def _credible(
         self, register: QuorumRegister, event: events.RecordsFetched
     ) -> Sequence[events.SnapshotInfo]:
-        """A synchronizer's own snapshot cannot settle a doubt about its merge."""
+        """Returns the usable snapshots. A synchronizer's own cannot settle a doubt about its
+        merge."""
         doubted = next((r for r in event.records if r.digest == register.doubted), None)
         if self.node.config.is_robust and doubted and doubted.synchronizer == event.peer:
             return [each for each in event.snapshots if each.version < doubted.version]
@@ -263,7 +264,7 @@ class Follower(StateFetcher):
             hand_over(node, register)
 
     def _adopt(self, register: QuorumRegister, pursuit: PendingCatchUp, version: int) -> None:
-        """A snapshot was loaded: the chain is now that of the donor up to there."""
+        """Takes the donor's chain up to the snapshot that was loaded."""
         node, before = self.node, register.chain
         genesis = node.config.genesis_digests[register.index]
         register.chain = adopted_chain(before, pursuit.lineage, version, genesis)

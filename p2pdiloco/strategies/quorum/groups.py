@@ -1,4 +1,4 @@
-"""Divides the members of a large round into about sqrt(n) groups, each with an aggregator."""
+"""Divides a large round into about sqrt(n) groups, each with an aggregator."""
 
 import math
 from collections.abc import Mapping, Sequence

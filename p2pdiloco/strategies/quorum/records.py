@@ -1,4 +1,4 @@
-"""Writes the record of a round that this node has merged, and describes records to people."""
+"""Builds the record of a round that this node merged, and describes records."""
 
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events
@@ -16,7 +16,7 @@ from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 GROUP_REFUSALS_MAX = 8
-"""The record of a two-stage merge has room for no more."""
+"""The most refusals for which the record of a two-stage merge has room."""
 PROGRESS_MAX = 2**62
 
 
@@ -61,8 +61,8 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
 
 
 def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:
-    """The run advances by the steps of the learner that sets the pace. The planned period bounds a
-    false claim, and stands in where groups report only sums."""
+    """Returns the run's progress, which advances by the steps of the learner that sets the pace.
+    The planned period bounds a false claim, and stands in where groups report only sums."""
     period = node.times.inner_steps
     if not round_.groups:
         claimed = schedule.self_weighted_median([got.steps for got in round_.pulled.values()])

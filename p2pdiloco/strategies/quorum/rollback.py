@@ -1,8 +1,9 @@
 """Decides when a lineage must give way to a lighter one.
 
-That is so if a member that is proven faulty made one of its newest merges, if a named member made
-most of it alone, or if the first peer has sealed another. The register is then *void*: it takes no
-part in rounds, and loads the first sound lineage that its own disk or a peer can supply.
+That is so if a member that is proven faulty made one of its newest merges, if a member that counts
+as faulty made most of it alone, or if the first peer has sealed another. The register is then
+*void*: it takes no part in rounds, and loads the first sound lineage that its own disk or a peer
+can supply.
 
 Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
 that window, the heavier lineage wins again, and the swarm does not stay split.
@@ -71,7 +72,8 @@ class Rollbacks:
         self._replace(register)
 
     def _check_timeout(self, register: QuorumRegister) -> None:
-        """The register stays distrusted, so it is reloaded like a damaged one."""
+        """Ends a rollback that has timed out. The register stays diverged, so it is reloaded like a
+        damaged one."""
         node = self.node
         if register.void_from and any(r.pursuit and r.void_from for r in node.registers):
             register.void_until = max(register.void_until, node.now + VOID_S)  # it waits its turn
@@ -95,7 +97,7 @@ def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
 
 
 def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
-    """Whether named members made most of the recent tokens among themselves. Such a branch reaches
+    """Whether faulty members made most of the recent tokens among themselves. Such a branch reaches
     the swarm through a newcomer that followed it before it heard the others."""
     recent = records[-USURPED_WINDOW:] if node.named else ()
     own = [r for r in recent if all(part.peer in node.named for part in r.contributors)]

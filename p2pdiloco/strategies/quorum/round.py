@@ -1,4 +1,4 @@
-"""One round at the synchronizer: open, gather, pull, merge; it ends in a commit or is given up.
+"""One round at the synchronizer: open, gather, pull, merge, commit.
 
     GATHERING --quorum and grace--> PULLING --all in, or time is up--> MERGING --> (commit)
         \\__ no quorum in time: given up      \\__ fewer than a quorum left: given up
@@ -36,7 +36,8 @@ class Pulled:
 
 @dataclass
 class Round:
-    """`invited` are the members that were ready at opening, this node included."""
+    """The state of one round. `invited` are the members that were ready at opening, this node
+    included."""
 
     id: RoundId
     parent: str
@@ -64,14 +65,15 @@ class Round:
     is_final: bool = False
     """Whether it takes in the last work of the run, and so waits for everybody."""
     is_dense: bool = False
-    """The synchronizer decides this for all, since the members' own densities differ."""
+    """Whether the merge is dense. The synchronizer decides for all, since members' densities
+    differ."""
     density: float | None = None
     amendment: Order | None = None
-    """This and `density` are set when the merge begins."""
+    """The amendment in force. It and `density` are set when the merge begins."""
 
     @property
     def parts(self) -> tuple[Contributor, ...]:
-        """What was pulled and not left out."""
+        """The contributors that were pulled and not left out."""
         return tuple(
             Contributor(peer, got.tokens, got.steps, self.reports[peer].attestation)
             for peer, got in sorted(self.pulled.items())

@@ -1,4 +1,4 @@
-"""Finds the spreader: a peer with enough uplink to serve every merge to everybody."""
+"""Finds the spreader: a peer with the uplink to serve every merge to all."""
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState

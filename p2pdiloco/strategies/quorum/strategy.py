@@ -205,8 +205,9 @@ class QuorumStrategy(Strategy):
         return "merging only with itself" if quorum == 1 else f"{quorum} are needed for a merge"
 
     def _round_opened(self, sender: PeerId, message: RoundOpened) -> None:
-        """Where merges fill the links, the last one may still be on its way. Declining would cost
-        us the period, and the round's grace window bounds how long it waits."""
+        """Answers an invitation, or keeps one that has overtaken the merge before it, as happens
+        where merges fill the links. Declining would cost us the period, and the round's grace
+        window bounds how long it waits."""
         state, round_id = self.state, message.round
         is_early = round_id.version == state.registers[round_id.fragment].version + 2
         if is_early and state.config.autoscales and state.ready:
@@ -289,8 +290,9 @@ class QuorumStrategy(Strategy):
 
 
 def _keeps_leases(event: events.Event) -> bool:
-    """Most events move neither a version nor a fence; a heartbeat that does updates the leases
-    itself. A peer that fell silent or came back is noticed at our next heartbeat."""
+    """Whether an event leaves the leases as they are. Most move neither a version nor a fence; a
+    heartbeat that does updates the leases itself. A peer that fell silent or came back is noticed
+    at our next heartbeat."""
     if isinstance(event, events.MessageArrived):
         return isinstance(event.message, Heartbeat)
     return isinstance(event, _FREQUENT_EVENTS)

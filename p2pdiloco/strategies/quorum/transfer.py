@@ -1,4 +1,4 @@
-"""Plans the way from our state to a donor's newest, after a join, a sleep, a fork or damage."""
+"""Plans the catch-up with a donor, after a join, sleep, fork or damage."""
 
 from collections.abc import Sequence
 
@@ -21,7 +21,8 @@ def plan_catch_up(
     distrusted: bool = False,
     begun: SnapshotInfo | None = None,
 ) -> Plan | None:
-    """None when the donor has nothing newer. `records` are checked, contiguous and ascending.
+    """Returns the plan, or None if the donor has nothing newer. `records` are checked, contiguous
+    and ascending.
 
     A node that stands on the donor's lineage replays merges, which are a tenth of a state. One that
     does not, or holds nothing, or found that the payloads are gone (`replay` is False), or that its

@@ -11,7 +11,7 @@ from p2pdiloco.strategies.quorum.auditor import Auditor
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 SIGNATURES_MAX = 512
-"""Of a long page of records, only the heaviest have their contributors' signatures checked. This
+"""The most contributors' signatures checked in a long page of records, the heaviest first. This
 many take 60 ms."""
 
 

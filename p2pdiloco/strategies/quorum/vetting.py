@@ -1,4 +1,4 @@
-"""What a synchronizer or aggregator checks of its contributors, and whom it leaves out."""
+"""A synchronizer's or aggregator's checks of its contributors."""
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events

@@ -1,1 +1,1 @@
-"""Reinforcement learning: environments, trajectories, losses, and verification of episodes."""
+"""Reinforcement learning: environments, episodes, losses and verification."""

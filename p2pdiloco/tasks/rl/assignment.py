@@ -38,7 +38,7 @@ class StepTasks:
         return self._digest(f"environment/{self.group_of(trajectory)}")
 
     def noise_name(self, trajectory: int) -> str:
-        """What the sampling noise of the trajectory is keyed by (rollout/sampling.py)."""
+        """Returns the key of the trajectory's sampling noise (rollout/sampling.py)."""
         return f"{self.step}/{self.owner}/{trajectory}"
 
     def noise_seed(self) -> int:

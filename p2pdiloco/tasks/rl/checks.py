@@ -40,7 +40,7 @@ REWARD_TOLERANCE = 1e-6
 
 
 class Reason(Enum):
-    """Why an episode is refused."""
+    """The reason why an episode is refused."""
 
     NOT_ASSIGNED = "it is none of the step's trajectories, or none that can be played"
     WRONG_PROMPT = "it does not begin with the prompt of its task"
@@ -56,7 +56,7 @@ class Reason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """What is wrong, and where."""
+    """An episode's defect, and its position."""
 
     reason: Reason
     position: int
@@ -68,7 +68,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutConfig:
-    """What all nodes of a run agree on."""
+    """The rules of a step, on which all nodes of a run agree."""
 
     tasks: StepTasks
     task: Task
@@ -98,7 +98,7 @@ def check_transcript(episode: Episode, rules: RolloutConfig) -> Refusal | None:
 
 
 def check_history(episode: Episode, rules: RolloutConfig) -> Refusal | None:
-    """The same for a partial episode."""
+    """Like `check_transcript`, for a partial episode."""
     try:
         resumed = resume(episode, rules)
     except EnvironmentFailed:
@@ -169,7 +169,7 @@ def _foreign(episode: Episode, rules: RolloutConfig) -> Refusal | None:
 
 
 def _has_valid_end(chosen: Sequence[int], request: Request) -> bool:
-    """An answer must end at its first stop token, or at its length limit."""
+    """Whether an answer ends at its first stop token, or at its length limit."""
     if not request.stop_tokens.isdisjoint(chosen[:-1]) or len(chosen) > request.num_tokens_max:
         return False
     return chosen[-1] in request.stop_tokens or len(chosen) == request.num_tokens_max

@@ -27,7 +27,7 @@ from p2pdiloco.tasks.rl.formats import BareFormat, Format
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """A trajectory that reaches a limit is truncated."""
+    """The limits at which a trajectory is truncated."""
 
     turns_max: int
     answer_tokens_max: int
@@ -37,7 +37,7 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """How answers are drawn and where they stop; the same for all nodes of a run."""
+    """The sampling parameters and stop tokens, which are the same for all nodes of a run."""
 
     temperature: float = 1.0
     top_k: int | None = None
@@ -60,7 +60,8 @@ class Policy:
 
 
 class Conversation:
-    """`episode` is None until the end. Raises ValueError if the task has no usable prompt."""
+    """A trajectory whose `episode` is None until the end. Raises ValueError if the task has no
+    usable prompt."""
 
     def __init__(
         self,

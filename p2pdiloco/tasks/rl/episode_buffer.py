@@ -42,7 +42,7 @@ class _TrajectoryProgress:
 
 
 class EpisodeBuffer:
-    """Only `take`, `found` and `revoke` change it."""
+    """One step's episodes, changed only by `take`, `found` and `revoke`."""
 
     def __init__(self, step: Step) -> None:
         self._step = step

@@ -1,4 +1,4 @@
-"""Episodes: the tokens of a trajectory, with the policy's log-probabilities and versions.
+"""Episodes: a trajectory's tokens, log-probabilities and policy versions.
 
 The wire format is a msgpack map with little-endian arrays. This module validates the format, and
 `checks.py` the content.
@@ -49,9 +49,9 @@ class Episode:
     answers: tuple[Answer, ...]
     reward: float
     is_cut: bool = False
-    """It came to a limit before the environment ended it."""
+    """Whether it came to a limit before the environment ended it."""
     has_failed: bool = False
-    """The environment gave no result. The reward is then 0, and counts nowhere."""
+    """Whether the environment gave no result. The reward is then 0, and counts nowhere."""
 
     @property
     def num_generated(self) -> int:
@@ -105,8 +105,9 @@ def pack(episode: Episode) -> bytes:
 
 
 def unpack(data: bytes | memoryview) -> Episode:
-    """PeerError for anything that is not exactly one well-formed episode: answers in order, apart
-    from each other, after a prompt and within the tokens, each with finite log-probabilities."""
+    """Parses an episode. Raises PeerError for anything that is not exactly one well-formed episode:
+    answers in order, apart from each other, after a prompt and within the tokens, each with finite
+    log-probabilities."""
     if len(data) > EPISODE_BYTES_MAX:
         raise PeerError(f"an episode of {len(data)} bytes; at most {EPISODE_BYTES_MAX} are read")
     try:

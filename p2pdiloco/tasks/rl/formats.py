@@ -1,4 +1,4 @@
-"""How an environment's words become tokens, and the policy's tokens a completion.
+"""Formats: environment text to tokens, and policy tokens to a completion.
 
 Methods raise ValueError, with the cause, for words that the format cannot express.
 """

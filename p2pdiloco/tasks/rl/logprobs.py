@@ -1,4 +1,4 @@
-"""The policy's log-probabilities of the tokens that it generated, in bounded memory.
+"""The policy's log-probabilities of its generated tokens, in bounded memory.
 
 Episodes of a group share their prompt, and often more. A batch is therefore laid out as a prefix
 tree where that saves work: one row in which each token attends to its ancestors. The head, the
@@ -89,7 +89,8 @@ def _layout(
 
 
 def _window(model: Any) -> int:
-    """The tree's mask replaces the model's, so it must not reach beyond a window."""
+    """Returns the model's window, beyond which a tree must not reach: its mask replaces the
+    model's."""
     config = model.config.get_text_config()
     names = ("sliding_window", "attention_chunk_size", "window_size")
     return min(getattr(config, name, None) or TREE_NODES_MAX for name in names)
@@ -134,7 +135,7 @@ def _logits(
 
 
 def _hidden(model: torch.nn.Module, inputs: dict[str, Tensor]) -> Tensor:
-    """What the head would be given, for all flat positions."""
+    """Returns the head's input for all flat positions."""
     seen: list[Tensor] = []
 
     def keep(hidden: Tensor) -> Tensor:
@@ -153,7 +154,8 @@ def _chosen(logits_NV: Tensor, rows: Tensor, tokens: Tensor, temperature: float)
 def _in_chunks(
     model: torch.nn.Module, hidden_NE: Tensor, rows: Tensor, tokens: Tensor, temperature: float
 ) -> Tensor:
-    """The backward pass computes each chunk's logits again. One token stands in for the inputs."""
+    """Computes the log-probabilities in chunks, whose logits the backward pass computes again. One
+    token stands in for the inputs."""
     stand_in = {"input_ids": tokens.new_zeros(1, 1)}
 
     def of_chunk(chunk_NE: Tensor, its_rows: Tensor, its_tokens: Tensor) -> Tensor:
@@ -170,7 +172,7 @@ def _in_chunks(
 
 @contextmanager
 def _checkpointing(model: torch.nn.Module, is_wanted: bool) -> Iterator[None]:
-    """transformers checkpoints only in training mode, which would also switch on dropout."""
+    """Turns gradient checkpointing on without training mode, which would also switch on dropout."""
     with ExitStack() as undo:
         for layer in model.modules() if is_wanted else ():
             if isinstance(layer, GradientCheckpointingLayer):

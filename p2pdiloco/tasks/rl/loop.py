@@ -1,4 +1,4 @@
-"""The rl inner loop: one AdamW step of GRPO per part of a share, while `shares.has_part`.
+"""The rl inner loop: one AdamW step of GRPO for each part of a share.
 
 With a KL penalty, the reference policy is renewed every `reference_steps` merges, as in GRPO's
 outer iterations. It is the first version of that period that the learner receives, so a late joiner
@@ -24,7 +24,7 @@ from p2pdiloco.tasks.rl.step import Gradient, accumulate
 BATCH_TOKENS_MAX = 8192
 """Tokens per forward pass of a new model, which is small."""
 GROUP_TOKENS_MAX = 2048
-"""The same for a pretrained one, counted before prefixes are merged."""
+"""Tokens per forward pass of a pretrained model, counted before prefixes are merged."""
 
 
 def shares_of(spec: RunSpec) -> Shares:
@@ -37,7 +37,7 @@ def shares_of(spec: RunSpec) -> Shares:
 
 
 class RlLoop(LocalModel):
-    """Dropout is off, as it was when the episodes were rolled out."""
+    """The GRPO loop. Dropout is off, as it was when the episodes were rolled out."""
 
     def __init__(
         self,
@@ -97,7 +97,8 @@ class RlLoop(LocalModel):
         )
 
     def _update_reference(self) -> None:
-        """Must be called before the first step on a received version."""
+        """Renews the reference if due. It must be called before the first step on a received
+        version."""
         version = self.shares.version
         assert version is not None, "there was a part"
         if self._reference_period != version // self._reference_steps:

@@ -1,4 +1,4 @@
-"""GRPO and its named variants, on trajectories that an older policy may have generated.
+"""GRPO and its variants, on trajectories that may be slightly off policy.
 
 Per generated token, with r = exp(logprob - behaviour logprob), A the advantage of its trajectory:
 
@@ -16,7 +16,7 @@ variants differ in how l is averaged, and in the upper side of the clip:
 
 and in the advantage: R - mean of the group, divided by the group's standard deviation except in
 dr_grpo. GRPO was published with a kl_weight of 0.04, without saying the clip, for which we take
-PPO's; the other two without the second term. What the reference is says `loop.py`.
+PPO's; the other two without the second term. `loop.py` defines the reference.
 
 Shapes: B trajectories, T tokens, V vocabulary. Position t of a [B, T] tensor speaks of token t.
 """
@@ -56,7 +56,7 @@ class LossRules:
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """What a whole batch is divided by, so that the losses of its parts add up."""
+    """The denominators of a whole batch, so that the losses of its parts add up."""
 
     num_trajectories: int
     num_tokens: int

@@ -47,7 +47,8 @@ class ChatFormat:
     def reply(
         self, dialogue: Dialogue, completion: Completion, reply: Observed | Replied
     ) -> list[int]:
-        """Earlier turns are left out of the rendering, so its cost does not grow with them."""
+        """Returns the tokens between this answer and the next. Earlier turns are left out of the
+        rendering, so its cost does not grow with them."""
         return self.prompter.chat_continuation(
             [*_messages_of(dialogue.prompt), completion.message],
             _messages_of(words_of(reply)),
@@ -60,7 +61,8 @@ class ChatFormat:
 def open_format(
     data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...]
 ) -> tuple[Format, frozenset[int]]:
-    """Also returns the tokens that end an answer. UserError if the model cannot have the format."""
+    """Returns the format, and the tokens that end an answer. Raises UserError if the model cannot
+    have the format."""
     prompter = Prompter(load_tokenizer(data.tokenizer), end_tokens)
     for_code = "chat" if prompter.tokenizer.chat_template else "text"
     name = rl.format or (for_code if rl.code else "line")

@@ -28,7 +28,7 @@ class Weighted:
 
 @dataclass(slots=True)
 class Selection:
-    """What a step learns from, and what became of the rest."""
+    """The episodes that a step learns from, and those that it leaves out."""
 
     chosen: list[Weighted] = field(default_factory=list)
     num_too_old: int = 0
@@ -36,13 +36,13 @@ class Selection:
     """Episodes of groups whose rewards are all equal, including groups of one, and failed ones."""
 
     def totals(self, num_tokens_max: int) -> Totals:
-        """`num_tokens_max` are those that one trajectory may generate."""
+        """Returns the totals; `num_tokens_max` is the most that one trajectory may generate."""
         return totals_of(self.chosen, num_tokens_max)
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one forward pass sees. Rows are padded at the end with token 0."""
+    """The tensors of one forward pass. Rows are padded at the end with token 0."""
 
     tokens_BT: Tensor
     """int64"""
@@ -56,7 +56,8 @@ class Batch:
 def select(
     groups: Iterable[Sequence[Episode]], version: int, lag_max: int, variant: Variant
 ) -> Selection:
-    """`version` is the learner's policy version. Groups may be incomplete."""
+    """Selects the episodes to train on; `version` is the learner's policy version. Groups may be
+    incomplete."""
     selection = Selection()
     for group in groups:
         fresh = [episode for episode in group if version - episode.oldest_version <= lag_max]
@@ -72,7 +73,7 @@ def select(
 
 
 def totals_of(chosen: Sequence[Weighted], num_tokens_max: int) -> Totals:
-    """`num_tokens_max` are those that one trajectory may generate."""
+    """Returns the totals; `num_tokens_max` is the most that one trajectory may generate."""
     num_tokens = sum(weighted.episode.num_generated for weighted in chosen)
     return Totals(len(chosen), num_tokens, num_tokens_max)
 

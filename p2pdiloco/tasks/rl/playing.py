@@ -1,4 +1,4 @@
-"""Plays single turns on an engine: it takes a history and returns it one turn longer.
+"""Plays single turns on an engine: a history in, one turn more out.
 
 Only the engine's prefix cache outlasts a turn, so any worker can continue any trajectory with the
 same result. A history is a packed partial episode (`Conversation.so_far`), empty before the first

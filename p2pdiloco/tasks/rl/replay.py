@@ -41,9 +41,9 @@ def replay(
     models: Mapping[int, PreTrainedModel],
     margin: float,
 ) -> Refusal | None:
-    """None if all tokens of these versions are what the policy chooses. Tokens of other versions
-    are not looked at. `margin` is what float32 logits may be wrong by (`TieBreaker.margin`).
-    """
+    """Returns a refusal, or None if all tokens of these versions are what the policy chooses.
+    Tokens of other versions are not looked at. `margin` is what float32 logits may be wrong by
+    (`TieBreaker.margin`)."""
     for version, model in models.items():
         chosen = [(p, logprob) for p, logprob, of in episode.chosen() if of == version]
         if chosen and (refusal := _replay(episode, rules, model, chosen, margin)):
@@ -97,7 +97,8 @@ def _replay(
 def _wrong_near_ties(
     episode: Episode, model: PreTrainedModel, sampling: Sampling, keyed: Sequence[tuple[int, int]]
 ) -> Iterator[Refusal]:
-    """`keyed` are ascending positions with their noise keys."""
+    """Yields refusals for near ties decided wrongly. `keyed` are ascending positions with their
+    noise keys."""
     if not keyed:
         return
     positions, keys = zip(*keyed, strict=True)

@@ -1,4 +1,7 @@
-"""Derives the rules of an rl step from the spec. All nodes get the same, so none are sent."""
+"""Derives the rules of an rl step from the spec.
+
+All nodes derive the same, so none are sent.
+"""
 
 from collections.abc import Callable
 from functools import cache
@@ -104,7 +107,8 @@ _tokenizer = cache(open_tokenizer)
 def _format(
     data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...] | None
 ) -> tuple[Format, frozenset[int]]:
-    """Also returns the tokens that end an answer. Before protocol 5 that is one line break."""
+    """Returns the format, and the tokens that end an answer. Before protocol 5 that is one line
+    break."""
     if end_tokens is None:
         return BareFormat(_tokenizer(data)), frozenset({_line_break(_tokenizer(data))})
     from p2pdiloco.tasks.rl.model_formats import open_format  # imports transformers

@@ -1,4 +1,6 @@
-"""A learner's queue of shares. A share is its portion of a step's episodes, split into H parts.
+"""A learner's queue of shares: its portions of each step's episodes.
+
+A share is split into H parts.
 
 A share of step s waits for model version s, and is dropped after version s + `lag_max`. Every share
 yields H inner steps, even if it is empty or all its rewards are equal. Otherwise a swarm without a
@@ -120,7 +122,7 @@ class Shares:
         self._drop_old()
 
     def set_version(self, version: int) -> None:
-        """The learner has received this version of the model."""
+        """Records that the learner has received this version of the model."""
         self._version = version
         self._drop_old()
 

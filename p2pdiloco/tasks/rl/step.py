@@ -1,4 +1,4 @@
-"""The gradient of one step's episodes: what a learner does between rollouts and its optimizer."""
+"""Accumulates the gradient of one step's episodes."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ class Gradient:
     num_tokens: int
     """The generated tokens that were trained on."""
     drift: float
-    """How far the policy is from the one that generated them (losses.py)."""
+    """The distance of the policy from the one that generated them (losses.py)."""
 
 
 def accumulate(

@@ -1,1 +1,1 @@
-"""The I/O of rl runs: dispatching turns, verifying episodes, and sending shares to learners."""
+"""Dispatches turns, verifies episodes, and sends shares to learners."""

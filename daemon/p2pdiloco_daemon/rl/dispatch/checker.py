@@ -17,7 +17,7 @@ from p2pdiloco_daemon.rl.worker.interface import (
 from p2pdiloco_daemon.rl.worker.trajectories import LocalWorker
 
 POLICY_WAIT_S = 5.0
-"""How long a check waits for the worker to install the step's policy."""
+"""The time that a check waits for the worker to install the step's policy."""
 RETRY_S = 0.5
 HUNG_S = 120.0
 """The timeout per episode, after which the worker counts as down."""
@@ -25,7 +25,8 @@ HUNG_S = 120.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checker:
-    """`own` returns the local worker, if any. Peers must not be able to predict `rng`."""
+    """Verifies episodes. `own` returns the local worker, if any. Peers must not be able to predict
+    `rng`."""
 
     own: Callable[[], LocalWorker | None]
     rulebook_of: Callable[[int], RolloutConfig]

@@ -114,7 +114,7 @@ class RemoteWorker(Worker):
 async def worker_client(
     session: aiohttp.ClientSession, traffic: Traffic, url: PeerUrl = peer_url
 ) -> AsyncIterator[WorkerClient]:
-    """Leaving the block withdraws all turns."""
+    """Opens a client for the block. Leaving the block withdraws all turns."""
     async with asyncio.TaskGroup() as tasks:
         client = WorkerClient(session, traffic, url, tasks)
         try:
@@ -140,7 +140,8 @@ class _Connection:
         self._waiting: dict[int, asyncio.Future[Response]] = {}
 
     async def ask(self, turn: TurnId, history: bytes) -> Response:
-        """Raises ExchangeError or PeerError if the connection ends first."""
+        """Requests a turn and returns the response. Raises ExchangeError or PeerError if the
+        connection ends first."""
         self._last_id += 1
         number = self._last_id
         future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()

@@ -42,7 +42,7 @@ RETRY_S = 5.0
 
 
 class Dispatcher:
-    """`run` never returns."""
+    """Dispatches each step for which this node is elected. `run` never returns."""
 
     def __init__(
         self,

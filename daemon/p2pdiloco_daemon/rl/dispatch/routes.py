@@ -44,7 +44,8 @@ UNSENT_OTHERS_MAX = UNSENT_BYTES_MAX // 4
 
 
 class RolloutRoutes:
-    """The callables return the local worker and the elected dispatcher, if any."""
+    """The HTTP handlers of the local worker. The callables return the local worker and the elected
+    dispatcher, if any."""
 
     def __init__(
         self,

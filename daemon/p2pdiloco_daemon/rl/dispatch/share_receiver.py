@@ -1,4 +1,4 @@
-"""Receives this node's share of a step, verifies it, and passes it to the learner.
+"""Receives and verifies this node's share of a step, for the learner.
 
     POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 accepted, now or before;
                                      409 refused; 422 invalid token: recheck; 503 retry; 413
@@ -77,7 +77,7 @@ class _WireGroups(BaseModel):
 
 
 class ShareReceiver:
-    """Peers use the HTTP handlers; the local dispatcher calls `take`."""
+    """Accepts shares. Peers use the HTTP handlers; the local dispatcher calls `take`."""
 
     def __init__(
         self,
@@ -239,7 +239,7 @@ def pack_share(episodes: Sequence[bytes]) -> bytes:
 
 
 def unpack_share(body: bytes) -> list[bytes]:
-    """Raises PeerError for a malformed body."""
+    """Returns a share's packed episodes. Raises PeerError for a malformed body."""
     return _unpacked(_WireShare, body).episodes
 
 
@@ -248,7 +248,7 @@ def pack_groups(groups: Collection[int]) -> bytes:
 
 
 def unpack_groups(body: bytes | bytearray) -> list[int]:
-    """Raises PeerError for a malformed body."""
+    """Returns the numbers of the accepted groups. Raises PeerError for a malformed body."""
     return _unpacked(_WireGroups, body).groups
 
 

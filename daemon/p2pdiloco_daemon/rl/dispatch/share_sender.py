@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass
 class ShareSender:
-    """`run` never returns."""
+    """Sends one step's shares to the learners. `run` never returns."""
 
     _step: int
     _groups: Mapping[int, Sequence[bytes]]

@@ -72,7 +72,7 @@ logger = logging.getLogger(__name__)
 
 
 class StepRollout:
-    """Call `run` once. `buffer` holds the results so far."""
+    """The rollout of one step. Call `run` once. `buffer` holds the results so far."""
 
     def __init__(
         self,
@@ -103,9 +103,9 @@ class StepRollout:
         self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._given_up: list[GiveUp] = []
         self._unfetched: defaultdict[PeerId, list[str]] = defaultdict(list)
-        """Why trajectories that a worker claims to hold could not be fetched."""
+        """For each worker, why trajectories that it claims to hold could not be fetched."""
         self._invalid_held: defaultdict[PeerId, list[str]] = defaultdict(list)
-        """Why those that were fetched are invalid."""
+        """For each worker, why its fetched trajectories are invalid."""
 
     async def run(self) -> None:
         """Returns when every trajectory has ended or been given up."""

@@ -1,4 +1,4 @@
-"""The wire format of turns and load reports: msgpack maps, validated by pydantic.
+"""The wire format of turns and load reports: validated msgpack maps.
 
 Peers have few streams, so one websocket (`GET /v1/rollouts/turns`) carries all turns between two
 nodes: `Ask` and `Withdraw` one way, `TurnResponse` and `Refusal` the other, in any order. The
@@ -24,7 +24,7 @@ TURNS_PATH = "/v1/rollouts/turns"
 
 FRAME_BYTES_MAX = HISTORY_BYTES_MAX + 1024
 LOAD_BYTES_MAX = 1 << 20
-"""This fits `HELD_MAX` turns of a few hundred bytes."""
+"""The largest load report. It fits `HELD_MAX` turns of a few hundred bytes."""
 HEARTBEAT_S = 20.0
 """The ping interval. A peer that does not answer within half of it is disconnected."""
 WRITE_TIMEOUT_S = 30.0
@@ -74,7 +74,7 @@ class TurnResponse:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why a turn is not played, now or at all."""
+    """The reason why a turn is not played, now or at all."""
 
     id: Count
     reason: Sentence
@@ -100,7 +100,8 @@ LOAD_REPORT = TypeAdapter(LoadReport)
 _MESSAGE: TypeAdapter[Request | Response | LoadReport] = TypeAdapter(
     Request | Response | LoadReport
 )
-"""`asdict` would block the event loop for 0.1 s when a worker holds a whole step."""
+"""Serializes messages. `asdict` would block the event loop for 0.1 s when a worker holds a whole
+step."""
 
 
 def pack(message: Request | Response | LoadReport) -> bytes:
@@ -113,7 +114,7 @@ def _value(item: object) -> object:
 
 
 def unpack(form: TypeAdapter[T], data: bytes | bytearray) -> T:
-    """Raises PeerError unless the data is exactly one well-formed message."""
+    """Parses a message. Raises PeerError unless the data is exactly one well-formed message."""
     try:
         return form.validate_python(msgpack.unpackb(data))
     except ValidationError as error:

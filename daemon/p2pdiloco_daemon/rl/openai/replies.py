@@ -30,7 +30,7 @@ class Reply(ABC):
         self._choices_per_prompt = body.n
         self._usage_apart = bool(body.stream_options.get("include_usage"))
         self._parts: list[Progressed] = []
-        """Those of the open choice."""
+        """The parts of the open choice."""
         self._ended: list[tuple[list[Progressed], Finished]] = []
 
     def add(self, event: Progressed | Finished) -> None:
@@ -45,7 +45,7 @@ class Reply(ABC):
         return self._head | {"choices": choices, "usage": self._usage()}
 
     def events(self, event: Progressed | Finished, num_choices: int) -> list[JsonObject]:
-        """Adds the event, and returns what a stream says of it. The last one has the usage."""
+        """Adds the event, and returns its chunks for a stream. The last one has the usage."""
         parts, end = ([event], None) if isinstance(event, Progressed) else ([], event)
         chunk = self._head | {"choices": [self._choice(len(self._ended), parts, end)]}
         self.add(event)
@@ -83,7 +83,7 @@ class CompletionReply(Reply):
         super().__init__(body, model, seed, "cmpl", "text_completion")
         self._with_logprobs = body.logprobs is not None
         self._offset = 0
-        """Where the next token of the open choice begins in its text."""
+        """The offset of the open choice's next token in its text."""
 
     def _content(self, parts: Sequence[Progressed], end: Finished | None) -> JsonObject:
         content: JsonObject = {"text": "".join(part.text for part in parts)}
@@ -138,6 +138,7 @@ def _spelled(parts: Sequence[Progressed]) -> Iterator[tuple[str, float]]:
 
 
 def _chat_token(text: str, logprob: float) -> JsonObject:
-    """The bytes of a token that is part of a character are not known here."""
+    """Returns a token's entry in `logprobs`. The bytes of a partial character are not known
+    here."""
     encoded = None if "\N{REPLACEMENT CHARACTER}" in text else list(text.encode())
     return {"token": text, "logprob": logprob, "bytes": encoded, "top_logprobs": []}

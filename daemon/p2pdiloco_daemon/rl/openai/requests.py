@@ -1,4 +1,4 @@
-"""The request bodies of OpenAI's API, and the worker's questions that they stand for.
+"""The request bodies of OpenAI's API, and their commands to the worker.
 
 Null means the default. A parameter that would change the answer and is not supported takes only its
 neutral value, so none is ignored silently.
@@ -48,7 +48,7 @@ class _Object(BaseModel):
 
 
 class Request(_Object):
-    """What completions and chats have in common."""
+    """The parameters that completions and chats have in common."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -79,14 +79,16 @@ class Request(_Object):
     @field_validator("temperature")
     @classmethod
     def _divides(cls, temperature: float) -> float:
-        """Dividing logits by a tiny temperature gives infinity, which JSON cannot encode."""
+        """Validates the temperature. Dividing logits by a tiny one gives infinity, which JSON
+        cannot encode."""
         if 0 < temperature < TEMPERATURE_MIN:
             raise ValueError(f"expected 0, or at least {TEMPERATURE_MIN}")
         return temperature
 
     @classmethod
     def explain(cls, error: ValidationError) -> tuple[str, str | None]:
-        """The first error and its parameter. A union has an error per member, so is described."""
+        """Returns the first error and its parameter. A union, with an error per member, is
+        described instead."""
         first = error.errors(include_url=False, include_input=False)[0]
         message = first["msg"].removeprefix("Value error, ")
         if not first["loc"]:
@@ -98,7 +100,8 @@ class Request(_Object):
         return f"{'.'.join(map(str, first['loc']))}: {message}", name
 
     def questions(self, seed: int) -> list[Question]:
-        """One per choice. The choices of a prompt differ in their noise."""
+        """Returns a worker request for each choice. The choices of a prompt differ in their
+        noise."""
         common = Question(
             seed=seed,
             temperature=self.temperature,
@@ -161,7 +164,7 @@ class _CalledFunction(_Object):
     @field_validator("arguments", mode="before")
     @classmethod
     def _parsed(cls, arguments: object) -> object:
-        """The API has them as JSON text, and templates as an object."""
+        """Parses a call's arguments, which the API has as JSON text and templates as an object."""
         try:
             return json.loads(arguments or "{}") if isinstance(arguments, str) else arguments
         except (ValueError, RecursionError):
@@ -189,7 +192,7 @@ class _Message(_Object):
     @field_validator("tool_calls")
     @classmethod
     def _none_if_empty(cls, calls: list[_ToolCall]) -> list[_ToolCall] | None:
-        """Some templates only ask whether the key is there."""
+        """Turns an empty list into None, since some templates only ask whether the key is there."""
         return calls or None
 
     @field_validator("content", mode="before")

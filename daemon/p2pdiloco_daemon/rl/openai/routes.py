@@ -1,6 +1,7 @@
-"""Serves the model in training through OpenAI's API: completions, chats and the list of models.
+"""Serves the model in training through OpenAI's API.
 
-docs/serving.md lists the parameters and the extensions.
+It has completions, chats and the list of models. docs/serving.md lists the parameters and the
+extensions.
 
     200    the answer, or with `stream` a stream of server-sent events, ended by `[DONE]`
     400    invalid request     413   too large     415   not JSON
@@ -29,7 +30,7 @@ from p2pdiloco_daemon.status.api_routes import CHAT_PATH, MODELS_PATH, NO_WORKER
 from p2pdiloco_daemon.status.view import JsonObject
 
 POLL_S = 0.5
-"""How often a waiting handler checks that its client is still connected."""
+"""The interval at which a waiting handler checks that its client is still connected."""
 READ_TIMEOUT_S = 30.0
 """The timeout for the request body, which occupies a request slot meanwhile."""
 WRITE_TIMEOUT_S = 10.0

@@ -1,4 +1,4 @@
-"""An rl task that a run's owner wrote: prompts, and code that runs in a process of its own.
+"""An rl task written by a run's owner: prompts, and code in a subprocess.
 
-`child`, `user_code` and `attempt` are that process, and import only the standard library.
+`child`, `conventions` and `attempt` are that process, and import only the standard library.
 """

@@ -1,4 +1,7 @@
-"""One trajectory as the user's code sees it. Values are JSON, as they cross the channel."""
+"""One trajectory as the user's code sees it.
+
+Values are JSON, as they cross the channel.
+"""
 
 import math
 from copy import deepcopy
@@ -18,7 +21,8 @@ class TrainerState:
 
 
 class Attempt:
-    """`step` and `finish` return {"reply": text or messages} or {"reward": number}."""
+    """One trajectory in the user's code. `step` and `finish` return {"reply": text or messages} or
+    {"reward": number}."""
 
     def __init__(self, code: UserCode, row: Json, global_step: int) -> None:
         self._code = code
@@ -60,7 +64,8 @@ class Attempt:
         return {"reward": math.fsum(self._rewards)}
 
     def _reset(self) -> str | list[Json]:
-        """As in TRL, what `reset` returns is appended to the prompt."""
+        """Resets the environment and returns the prompt, with the result of `reset` appended as in
+        TRL."""
         reset = getattr(self._environment, "reset", None)
         if reset is None:
             raise Misuse("makes an environment that has no `reset`", self._code.factory)
@@ -80,7 +85,8 @@ class Attempt:
         return [*prompt[:-1], {**prompt[-1], "content": prompt[-1]["content"] + words}]
 
     def _use_tool(self, call: Json) -> Json:
-        """As in TRL, the policy reads the error of a call, since that is usually its own."""
+        """Runs a tool call. As in TRL, the policy reads an error, since that is usually its own
+        fault."""
         name, arguments = call["function"]["name"], call["function"]["arguments"]
         try:
             if name not in self._tools:

@@ -1,7 +1,8 @@
-"""The only process that runs a task's code. Arguments: CHANNEL_FD TRACE_FD MEMORY_MB.
+"""The only process that runs a task's code.
 
-It answers each line of JSON with one. When its time is up or it crashes, it writes its stack to
-TRACE_FD and dies. The timer needs neither the GIL nor a living parent.
+Arguments: CHANNEL_FD TRACE_FD MEMORY_MB. It answers each line of JSON with one. When its time is up
+or it crashes, it writes its stack to TRACE_FD and dies. The timer needs neither the GIL nor a
+living parent.
 """
 
 import faulthandler
@@ -22,7 +23,7 @@ from p2pdiloco_daemon.rl.user_code.attempt import Attempt, Json
 from p2pdiloco_daemon.rl.user_code.conventions import Function, Misuse, UserCode, name_of
 
 MODULE_NAME = "task_code"
-"""It is not `__main__`, so a file's own training script does not start."""
+"""The module's name is not `__main__`, so that a file's own training script does not start."""
 
 
 class Server:
@@ -83,7 +84,7 @@ class Server:
 
 
 def _load(path: str, digest: str) -> ModuleType:
-    """Runs the very bytes that were checked."""
+    """Imports the file from exactly the bytes whose digest was checked."""
     source = Path(path).read_bytes()
     if hashlib.sha256(source).hexdigest() != digest:
         raise Misuse(f"{path} has been changed, so it is not run; its SHA-256 must be {digest}")

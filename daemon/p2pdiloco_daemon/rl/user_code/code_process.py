@@ -1,4 +1,4 @@
-"""Starts the process that runs a task's code, asks it, and replaces it when it is lost.
+"""Starts, calls and restarts the process that runs a task's code.
 
 Its limits contain mistakes. They are no sandbox: the code can do whatever the user can.
 """
@@ -39,12 +39,12 @@ _KEPT_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Code:
-    """A file that may be run, and how."""
+    """A file that may be run, with its limits."""
 
     path: Path
     digest: str
     name: str
-    """What messages call it."""
+    """The file's name in messages."""
     timeout_s: float
     memory_mb: int
     scratch: Path
@@ -53,7 +53,7 @@ class Code:
 
 
 class Reply(BaseModel):
-    """Whatever the process may answer."""
+    """Any reply of the process."""
 
     reply: str | list[Message] | None = None
     reward: float | None = None
@@ -66,7 +66,7 @@ class Reply(BaseModel):
 
 
 class CodeProcess:
-    """One thread at a time may use it, and any may `close` it."""
+    """The process that runs a task's code. One thread at a time may use it; any may `close` it."""
 
     def __init__(self, code: Code) -> None:
         self.code = code
@@ -97,7 +97,8 @@ class CodeProcess:
             raise
 
     def ask(self, request: Mapping[str, object], timeout_s: float | None = None) -> Reply:
-        """Raises `EnvironmentFailed` with the cause. The process survives a plain exception."""
+        """Returns the process's reply, or raises `EnvironmentFailed` with the cause. The process
+        survives a plain exception."""
         if (child := self._child) is None:
             raise self.failure("it has been stopped")
         try:
@@ -144,7 +145,8 @@ class _Child:
             self._resources = stack.pop_all()
 
     def is_idle(self) -> bool:
-        """A process that has died, or speaks unasked, makes its channel readable."""
+        """Whether the process is alive and silent. Its death or unasked output makes the channel
+        readable."""
         poll = select.poll()
         with suppress(ValueError):  # it has just been closed
             poll.register(self._channel, select.POLLIN)
@@ -214,7 +216,8 @@ def _spawn(code: Code, home: str, channel_fd: int, trace_fd: int) -> subprocess.
 
 
 def _environment(home: str) -> dict[str, str]:
-    """Keeps what finds packages, and fixes what would make machines disagree."""
+    """Returns the child's environment: what finds packages, and fixed values where machines would
+    disagree."""
     kept = {name: os.environ[name] for name in _KEPT_VARIABLES if name in os.environ}
     paths = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     return kept | {

@@ -1,4 +1,4 @@
-"""A member's agreement to run a task's code, which holds for one digest in one node directory."""
+"""A member's consent to run a task's code, per digest and node directory."""
 
 import argparse
 import asyncio
@@ -13,7 +13,7 @@ from p2pdiloco.errors import UserError
 
 AGREED_FILE = "allowed-code"
 PREFIX_DIGITS_MIN = 12
-"""As in the short ids of git and Docker."""
+"""The shortest digest prefix, as in the short ids of git and Docker."""
 _ANSWER_BYTES = 1024
 
 
@@ -61,14 +61,16 @@ def _write(record: Path, digest: str) -> None:
 
 
 def _has_terminal() -> bool:
-    """A job in the background would be stopped if it read."""
+    """Whether there is a terminal that can be read. A background job would be stopped if it
+    read."""
     with suppress(OSError):
         return os.isatty(2) and os.tcgetpgrp(0) == os.getpgrp()
     return False
 
 
 async def _says_yes(question: str) -> bool:
-    """Waits without a thread, so that Ctrl-C ends it. What was typed before does not count."""
+    """Asks on the terminal without a thread, so that Ctrl-C ends the wait. What was typed before
+    does not count."""
     termios.tcflush(0, termios.TCIFLUSH)
     sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()

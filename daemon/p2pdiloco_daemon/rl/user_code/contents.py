@@ -1,4 +1,4 @@
-"""The files of a task beside its code, which the owner's machine writes and members read.
+"""A task's files beside its code, written by the owner and read by members.
 
     task/contents.json                 what the code offers
     task/training.jsonl, .index        the rows, and where each begins
@@ -39,7 +39,7 @@ class Contents(BaseModel):
 
 
 def read_row(folder: Path, part: str, index: int) -> PromptRow:
-    """Raises OSError or ValueError if the files are damaged."""
+    """Reads one row. Raises OSError or ValueError if the files are damaged."""
     with (folder / f"{part}.index").open("rb") as offsets:
         offsets.seek(index * _OFFSET.size)
         offset = int.from_bytes(offsets.read(_OFFSET.size), "little")
@@ -49,8 +49,9 @@ def read_row(folder: Path, part: str, index: int) -> PromptRow:
 
 
 def write_rows(rows: Iterable[PromptRow], folder: Path, contents: Contents) -> Contents:
-    """Returns the contents with these rows. A task that occurs twice is in only one part: without
-    an environment the task is the prompt, and with one it is the whole row."""
+    """Writes the rows, and returns `contents` updated with them. A task that occurs twice is in
+    only one part: without an environment the task is the prompt, and with one it is the whole row.
+    """
     columns: dict[str, None] = {}
     split = _Split()
     with ExitStack() as stack:
@@ -66,7 +67,8 @@ def write_rows(rows: Iterable[PromptRow], folder: Path, contents: Contents) -> C
 
 
 class _Split:
-    """Never holds out the first task, so that training has one."""
+    """Assigns tasks to training or held-out. The first is never held out, so that training has
+    one."""
 
     def __init__(self) -> None:
         self._first: int | None = None
@@ -82,7 +84,7 @@ class _Split:
 
 
 class _Writer:
-    """Leaves no empty files, which a manifest cannot list."""
+    """Writes rows and their index. It leaves no empty files, which a manifest cannot list."""
 
     def __init__(self, folder: Path, part: str) -> None:
         self.num_rows = 0

@@ -1,4 +1,4 @@
-"""Finds the reward functions, tools and environment of a user's module, by TRL's conventions."""
+"""Finds a module's rewards, tools and environment by TRL's conventions."""
 
 import asyncio
 import inspect
@@ -19,7 +19,7 @@ class Misuse(Exception):
 
 
 class UserCode:
-    """Raises `Misuse` for a module that is no task."""
+    """The task that a user's module defines. Raises `Misuse` if it defines none."""
 
     def __init__(self, module: ModuleType) -> None:
         names = vars(module)
@@ -42,7 +42,8 @@ class UserCode:
             )
 
     def step_of(self, environment: object) -> Function | None:
-        """TRL takes a method `step` for a tool, and so do we under its name for the class."""
+        """Returns the environment's `step`, if any. Under TRL's name for the class it is a tool, as
+        in TRL."""
         return None if self._follows_trl else getattr(environment, "step", None)
 
     def tools_of(self, environment: object) -> dict[str, Function]:
@@ -54,12 +55,12 @@ class UserCode:
         return tools | {name: getattr(environment, name) for name in names}
 
     def call(self, function: Function, /, *arguments: object, **keywords: object) -> Any:
-        """Also awaits the result, always on the same loop."""
+        """Calls a function of the user, and awaits an awaitable result, always on the same loop."""
         result = function(*arguments, **keywords)
         return self._loop.run_until_complete(result) if inspect.isawaitable(result) else result
 
     def offer(self, function: Function, keywords: Mapping[str, object]) -> Any:
-        """Calls it with those of the keywords that it takes."""
+        """Calls `function` with those of the keywords that it takes."""
         parameters, offered = inspect.signature(function).parameters, ", ".join(keywords)
         if not any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             keywords = {name: value for name, value in keywords.items() if name in parameters}
@@ -76,7 +77,7 @@ class UserCode:
 
 
 def name_of(function: Function) -> str:
-    """Also of a `functools.partial` or a callable object."""
+    """Returns the name of a function, a `functools.partial` or a callable object."""
     function = getattr(function, "func", function)
     return str(getattr(function, "__name__", type(function).__name__))
 

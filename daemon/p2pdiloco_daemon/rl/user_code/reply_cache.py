@@ -1,4 +1,4 @@
-"""Asks a task's code what follows a history, and asks each question only once.
+"""Caches the replies of a task's code by dialogue history.
 
 Every turn replays its history in a new dialogue, and dialogues are abandoned without notice. So
 outcomes are remembered by the digest of their history, and the process keeps the attempts that were
@@ -19,7 +19,7 @@ from p2pdiloco_daemon.rl.user_code.code_process import CodeProcess, Reply
 REMEMBERED_BYTES_MAX = 32 << 20
 """The replies in a thousand trajectories of 8,000 tokens."""
 _ENTRY_BYTES = 1000
-"""About what Python needs to hold a reply, beside its text."""
+"""Python's approximate overhead for a reply, beside its text."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -37,7 +37,8 @@ class History:
 
 
 class ReplyCache:
-    """Safe for several threads. `on_call` is called before each wait for the process."""
+    """A thread-safe cache of the process's replies. `on_call` is called before each wait for the
+    process."""
 
     def __init__(
         self, process: CodeProcess, attempts_max: int, on_call: Callable[[], None]
@@ -54,7 +55,8 @@ class ReplyCache:
         self._num_bytes = 0
 
     def reply_to(self, history: History) -> Reply:
-        """Raises `EnvironmentFailed`. A failure is not remembered, since it may not recur."""
+        """Returns the reply to a history, or raises `EnvironmentFailed`. A failure is not
+        remembered, since it may not recur."""
         with self._lock:
             if history.key in self._replies:
                 self._replies.move_to_end(history.key)

@@ -1,4 +1,7 @@
-"""The `Task` of a run that has code of its own. Whoever opens one must have consent to run it."""
+"""The `Task` of a run with its own code.
+
+The caller must have consent to run that code.
+"""
 
 import logging
 import time
@@ -62,7 +65,7 @@ def code_of(spec: RunSpec, files: RunFiles) -> Code:
 
 
 def limited(rl: RlSpec, files: RunFiles, digest: str) -> Code:
-    """The code among these files, with the limits of the spec."""
+    """Returns the code among these files, with the spec's limits."""
     return Code(
         path=files.code,
         digest=digest,
@@ -78,7 +81,8 @@ def scratch_of(files: RunFiles) -> Path:
 
 
 class OwnTask:
-    """Reads no file and starts no process before it is used. Seed s has row s modulo their number.
+    """A task in the owner's code. It reads no file and starts no process before it is used. Seed s
+    has row s modulo their number.
 
     `tell` gets the causes of failures, at a limited rate. `on_call` is a sign of life.
     """
@@ -104,7 +108,7 @@ class OwnTask:
         return Contents.model_validate_json((self._folder / CONTENTS_FILE).read_bytes())
 
     def at_step(self, step: int) -> "OwnTask":
-        """The same task and process, where `trainer_state.global_step` is `step`."""
+        """Returns a copy on the same process, in which `trainer_state.global_step` is `step`."""
         task = copy(self)
         task._step = step
         return task
@@ -120,7 +124,8 @@ class OwnTask:
         return _Dialogue(self._replies, self._failures, history, prompt, self.contents.tools)
 
     def row_of(self, seed: int) -> PromptRow:
-        """It has None in the columns that only other rows fill, as in a dataset."""
+        """Returns a seed's row, with None in the columns that only other rows fill, as in a
+        dataset."""
         try:
             contents, is_held_out = self.contents, self._part == HELD_OUT
             num_rows = contents.num_held_out_rows if is_held_out else contents.num_training_rows

@@ -1,1 +1,1 @@
-"""The rollout worker process, the daemon's side of it, and what it serves to users."""
+"""The rollout worker process, and the daemon's side of it."""

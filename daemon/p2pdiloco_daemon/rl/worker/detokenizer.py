@@ -1,4 +1,4 @@
-"""Text into tokens and back, inside the rollout process: prompts, stop strings and tool calls."""
+"""Tokenizes prompts and decodes answers, with stop strings and tool calls."""
 
 import json
 from array import array
@@ -47,7 +47,7 @@ class Prompt:
 
 @dataclass(frozen=True)
 class Detokenizer:
-    """That of a tokenizer without special tokens, such as bytes."""
+    """Encodes and decodes for a tokenizer without special tokens, such as bytes."""
 
     tokenizer: Tokenizer = field(default_factory=ByteTokenizer)
 
@@ -60,7 +60,8 @@ class Detokenizer:
         return frozenset()
 
     def prompt(self, command: Submit) -> Prompt:
-        """ValueError, with the cause, if the model cannot be asked that."""
+        """Encodes a request's prompt. Raises ValueError with the cause if the model cannot take
+        it."""
         if command.chat:
             return self._chat(command.chat)
         if command.prompt:
@@ -80,7 +81,7 @@ class Detokenizer:
 
 @dataclass(frozen=True, kw_only=True)
 class ModelWording(Detokenizer):
-    """That of a model's own tokenizer."""
+    """Encodes and decodes with a model's own tokenizer."""
 
     prompter: Prompter
     has_start: bool
@@ -118,7 +119,8 @@ class ModelWording(Detokenizer):
 
 
 def wording_of(task: Task, generation: GenerationConfig | None) -> Detokenizer:
-    """A new model's generation settings are its architecture's defaults, and are not used."""
+    """Returns the task's detokenizer. A new model's generation settings are only its architecture's
+    defaults, and are not used."""
     spec, manifest = task.spec, task.spec.manifest
     if spec.data.tokenizer == "bytes":
         return Detokenizer()
@@ -135,7 +137,7 @@ class OpenCompletion:
         self.prompt_tokens = len(prompt.tokens)
         self.is_stopped = False
         self.calls: list[JsonValue] = []
-        """Known at the end."""
+        """The tool calls, known once the completion has ended."""
         self._decode = detokenizer.decode
         self._stops: list[str] = json.loads(command.stops)
         self._spells_tokens = command.spells_tokens
@@ -153,7 +155,7 @@ class OpenCompletion:
         return len(tokens), self._finish(text) if is_last else self._show(self._stable(text))
 
     def token_texts(self, tokens: Sequence[int]) -> list[str]:
-        """Empty unless the request asks for them."""
+        """Returns each token's text, or nothing unless the request asks for that."""
         return [self._decode([token]) for token in tokens] if self._spells_tokens else []
 
     def _stop_in(self, before: int) -> tuple[int, str]:

@@ -1,4 +1,4 @@
-"""Keeps a worker's results of the current step, for a dispatcher that takes over."""
+"""Keeps a worker's results of this step, for a dispatcher that takes over."""
 
 from collections import OrderedDict
 

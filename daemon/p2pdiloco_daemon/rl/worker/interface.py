@@ -1,7 +1,7 @@
 """The dispatcher's view of a rollout worker.
 
-`trajectories.LocalWorker` implements it over the control socket of this node's rollout process,
-and `tasks.rl.client.RemoteWorker` over the network.
+`trajectories.LocalWorker` implements it over the control socket of this node's rollout process, and
+`rl.dispatch.client.RemoteWorker` over the network.
 """
 
 from dataclasses import dataclass
@@ -40,10 +40,11 @@ class Played:
 
 
 class Worker(Protocol):
-    """Calls raise RolloutsBusy or TurnRefused, and remote ones also ExchangeError or PeerError."""
+    """A local or remote rollout worker. Calls raise RolloutsBusy or TurnRefused, and remote ones
+    also ExchangeError or PeerError."""
 
     async def load(self) -> WorkerLoad:
-        """Fails while the worker has no policy."""
+        """Returns the worker's load. Fails while it has no policy."""
 
     async def held(self, step: int, trajectory: int) -> Played:
         """Returns the last result for a trajectory of the current step; fails if there is none."""

@@ -1,4 +1,4 @@
-"""The messages between the daemon (`worker`) and its rollout process (`process`).
+"""Messages between the daemon (`worker`) and its rollout process.
 
 Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes.
 """
@@ -21,7 +21,7 @@ class Start:
     waiting_max: int
     cache_bytes: int
     backend: str
-    """One of `backends.BACKENDS`."""
+    """One of `limits.backends.BACKENDS`."""
     directory: str = ""
     """The node's directory, which holds the run's files."""
 
@@ -178,7 +178,7 @@ class Noted:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """What is wrong with an episode, as a sentence; empty if nothing was found."""
+    """Answers `Check` with what is wrong with the episode; empty if nothing was found."""
 
     id: int
     refusal: str
@@ -191,7 +191,7 @@ class Refused:
     id: int
     reason: str
     is_busy: bool
-    """It may be asked again later."""
+    """Whether the request may be retried later."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""The rollout process, which generates with the policy that the daemon gives it.
+"""The rollout process, which generates with the daemon's current policy.
 
 It handles commands between engine steps, and blocks on them when idle. It exits on `Stop`, or when
 the control socket closes. `worker` starts it with the arguments `CONTROL_FD MEMORY_FD`, and sends
@@ -375,7 +375,8 @@ def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
 
 
 def _own_task(spec: RunSpec, files: RunFiles, control: Control) -> OwnTask:
-    """A node starts its worker only after its member has agreed to the code."""
+    """Opens the owner's task. A node starts its worker only after its member has consented to the
+    code."""
 
     def note(text: str = "") -> None:
         control.post(Noted(text))

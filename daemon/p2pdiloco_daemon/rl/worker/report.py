@@ -1,4 +1,4 @@
-"""Accumulates the rollout worker's events for the status and for pacing, across its restarts."""
+"""Accumulates the rollout worker's events for the status and for pacing."""
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
@@ -27,7 +27,7 @@ class RolloutReport(view.Rollouts):
     installs: deque[tuple[float, float]] = field(
         default_factory=lambda: deque(maxlen=INSTALLS_KEPT)
     )
-    """From when to when new weights were installed, until pacing takes note."""
+    """The start and end of each install of new weights, until pacing has read them."""
     death: str | None = None
     """Why the worker died, until a new one serves."""
     _totals: Counter[str] = field(default_factory=Counter)

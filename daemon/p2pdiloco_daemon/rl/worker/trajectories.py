@@ -1,4 +1,4 @@
-"""The local `Worker`, which plays turns and checks episodes in this node's rollout process.
+"""The local `Worker`: plays turns and checks episodes in the subprocess.
 
 Results are held until the policy changes, for a dispatcher that takes over. A turn in progress is
 cancelled when its last caller leaves.
@@ -60,7 +60,7 @@ class _PendingTurn:
     reply: asyncio.Future[_Reply]
     num_waiters: int = 0
     is_dispatched: bool = False
-    """The dispatcher is among the callers."""
+    """Whether the dispatcher is among the callers."""
 
 
 class LocalWorker(Worker):
@@ -110,8 +110,8 @@ class LocalWorker(Worker):
         raise RolloutsBusy("our own worker does not hold it any more")
 
     async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played:
-        """Only `dispatched` turns read and update the held turns. Otherwise any peer could plant a
-        forged history, which the dispatcher's next turn would continue."""
+        """Plays a turn. Only `dispatched` turns read and update the held turns. Otherwise any peer
+        could plant a forged history, which the dispatcher's next turn would continue."""
         if dispatched:
             history = history or self._held.history_of(turn)
         playing = self._playing_of(turn, history) or self._begin(turn, history)

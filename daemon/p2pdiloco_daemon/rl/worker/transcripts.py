@@ -1,4 +1,4 @@
-"""Shortened transcripts of the episodes that a worker ends, for the status page.
+"""Shortened transcripts of a worker's episodes, for the status page.
 
 The rollout process decodes them, as it has the tokenizer and is not the daemon's event loop.
 """
@@ -56,7 +56,8 @@ def transcribe(episode: Episode, decode: Decode) -> Transcribed:
 
 
 def _shortened(text: str) -> str:
-    """Keeps more of the end, where a prompt has its question and an answer its result."""
+    """Cuts a text, keeping more of its end, where a prompt's question and an answer's result
+    are."""
     head = PART_CHARACTERS_MAX // 3
     if len(text) <= PART_CHARACTERS_MAX:
         return text

@@ -57,7 +57,7 @@ class Turns:
             self._post(Refused(command.id, str(error), is_busy=isinstance(error, QueueFull)))
 
     def cancel(self, number: int) -> None:
-        """Unknown numbers are ignored."""
+        """Cancels a request. Unknown numbers are ignored."""
         self._checks = deque(check for check in self._checks if check.id != number)
         if self._player is not None:
             self._player.withdraw(number)

@@ -1,4 +1,4 @@
-"""Supervises the rollout process, keeps its policy current, and relays completions.
+"""Supervises the rollout process, updates its policy, relays completions.
 
 The process is restarted when it dies or hangs, for example in an environment that never returns.
 Pending requests then fail, and are not retried. Turns of rl runs are in `trajectories`.
@@ -61,7 +61,7 @@ HUNG_POLLS = 30
 """The number of watchdog polls within `HUNG_S`."""
 
 STOP_ASKED_S = 1.0
-"""How long a stop waits for the current step before SIGTERM."""
+"""The time allowed for the current step before SIGTERM."""
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Policy:
     values: Sequence[Vector]
 
     def is_same(self, other: "Policy") -> bool:
-        """Vectors are never changed, so the same objects are the same weights."""
+        """Whether both hold the same weights. Vectors are never changed, so identity decides."""
         return all(a is b for a, b in zip(self.values, other.values, strict=True))
 
 
@@ -106,7 +106,8 @@ OnEvent = Callable[[RolloutEvent], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutOptions:
-    """`newest` gives the policy to serve, or None while there is none."""
+    """Settings of the rollout worker. `newest` gives the policy to serve, or None while there is
+    none."""
 
     spec: RunSpec
     run_id: str
@@ -267,7 +268,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
             await asyncio.sleep(pause_s)
 
     def _invalidate_on_fork(self, policy: Policy) -> None:
-        """Different weights with the same version belong to another lineage."""
+        """Invalidates the policy if its weights changed at the same version, as on another
+        lineage."""
         before = self._policy
         if before and before.version == policy.version and not policy.is_same(before):
             self._invalidate()

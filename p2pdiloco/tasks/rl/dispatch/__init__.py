@@ -1,1 +1,1 @@
-"""The dispatcher's decisions: which worker generates a turn, and which learner gets a group."""
+"""The dispatcher's decisions: workers for turns, and learners for groups."""

@@ -1,4 +1,4 @@
-"""Limits a replica's concurrent trajectories by additive increase and multiplicative decrease.
+"""Limits a replica's concurrent trajectories by AIMD.
 
 A trajectory that waits for its environment needs its KV cache again soon. Too many of them evict
 each other's, and the replica does little but prefill. The window counts a trajectory from one
@@ -27,15 +27,15 @@ CYCLE = 8
 
 @dataclass(slots=True)
 class ConcurrencyLimit:
-    """`size` is at least one."""
+    """The window, whose `size` is at least one."""
 
     size: float
     _hits: float = 0.0
     _turns: int = 0
 
     def observe(self, hit: float, use: float) -> None:
-        """A turn has finished: `hit` is the reused share of what could have been reused, `use` the
-        share of the cache that the window's trajectories need."""
+        """Records a finished turn: `hit` is the reused share of what could have been reused, `use`
+        the share of the cache that the window's trajectories need."""
         self._hits += hit
         self._turns += 1
         if self._turns < CYCLE:

@@ -73,7 +73,7 @@ CONSIDERED_MAX = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
-    """How turns are placed, and what a trajectory may take."""
+    """The settings of placement, and the limits of a trajectory."""
 
     form: Literal["war", "swarm"] = "swarm"
     order: Order = "by use"
@@ -90,7 +90,8 @@ class Rules:
 
 
 class Placement:
-    """`handle` is the only call that changes anything; call it again at `deadline`.
+    """The state machine of one step's placement. `handle` is the only call that changes anything;
+    call it again at `deadline`.
 
     Actions on one worker must reach it in their order, or not at all.
     """

@@ -23,7 +23,7 @@ FOLLOW = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """What a turn needs, as a replica sees it."""
+    """The resources that a turn needs at a replica."""
 
     trajectory: int
     group: int
@@ -36,7 +36,7 @@ class Need:
     turns_left: float
     """The expected remaining turns, including this one."""
     later_tokens: float = 0.0
-    """What the turns after this one are expected to add."""
+    """The tokens that the turns after this one are expected to add."""
 
     @property
     def own_tokens(self) -> float:
@@ -185,7 +185,7 @@ class Replica:
         active.need = need
 
     def left(self, trajectory: int, now: float) -> None:
-        """The trajectory is not active here any more; its prefix may stay."""
+        """Records that the trajectory is no longer active here; its prefix may stay."""
         active = self._active.pop(trajectory, None)
         if active is None:
             return

@@ -1,4 +1,4 @@
-"""Keeps a dispatcher's statistics on each worker, and suspends those that misbehave.
+"""Keeps statistics on each worker, and suspends those that misbehave.
 
 A failure causes a short, growing backoff; an invalid turn or a timeout causes a long one.
 """
@@ -11,7 +11,7 @@ from p2pdiloco.protocol.ids import PeerId, sentence
 FAILED_S, FAILED_MAX_S = 1.0, 120.0
 """A worker that restarts needs some seconds."""
 LIED_S, LIED_MAX_S = 600.0, 4 * 3600.0
-"""This also applies to a worker that times out."""
+"""The first and longest suspension for an invalid turn or a timeout."""
 WORKERS_MAX = 1024
 """Beyond this many records, the one with the fewest turns is evicted."""
 
@@ -33,7 +33,7 @@ class WorkerRecord:
 
 @dataclass
 class WorkerReputation:
-    """Times are monotonic seconds."""
+    """The workers' records. Times are monotonic seconds."""
 
     records: dict[PeerId, WorkerRecord] = field(default_factory=dict)
     _failed: Backoff = field(default_factory=lambda: Backoff(FAILED_S, FAILED_MAX_S))

@@ -53,7 +53,7 @@ class Candidate:
 
     @property
     def is_new(self) -> bool:
-        """Nothing of it is generated yet."""
+        """Whether nothing of its trajectory is generated yet."""
         return self.need.num_tokens == self.need.group_tokens
 
 
@@ -61,7 +61,7 @@ class Form(Protocol):
     """Ranks and filters pairs of turn and replica."""
 
     def rank(self, candidate: Candidate, replica: Replica) -> Key:
-        """The pair that ranks highest is placed."""
+        """Returns a pair's rank; the highest is placed."""
 
     def fits(self, candidate: Candidate, replica: Replica) -> bool:
         """Whether the replica has room, beyond its window."""
@@ -111,7 +111,7 @@ class Swarm:
         return replica.fits(candidate.need, is_home=candidate.home == replica.name)
 
     def suits(self, candidate: Candidate, replica: Replica) -> bool:
-        """A trajectory leaves home for another replica only if it gains clearly."""
+        """Whether the replica suits: a trajectory leaves home only if it gains clearly."""
         here_s = self._completion_s(candidate, replica)
         others = [other for other in self.replicas if other is not replica]
         best_s = min((self._completion_s(candidate, other) for other in others), default=here_s)
@@ -175,7 +175,7 @@ class _Ranking:
 
     @property
     def best(self) -> tuple[Key, int, int] | None:
-        """None if there is no pair."""
+        """The best pair's entry, or None if there is none."""
         while self._ranked and not self._queues[-self._ranked[-1][2]]:
             self._ranked.pop()
         return self._ranked[-1] if self._ranked else None

@@ -1,4 +1,4 @@
-"""Assigns a step's groups to learners, and decides when a share is sent again.
+"""Assigns a step's groups to learners, and decides when to resend a share.
 
 Learners are sorted by id, so two dispatchers assign alike. A member without groups gets an empty
 share, because the swarm waits for its steps. Accepted groups are reassigned only if their member is
@@ -29,7 +29,7 @@ class ShareRecipient:
     steps: int
     """Inner steps since the step's version."""
     trains: bool
-    """Its learner has stepped, so the swarm waits for it."""
+    """Whether its learner has stepped, so that the swarm waits for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,8 @@ class _Member:
 
 
 class ShareAssignment:
-    """Only `handle` changes state. It has no deadline, and needs `LearnersSeen` every second."""
+    """The assignment of one step. Only `handle` changes state. It has no deadline, and needs
+    `LearnersSeen` every second."""
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ pings every member several times in this period."""
 
 
 class DispatcherTimeout:
-    """Poll it about once a second."""
+    """A timer to be polled about once a second."""
 
     def __init__(self) -> None:
         self._seen: Hashable = None

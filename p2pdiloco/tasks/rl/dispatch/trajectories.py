@@ -1,4 +1,4 @@
-"""Tracks the progress of a step's trajectories, and estimates their remaining length."""
+"""Tracks a step's trajectories, and estimates their remaining length."""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -14,7 +14,7 @@ TURNS_PRIOR, NEW_TOKENS_PRIOR = 4.0, 128.0
 
 
 class TrajectoryStage(Enum):
-    """Where a trajectory is; `placement.py` draws the transitions."""
+    """The stage of a trajectory; `placement.py` draws the transitions."""
 
     WAITING = "waiting"
     GENERATING = "generating"
@@ -34,7 +34,7 @@ _ORDER = list(Holding)
 
 @dataclass(slots=True)
 class Trajectory:
-    """`turn` is the one that waits, is generated, or is acted on."""
+    """One trajectory's progress. `turn` is the one that waits, is generated, or is acted on."""
 
     id: int
     group: int
@@ -47,9 +47,9 @@ class Trajectory:
     stage: TrajectoryStage = TrajectoryStage.WAITING
     turn: int = 0
     worker: PeerId | None = None
-    """Where it is active; None while it waits or is at an end."""
+    """The worker at which it is active; None while it waits or is at an end."""
     home: PeerId | None = None
-    """Where it was active last: its history may be cached there."""
+    """The worker at which it was active last, and which may have its history cached."""
     computed: int = 0
     """Tokens of its history that home has computed."""
     tries: int = 0
@@ -93,7 +93,7 @@ class Expectations:
         self._all_new_tokens.add(new_tokens)
 
     def grew(self, num_tokens: float) -> None:
-        """A turn and the environment's reply to it have added so many tokens."""
+        """Records the tokens that a turn and the environment's reply to it have added."""
         self._growth.add(num_tokens)
 
     def later_tokens(self, group: int, turn: int) -> float:

@@ -38,7 +38,7 @@ class TurnId:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """What one step rolls out: trajectory i belongs to group i // group_size."""
+    """The trajectories of one step: trajectory i belongs to group i // group_size."""
 
     number: int
     prompt_tokens: tuple[int, ...]

@@ -1,4 +1,4 @@
-"""The interfaces of an rl environment: words in, words out, and a reward at the end.
+"""The interfaces of an rl environment: text in, text out, a final reward.
 
 An `Environment` exchanges text. A `Dialogue` also has messages and tools, and may fail.
 
@@ -57,11 +57,11 @@ class Completion:
 
     text: str
     message: Message
-    """The same as the assistant's message, with the tool calls that were found in it."""
+    """The answer as the assistant's message, with the tool calls that were found in it."""
     tokens: tuple[int, ...]
-    """As generated, so with the end token if there was one."""
+    """The generated tokens, with the end token if there was one."""
     is_cut: bool = False
-    """The trajectory's token limit has stopped it."""
+    """Whether the trajectory's token limit has stopped it."""
 
 
 Outcome: TypeAlias = Observed | Ended
@@ -73,7 +73,7 @@ class Environment(Protocol):
 
     @property
     def prompt(self) -> str:
-        """What the policy reads first."""
+        """The text that the policy reads first."""
 
     def act(self, answer: str) -> Outcome:
         """Processes one turn of the policy. It is not called again after `Ended`."""
@@ -112,7 +112,7 @@ def dialogue_of(environment: Environment | Dialogue) -> Dialogue:
 
 @dataclass(frozen=True, slots=True)
 class _TextDialogue:
-    """A trajectory that reaches a limit has the reward 0."""
+    """Adapts an `Environment`. A trajectory that reaches a limit has the reward 0."""
 
     environment: Environment
     tools: Sequence[JsonValue] = ()

@@ -1,4 +1,4 @@
-"""The environment `guess`: find a secret number from the hints "more" and "less"."""
+"""The environment `guess`: find a number from the hints "more" and "less"."""
 
 import random
 from dataclasses import dataclass

@@ -1,7 +1,8 @@
-"""The environment `reasoning-gym:NAME`: single-turn questions from that optional package.
+"""The environment `reasoning-gym:NAME`: questions from that optional package.
 
-Its version is pinned, because all nodes must derive the same question from a seed. Some of its
-scorers evaluate the answer as Python, so only the default scorer and `SCORERS_READ` are allowed.
+Each takes a single turn. The version is pinned, because all nodes must derive the same question
+from a seed. Some of its scorers evaluate the answer as Python, so only the default scorer and
+`SCORERS_READ` are allowed.
 """
 
 import importlib.metadata

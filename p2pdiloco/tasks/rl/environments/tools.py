@@ -1,4 +1,4 @@
-"""Tools for the policy: a turn that calls one gets its result, and the trajectory goes on.
+"""Tools for the policy: a turn that calls one gets its result.
 
 A call is a whole answer of the form `NAME: ARGUMENT`, on one line. Everything else goes to the
 environment. Tools are pure functions of untrusted text, with bounds of their own.
