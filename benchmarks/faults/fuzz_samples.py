@@ -117,6 +117,6 @@ TURNS = (
     turn_wire.Ask(1, _HELD.turn, b"history"),
     turn_wire.Withdraw(1),
     turn_wire.TurnResponse(1, _HELD, 2, b"episode"),
-    turn_wire.Refusal(1, "busy", True),
+    turn_wire.TurnRefusal(1, "busy", True),
     turn_wire.LoadReport(3, _LOAD),
 )

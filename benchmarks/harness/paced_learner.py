@@ -22,7 +22,7 @@ from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Score
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Ready
 from p2pdiloco_daemon.learner.process import receive_start
@@ -109,7 +109,7 @@ class NoJudge:
 
 
 def run_learner(control_fd: int, memory_fd: int, step_s: float = STEP_S) -> None:
-    control = Control(socket.socket(fileno=control_fd))
+    control = LearnerSocket(socket.socket(fileno=control_fd))
     start = receive_start(control)
     fragments = fragments_of(RunSpec.model_validate_json(start.spec))
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])

@@ -264,7 +264,7 @@ POLICIES: dict[str, Callable[[Replay], Policy]] = {
     "workload-aware, staleness as published": lambda replay: WorkloadAware(staleness=-0.25),
     "workload-aware, with cost": lambda replay: WorkloadAware(cost=1.0),
     "random": lambda replay: RandomMoment(replay.sync_rng),
-    "calibrated, no outlook": lambda replay: Calibrated(outlook=NoOutlook()),
+    "calibrated, no outlook": lambda replay: Calibrated(load_forecast=NoOutlook()),
     "calibrated": lambda replay: Calibrated(),
     "oracle": lambda replay: Oracle(
         replay.schedule, lambda: replay.now, lambda: fmean(replay.trace.sync_s)

@@ -32,9 +32,9 @@ from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy, TurnRefused
-from p2pdiloco_daemon.rl.worker.messages import Finished, Installed, Load, Progressed
+from p2pdiloco_daemon.rl.worker.messages import EngineLoad, Finished, Installed, Progressed
 from p2pdiloco_daemon.rl.worker.worker import (
-    Policy,
+    PolicyWeights,
     Question,
     RolloutEvent,
     RolloutOptions,
@@ -78,11 +78,11 @@ class Work:
     samples: list[tuple[float, float, float]] = field(default_factory=list)
     """(seconds, MB, share of the cache)"""
 
-    def newest(self) -> Policy | None:
-        return Policy(self.version, self.values) if self.values else None
+    def newest(self) -> PolicyWeights | None:
+        return PolicyWeights(self.version, self.values) if self.values else None
 
     def hear(self, event: RolloutEvent) -> None:
-        if isinstance(event, Load):
+        if isinstance(event, EngineLoad):
             self.num_tokens, self.cache_share = event.tokens, event.cache_share
 
         elif isinstance(event, Installed):

@@ -55,7 +55,7 @@ class UnusableChatError(UserError):
 
 
 @dataclass(frozen=True, slots=True)
-class _Layout:
+class _AnswerFrame:
     """The text that a template writes around a plain answer."""
 
     opening: str
@@ -103,7 +103,7 @@ class ChatTemplate:
             for index, token in tokenizer.added_tokens_decoder.items()
             if index not in tokenizer.encode(f"a{token.content}", add_special_tokens=False)
         }
-        self._layouts: dict[bool, _Layout] = {}
+        self._layouts: dict[bool, _AnswerFrame] = {}
 
     def render(self, conversation: Conversation) -> RenderedChat:
         """Renders a chat. Raises UnusableChatError if the template refuses it or omits a part."""
@@ -223,7 +223,7 @@ class ChatTemplate:
         except UnusableChatError:
             return False
 
-    def _warn_of_end_tokens(self, conversation: Conversation, layout: _Layout) -> None:
+    def _warn_of_end_tokens(self, conversation: Conversation, layout: _AnswerFrame) -> None:
         if layout.ending not in self._added:
             what = "the chat template writes no end token, so the model may not stop"
             self._report.warn(what, conversation.origin)
@@ -234,7 +234,7 @@ class ChatTemplate:
             what = f"a message contains {layout.ending}, which is read as the end-of-turn token"
             self._report.warn(what, conversation.origin)
 
-    def _turn(self, chat: RenderedChat, index: int, start: int, layout: _Layout) -> list[Span]:
+    def _turn(self, chat: RenderedChat, index: int, start: int, layout: _AnswerFrame) -> list[Span]:
         message = chat.conversation.messages[index]
         answer, end = _content(message).strip(), chat.positions.get(_marker(index), 0)
         if answer and chat.text.endswith(answer, 0, end):
@@ -249,7 +249,7 @@ class ChatTemplate:
         text = (end - len(answer), _closed(chat, end, layout))
         return [(start, self._calls_end(chat, calls_only, layout)), text]
 
-    def _calls_end(self, chat: RenderedChat, so_far: list[Message], layout: _Layout) -> int:
+    def _calls_end(self, chat: RenderedChat, so_far: list[Message], layout: _AnswerFrame) -> int:
         partial = self._render(so_far, chat.conversation.tools).rstrip()
         if layout.ending and layout.ending in _MARKER.split(partial)[-1]:
             return _closed(chat, _align(chat, partial.rpartition(layout.ending)[0]), layout)
@@ -268,7 +268,7 @@ class ChatTemplate:
             pass  # Nothing can be generated at this point, as before a greeting.
         return before
 
-    def _layout(self, tools: Tools) -> _Layout:
+    def _layout(self, tools: Tools) -> _AnswerFrame:
         if bool(tools) not in self._layouts:
             try:
                 self._layouts[bool(tools)] = self._probe([], tools)
@@ -277,7 +277,7 @@ class ChatTemplate:
                 self._layouts[bool(tools)] = self._probe([system], tools)
         return self._layouts[bool(tools)]
 
-    def _probe(self, system: list[Message], tools: Tools) -> _Layout:
+    def _probe(self, system: list[Message], tools: Tools) -> _AnswerFrame:
         roles = enumerate(["user", "assistant"] * 2)
         turns: list[Message] = [{"role": role, "content": _marker(i)} for i, role in roles]
         once = twice = self._render(system + turns[:2], tools)
@@ -288,7 +288,9 @@ class ChatTemplate:
         opening = _after(_marker(0), self._prompt(system + turns[:1], tools))
         earlier = _after(_marker(0), twice)
         shared = opening[: _follow(opening, 0, earlier)]
-        return _Layout(opening, shared if shared.strip() else earlier, *self._closing(once, twice))
+        return _AnswerFrame(
+            opening, shared if shared.strip() else earlier, *self._closing(once, twice)
+        )
 
     def _closing(self, once: str, twice: str) -> tuple[re.Pattern[str], str]:
         """Finds how answers end, from renderings of one exchange and of two."""
@@ -373,7 +375,7 @@ def _with_text_arguments(call: JsonValue) -> JsonValue:
     return call
 
 
-def _usual_start(chat: RenderedChat, index: int, layout: _Layout) -> int | None:
+def _usual_start(chat: RenderedChat, index: int, layout: _AnswerFrame) -> int | None:
     """Returns where a turn begins, if it follows a user's message and the usual role header."""
     previous, anchor = chat.conversation.messages[index - 1], chat.positions.get(_marker(index - 1))
     if anchor is None or previous["role"] != "user":
@@ -396,7 +398,7 @@ def _context_spans(chat: RenderedChat, index: int, turn: list[Span]) -> list[Spa
     return spans
 
 
-def _closed(chat: RenderedChat, end: int, layout: _Layout) -> int:
+def _closed(chat: RenderedChat, end: int, layout: _AnswerFrame) -> int:
     closing = layout.closing.match(chat.text, end)
     return closing.end() if closing else end
 

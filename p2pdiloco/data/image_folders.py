@@ -57,7 +57,7 @@ def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[s
     """Finds the images. Each path is a folder of classes or of splits, or one class or split. A
     folder with the name of a `known` class is never taken for anything else."""
     search = Search(report, "train")
-    folders = _Layout(search, report, known).class_folders(paths)
+    folders = _FolderLayout(search, report, known).class_folders(paths)
     _warn_of_doubtful_classes(folders, report, known)
     splits = {folder.split for folder in folders}
     held_out = next((name for name in HELD_OUT_SPLITS if name in splits), None)
@@ -133,7 +133,7 @@ def in_order(classes: Collection[str]) -> list[str]:
     return sorted(classes)
 
 
-class _Layout:
+class _FolderLayout:
     """Tells classes from splits. A class may be called `train`, so names alone do not decide."""
 
     def __init__(self, search: Search, report: DataReport, known: Collection[str]) -> None:

@@ -74,65 +74,65 @@ class Power:
         return Power(self.is_on_battery, since)
 
 
-def decide(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
+def decide(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
     """Returns the pause that applies now, or None if the node may run."""
     return (
-        _asked(limits, standing, situation)
-        or _memory(limits, standing)
+        _asked(limits, state, situation)
+        or _memory(limits, state)
         or _traffic(limits, situation)
-        or _hours(limits, standing, situation)
-        or _battery(limits, standing, situation)
+        or _hours(limits, state, situation)
+        or _battery(limits, state, situation)
     )
 
 
-def paused(standing: PauseState, until: float | None) -> PauseState:
+def paused(state: PauseState, until: float | None) -> PauseState:
     """Returns the state after `pause`, which also drops the overrides of `resumed`."""
-    return PauseState(is_paused=True, paused_until=until, needed_bytes=standing.needed_bytes)
+    return PauseState(is_paused=True, paused_until=until, needed_bytes=state.needed_bytes)
 
 
-def resumed(limits: Limits, standing: PauseState, situation: Situation) -> PauseState:
+def resumed(limits: Limits, state: PauseState, situation: Situation) -> PauseState:
     """Returns the state after `resume`, which ends the pause that is shown. Raises UserError for
     used-up traffic, as more may cost money."""
-    match decide(limits, standing, situation):
+    match decide(limits, state, situation):
         case Pause(cause="asked"):
-            return replace(standing, is_paused=False, paused_until=None)
+            return replace(state, is_paused=False, paused_until=None)
         case Pause(cause="memory"):
-            return replace(standing, needed_bytes=0)
+            return replace(state, needed_bytes=0)
         case Pause(cause="hours", until=start):
-            return replace(standing, early_for=start)
+            return replace(state, early_for=start)
         case Pause(cause="battery"):
-            return replace(standing, ignores_battery=True)
+            return replace(state, ignores_battery=True)
         case Pause(cause="traffic"):
             raise UserError(
                 f"the traffic limit of {limits.traffic} is used up; raise or lift it to go on"
             )
-    return standing
+    return state
 
 
-def lapsed(standing: PauseState, situation: Situation) -> PauseState:
+def lapsed(state: PauseState, situation: Situation) -> PauseState:
     """Forgets what has run out, so that a clock that is set back does not revive it."""
-    if standing.paused_until is not None and situation.now >= standing.paused_until:
-        standing = replace(standing, is_paused=False, paused_until=None)
-    if standing.early_for is not None and situation.now >= standing.early_for:
-        standing = replace(standing, early_for=None)
-    return replace(standing, ignores_battery=standing.ignores_battery and situation.is_on_battery)
+    if state.paused_until is not None and situation.now >= state.paused_until:
+        state = replace(state, is_paused=False, paused_until=None)
+    if state.early_for is not None and situation.now >= state.early_for:
+        state = replace(state, early_for=None)
+    return replace(state, ignores_battery=state.ignores_battery and situation.is_on_battery)
 
 
-def _asked(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
-    until = standing.paused_until
-    if not standing.is_paused or (until is not None and situation.now >= until):
+def _asked(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
+    until = state.paused_until
+    if not state.is_paused or (until is not None and situation.now >= until):
         return None
     if until is None:
         return Pause("asked", None, "Paused until you resume.")
-    goes_on = decide(limits, standing, replace(situation, now=until, is_on_battery=False))
+    goes_on = decide(limits, state, replace(situation, now=until, is_on_battery=False))
     more = f", and then by its limit on {goes_on.cause}" if goes_on else ""
     return Pause("asked", until, f"Paused until {situation.words(until)}{more}.")
 
 
-def _memory(limits: Limits, standing: PauseState) -> Pause | None:
-    if limits.memory_bytes is None or standing.needed_bytes <= limits.memory_bytes:
+def _memory(limits: Limits, state: PauseState) -> Pause | None:
+    if limits.memory_bytes is None or state.needed_bytes <= limits.memory_bytes:
         return None
-    needed = bytes_text(-(-standing.needed_bytes // NEED_STEP_BYTES) * NEED_STEP_BYTES)
+    needed = bytes_text(-(-state.needed_bytes // NEED_STEP_BYTES) * NEED_STEP_BYTES)
     return Pause(
         "memory",
         None,
@@ -151,17 +151,17 @@ def _traffic(limits: Limits, situation: Situation) -> Pause | None:
     return Pause("traffic", until, f"Paused until {situation.words(until)}: {why}.")
 
 
-def _hours(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
+def _hours(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
     hours = limits.hours
     if hours is None or hours.include(situation.now, situation.zone):
         return None
     start = hours.next_start(situation.now, situation.zone)
-    if start == standing.early_for:
+    if start == state.early_for:
         return None
     return Pause("hours", start, f"Paused until {situation.words(start)}: its hours are {hours}.")
 
 
-def _battery(limits: Limits, standing: PauseState, situation: Situation) -> Pause | None:
-    if limits.runs_on_battery or standing.ignores_battery or not situation.is_on_battery:
+def _battery(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
+    if limits.runs_on_battery or state.ignores_battery or not situation.is_on_battery:
         return None
     return Pause("battery", None, "Paused until this machine is plugged in.")

@@ -97,8 +97,8 @@ class Pacer:
             self.model.add(answer)
         if isinstance(self.policy, Calibrated) and (forecast := self.forecast):
             self.policy.history.add(forecast.cost)
-            outlook = self.policy.outlook
-            outlook.add(
+            load_forecast = self.policy.load_forecast
+            load_forecast.add(
                 level_of(served.load),
                 served.rate,
                 served.active,
@@ -106,8 +106,8 @@ class Pacer:
                 len(served.answers),
                 served.num_late,
             )
-            if outlook.needs_fit:
-                outlook.fit(self.model.extra_late_by_level(served.target_s))
+            if load_forecast.needs_fit:
+                load_forecast.fit(self.model.extra_late_by_level(served.target_s))
 
     def decide(self, moment: Moment) -> Decision:
         decision = self.decisions[moment.fragment] = decide(self.policy, moment)
@@ -125,4 +125,4 @@ class Pacer:
         self._per_token = not self._per_token
         self.model, self._other_model = self._other_model, self.model
         if isinstance(self.policy, Calibrated):
-            self.policy.history, self.policy.outlook = CostHistory(), LoadForecast()
+            self.policy.history, self.policy.load_forecast = CostHistory(), LoadForecast()

@@ -238,7 +238,7 @@ class Calibrated:
 
     history: CostHistory = field(default_factory=CostHistory)
     gate: PressureGate = PressureGate()
-    outlook: LoadForecast = field(default_factory=LoadForecast)
+    load_forecast: LoadForecast = field(default_factory=LoadForecast)
 
     def judge(self, moment: Moment) -> tuple[bool, str]:
         forecast = moment.forecast
@@ -250,7 +250,7 @@ class Calibrated:
                 f"answers should stay below {1e3 * forecast.bound_s:.0f} ms during a sync, "
                 f"{1e3 * forecast.target_s:.0f} are allowed"
             )
-        if prospect := self.outlook.prospect(moment.left_s):
+        if prospect := self.load_forecast.prospect(moment.left_s):
             return prospect.now <= prospect.later + GAIN_MIN, (
                 f"a sync now should make {prospect.now:.2f} answers late, "
                 f"a later one {prospect.later:.2f}"

@@ -19,7 +19,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
-from p2pdiloco.rollout.model_check import take_over
+from p2pdiloco.rollout.model_check import prepare_and_check
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import Segment, in_pass_order, num_positions
 from p2pdiloco.rollout.policy import overwrite, require_answerable
@@ -90,7 +90,7 @@ class Engine:
         Without a drafter nothing is drafted, without `reuse` each prompt is computed whole. Raises
         UserError if the engine cannot compute this model.
         """
-        self._forward, self.referee = take_over(model)
+        self._forward, self.referee = prepare_and_check(model)
         self.model = model
         self.costs = CostTable()
         self.pace = Pace(self.costs)

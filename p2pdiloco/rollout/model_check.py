@@ -38,7 +38,7 @@ _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, Type
 
 
 @torch.no_grad()
-def take_over(model: PreTrainedModel) -> tuple[Pass, TieBreaker]:
+def prepare_and_check(model: PreTrainedModel) -> tuple[Pass, TieBreaker]:
     """Prepares the model in place. Raises UserError unless the engine computes what the model
     does."""
     _require_supported(model)

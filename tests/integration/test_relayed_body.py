@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from p2pdiloco_bootstrap.libp2p import host as host_module
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
@@ -90,12 +90,12 @@ def test_a_whole_body_passes_through_the_relay(tmp_path: Path) -> None:
 
 
 @asynccontextmanager
-async def bare_p2pd(key: Path) -> AsyncIterator[Control]:
+async def bare_p2pd(key: Path) -> AsyncIterator[P2pdClient]:
     Identity.load_or_create(key)
     with socket_prefix(key) as sockets:
         path = f"{sockets}p2pd.sock"
         async with running_p2pd([f"-listen=/unix{path}", f"-id={key}", "-noListenAddrs=1"]):
-            yield Control(path)
+            yield P2pdClient(path)
 
 
 @pytest.mark.usefixtures("hidden")

@@ -15,7 +15,7 @@ import psutil
 
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 
 log = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ def local_addresses() -> frozenset[str]:
     return frozenset(text for text in texts if not _is_link_scoped(text))
 
 
-async def close_dead_links(control: Control) -> None:
+async def close_dead_links(control: P2pdClient) -> None:
     """Disconnects from all peers whenever this machine loses an address."""
     before: frozenset[str] = frozenset()
     while True:
@@ -52,7 +52,7 @@ async def close_dead_links(control: Control) -> None:
 
 
 async def replace_relayed_links(
-    control: Control,
+    control: P2pdClient,
     addresses_of: Callable[[str], Sequence[str]],
     connect: Callable[[str], Awaitable[None]],
 ) -> None:

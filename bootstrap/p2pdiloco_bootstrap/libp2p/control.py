@@ -24,7 +24,7 @@ CONTROL_TIMEOUT_S = 5.0
 """The time limit for a local query to p2pd, which takes a millisecond."""
 
 
-class Control:
+class P2pdClient:
     """Talks to the p2pd whose control socket is at `path`. Failures raise ConnectionError."""
 
     def __init__(self, path: str) -> None:

@@ -48,7 +48,7 @@ _PEERS_ASKED_FOR_TIME = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class Announcement:
     """A member's DHT record, verified to be signed with the key of `peer`."""
 
     peer: str
@@ -127,7 +127,7 @@ class Discovery:
                 said = problem
             await asyncio.sleep(RECORD_LIFETIME_S / 2 if stored else ANNOUNCE_RETRY_S)
 
-    async def members(self, shards: Iterable[int] = range(NUM_SHARDS)) -> tuple[Member, ...]:
+    async def members(self, shards: Iterable[int] = range(NUM_SHARDS)) -> tuple[Announcement, ...]:
         """Returns everyone with an unexpired record, ourselves included, sorted by peer id.
         A members-only run leaves out peers that were never invited, or are revoked.
 
@@ -164,7 +164,7 @@ def _shard_of(peer: str) -> int:
     return blake2b(peer.encode(), digest_size=1).digest()[0] % NUM_SHARDS
 
 
-def _members_in(found: Iterable[Any]) -> Iterable[Member]:
+def _members_in(found: Iterable[Any]) -> Iterable[Announcement]:
     for shard in found:
         if shard is None or not isinstance(shard.value, dict):
             continue
@@ -173,14 +173,14 @@ def _members_in(found: Iterable[Any]) -> Iterable[Member]:
                 yield member
 
 
-def _member_of(peer: str, content: object, expires_at: float) -> Member | None:
+def _member_of(peer: str, content: object, expires_at: float) -> Announcement | None:
     match unpack_or_none(content):
         case {"addresses": [*addresses], "roles": [*roles], "at": float(announced_at), **rest} if (
             len(addresses) <= ADDRESSES_MAX
             and len(roles) <= ROLES_MAX
             and all(isinstance(text, str) for text in (*addresses, *roles))
         ):
-            return Member(
+            return Announcement(
                 peer=peer,
                 addresses=tuple(addresses),
                 roles=tuple(roles),

@@ -15,7 +15,7 @@ from typing import Any
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco_bootstrap.libp2p.control import Control, Stream
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient, Stream
 from p2pdiloco_bootstrap.libp2p.serving import counted
 from p2pdiloco_bootstrap.membership import gate as gates
 from p2pdiloco_bootstrap.membership.certificate import Refusal
@@ -53,7 +53,7 @@ class NotAdmitted(ConnectionError):
 class Handshakes:
     """The certificate handshakes of one host. `run` must be running for `check` to finish."""
 
-    def __init__(self, gate: Gate, control: Control) -> None:
+    def __init__(self, gate: Gate, control: P2pdClient) -> None:
         self.gate = gate
         self._control = control
         self._wanted: asyncio.Queue[str] = asyncio.Queue()

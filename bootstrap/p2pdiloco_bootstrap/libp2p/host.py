@@ -21,7 +21,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.connection_pruning import close_dead_links, replace_relayed_links
-from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, Control, Stream
+from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, P2pdClient, Stream
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.dht import dht_node, p2p_client, translated
 from p2pdiloco_bootstrap.libp2p.handshake import ADMISSION_PROTOCOL, Handshakes, NotAdmitted
@@ -117,7 +117,7 @@ class Host:
         identity: Identity,
         options: HostOptions,
         daemon: NetworkDaemon,
-        control: Control,
+        control: P2pdClient,
         p2p: Any,
         dht: Any,
         handshakes: Handshakes | None,
@@ -358,7 +358,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             else running_p2pd(arguments)
         )
         daemon = await stack.enter_async_context(starting)
-        control = Control(f"{sockets}p2pd.sock")
+        control = P2pdClient(f"{sockets}p2pd.sock")
         handshakes = Handshakes(options.gate, control) if options.gate else None
         p2p = await stack.enter_async_context(p2p_client(sockets, handshakes, options.throttle))
         if not options.may_relay:

@@ -18,7 +18,7 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
     from hivemind.p2p import PeerID
 
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class Neighbours:
     def __init__(
         self,
         bootstraps: Mapping[str, Sequence[str]],
-        control: Control,
+        control: P2pdClient,
         connect: Callable[[str, Sequence[str]], Awaitable[None]],
         dht: Any,
         require_member: Callable[[str], Awaitable[None]] | None = None,

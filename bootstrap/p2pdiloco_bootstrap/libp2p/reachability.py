@@ -22,7 +22,7 @@ from itertools import islice
 
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.relay import reserve
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
@@ -80,7 +80,7 @@ class Reachability:
 
     def __init__(
         self,
-        control: Control,
+        control: P2pdClient,
         peer: str,
         bootstraps: Iterable[str],
         asks: bool,

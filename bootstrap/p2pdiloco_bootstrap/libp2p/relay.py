@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, Control
+from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, P2pdClient
 from p2pdiloco_bootstrap.libp2p.dht import translated
 from p2pdiloco_bootstrap.libp2p.p2pd import NetworkDaemon, running_p2pd
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
@@ -57,7 +57,7 @@ class Slot:
         return self.bytes_max >= GRANTED_BYTES_MIN
 
 
-async def reserve(control: Control, relay: str) -> Slot:
+async def reserve(control: P2pdClient, relay: str) -> Slot:
     """Reserves a slot at a relay that our p2pd can reach. Raises ConnectionError without an answer.
 
     The slot is ours for an hour, and as long as we stay connected.
@@ -105,7 +105,9 @@ async def running_relay(
     for attempt in range(STARTS_MAX):
         async with running_p2pd(arguments, one_thread=True) as daemon:
             async with running_p2pd(probe_arguments):
-                granted = await _granted_bytes(Control(probe_socket), peer, f"{sockets}p2pd.sock")
+                granted = await _granted_bytes(
+                    P2pdClient(probe_socket), peer, f"{sockets}p2pd.sock"
+                )
             if granted >= GRANTED_BYTES_MIN or attempt == STARTS_MAX - 1:
                 if granted < GRANTED_BYTES_MIN:
                     log.warning(
@@ -118,11 +120,11 @@ async def running_relay(
                 return
 
 
-async def _granted_bytes(probe: Control, relay: str, relay_socket: str) -> int:
+async def _granted_bytes(probe: P2pdClient, relay: str, relay_socket: str) -> int:
     """Returns the byte limit of one connection through `relay`; 0 if it grants no slot."""
     try:
         async with asyncio.timeout(CONTROL_TIMEOUT_S):
-            transports = await Control(relay_socket).addresses()
+            transports = await P2pdClient(relay_socket).addresses()
             await probe.connect(relay, [multiaddrs.encode(address) for address in transports])
         return (await reserve(probe, relay)).bytes_max
     except OSError as error:

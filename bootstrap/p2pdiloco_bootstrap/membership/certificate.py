@@ -76,7 +76,7 @@ class Countersignature(NamedTuple):
     signature: Signature
 
 
-class Link(NamedTuple):
+class ChainLink(NamedTuple):
     credential: Credential
     countersignature: Countersignature | None = None
     """By the peer of the next link; in the last link, by the owner."""
@@ -87,7 +87,7 @@ class Certificate:
     """The first link is the holder's. Only a chain of one link may lack its countersignature."""
 
     run_id: Annotated[str, Field(max_length=64)]
-    links: Annotated[tuple[Link, ...], Field(min_length=1, max_length=LINKS_MAX)]
+    links: Annotated[tuple[ChainLink, ...], Field(min_length=1, max_length=LINKS_MAX)]
 
     @property
     def credential(self) -> Credential:
@@ -112,7 +112,9 @@ class Certificate:
 
     def extended(self, countersignature: Countersignature, sponsor: "Certificate") -> "Certificate":
         """Returns the holder's certificate with a countersignature of `sponsor`'s holder."""
-        return Certificate(self.run_id, (Link(self.credential, countersignature), *sponsor.links))
+        return Certificate(
+            self.run_id, (ChainLink(self.credential, countersignature), *sponsor.links)
+        )
 
 
 _CERTIFICATE = TypeAdapter(Certificate)
@@ -125,13 +127,13 @@ def make_grant(owner: Identity, run_id: str, invite: str, expires_at: int) -> Gr
 def make_certificate(run_id: str, grant: Grant, invite: Identity, peer: str) -> Certificate:
     """Returns a newcomer's certificate, which nobody has countersigned yet."""
     signature = invite.sign(_credential_bytes(run_id, peer, grant))
-    return Certificate(run_id, (Link(Credential(PeerId(peer), grant, signature)),))
+    return Certificate(run_id, (ChainLink(Credential(PeerId(peer), grant, signature)),))
 
 
 def first_peer_certificate(owner: Identity, run_id: str, peer: str) -> Certificate:
     """The owner's key acts as both invite and sponsor."""
     own = make_certificate(run_id, make_grant(owner, run_id, owner.public_key, NEVER), owner, peer)
-    return Certificate(run_id, (Link(own.credential, own.countersign(owner, 0)),))
+    return Certificate(run_id, (ChainLink(own.credential, own.countersign(owner, 0)),))
 
 
 def unpack_certificate(data: bytes) -> Certificate:
@@ -173,7 +175,7 @@ def _is_credential_signed(credential: Credential, run_id: str, owner: str) -> bo
     return is_granted(grant, run_id, owner) and verify_with_key(grant.invite, signed, signature)
 
 
-def _is_countersigned(link: Link, run_id: str, owner: str, sponsor: str | None) -> bool:
+def _is_countersigned(link: ChainLink, run_id: str, owner: str, sponsor: str | None) -> bool:
     """Verifies a link's countersignature: the `sponsor`'s, or without one the owner's."""
     if link.countersignature is None:
         return False

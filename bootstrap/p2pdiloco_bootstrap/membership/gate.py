@@ -26,8 +26,8 @@ from p2pdiloco_bootstrap.membership.certificate import (
     LINKS_MAX,
     Certificate,
     CertificateError,
+    ChainLink,
     Countersignature,
-    Link,
     Refusal,
     check_certificate,
     unpack_certificate,
@@ -141,7 +141,9 @@ class Gate:
 
     def record_proof(self) -> bytes:
         """Returns our credential alone, for which a DHT record has room."""
-        return Certificate(self.certificate.run_id, (Link(self.certificate.credential),)).pack()
+        return Certificate(
+            self.certificate.run_id, (ChainLink(self.certificate.credential),)
+        ).pack()
 
     def accepts_record(self, peer: str, proof: object) -> bool:
         """Whether a record is of a peer that was invited and is not revoked."""

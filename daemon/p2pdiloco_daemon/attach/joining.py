@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class AttachRequest:
     """The arguments of `attach`."""
 
     invite: str | None
@@ -50,7 +50,7 @@ class Request:
     timeout_s: float
     say: Callable[[str], None]
 
-    def repeats(self, earlier: "Request") -> bool:
+    def repeats(self, earlier: "AttachRequest") -> bool:
         """Whether it asks for the same node, as a notebook's cell that is run again does. In a
         script, a further model is a further member."""
         if self.directory or earlier.directory:
@@ -68,7 +68,7 @@ class Membership:
     state: MatchedState
     tensors: FragmentTensors
 
-    def __init__(self, request: Request, group: Group) -> None:
+    def __init__(self, request: AttachRequest, group: Group) -> None:
         self.invite = request.invite
         self.has_overwritten = False
         """Whether the model had other weights than the run."""

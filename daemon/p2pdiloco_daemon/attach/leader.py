@@ -11,7 +11,7 @@ from p2pdiloco.models.fragment_tensors import FragmentAccess
 from p2pdiloco.protocol.standstill import STILL_MIN_S, STILL_STEPS
 from p2pdiloco_daemon.attach.link import Attachment, NodeLink
 from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.fragment_server import FragmentServer
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
@@ -187,7 +187,7 @@ class _Session:
         self._was_steered = False
         self._batches_tag = 0
         self.connection = attachment.connection
-        self.control = Control(attachment.connection)
+        self.control = LearnerSocket(attachment.connection)
         self.local = LocalFragments(tensors)
         self.server = FragmentServer(
             self.control, self._memory, self.local, self._on_command, time.perf_counter

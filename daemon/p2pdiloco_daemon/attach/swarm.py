@@ -26,7 +26,7 @@ from p2pdiloco.models.sharding import reshard
 from p2pdiloco.strategies.settings import step_tokens_max
 from p2pdiloco_bootstrap.membership.invite import find_invite
 from p2pdiloco_daemon.attach.group import Group
-from p2pdiloco_daemon.attach.joining import Membership, Request
+from p2pdiloco_daemon.attach.joining import AttachRequest, Membership
 from p2pdiloco_daemon.attach.optimizer_steps import OptimizerSteps, optimizers_in
 from p2pdiloco_daemon.attach.samples import fingerprints
 from p2pdiloco_daemon.attach.step_tokens import StepTokens
@@ -83,7 +83,7 @@ def attach(
         raise UserError("give attach either an invite or, to start a run, start; not both")
     if not (invite or start or directory):
         raise UserError('attach needs an invite, or start="run.toml" to start a run')
-    request = Request(
+    request = AttachRequest(
         invite=find_invite(invite) if invite else None,
         start=Path(start).expanduser().absolute() if start else None,
         directory=Path(directory).expanduser().absolute() if directory else None,
@@ -103,7 +103,10 @@ class Swarm:
     """A script's handle on a run, as `attach` returns it. It is closed when the script exits."""
 
     def __init__(
-        self, model: nn.Module, optimizer: Optimizer | Sequence[Optimizer] | None, request: Request
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer] | None,
+        request: AttachRequest,
     ) -> None:
         optimizers = optimizers_in(optimizer)
         self.finished = False
@@ -335,7 +338,7 @@ class Swarm:
             self.close(linger=False)
 
 
-def _close_earlier(model: nn.Module, request: Request) -> None:
+def _close_earlier(model: nn.Module, request: AttachRequest) -> None:
     """Closes an earlier `attach` of the same model or node, as when a notebook's cell is run again.
     The same model does not linger, since the script may have loaded other weights into it."""
     for earlier in _OPEN:

@@ -16,7 +16,7 @@ import aiohttp
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX, PROBES_MAX, Probe
 from p2pdiloco.errors import PeerError, UserError, one_line
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.host import CONNECT_TIMEOUT_S, HTTP_PROTOCOL
 from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
@@ -66,11 +66,11 @@ async def visit(visitor: Visitor, attempts: Sequence[Attempt], scratch: Path) ->
 
 
 @asynccontextmanager
-async def _running(path: str, arguments: Sequence[str]) -> AsyncIterator[Control]:
+async def _running(path: str, arguments: Sequence[str]) -> AsyncIterator[P2pdClient]:
     async with running_p2pd(
         [f"-listen=/unix{path}", f"-idleTimeout={IDLE_TIMEOUT_S}s", *arguments]
     ):
-        yield Control(path)
+        yield P2pdClient(path)
 
 
 async def _shake_hands(attempt: Attempt, path: str, slots: asyncio.Semaphore) -> Attempt:
@@ -84,7 +84,7 @@ async def _shake_hands(attempt: Attempt, path: str, slots: asyncio.Semaphore) ->
     return Attempt(attempt.address, Stage.HANDSHAKE)
 
 
-async def _connect(control: Control, attempt: Attempt) -> None:
+async def _connect(control: P2pdClient, attempt: Attempt) -> None:
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         await control.connect(attempt.peer, [multiaddrs.encode(attempt.transport)])
 
@@ -98,7 +98,7 @@ def _why_no_handshake(error: Exception) -> str:
 
 
 class _Visit:
-    def __init__(self, visitor: Visitor, control: Control, where: Attempt) -> None:
+    def __init__(self, visitor: Visitor, control: P2pdClient, where: Attempt) -> None:
         self._visitor, self._control, self._where, self._peer = visitor, control, where, where.peer
 
     async def run(self, report: VisitReport) -> VisitReport:

@@ -24,7 +24,7 @@ DRAIN_S = 0.5
 """The time limit for the last messages, so that a hung daemon cannot block the learner's exit."""
 
 
-class Control:
+class LearnerSocket:
     """The control socket, which blocks only in `wait`.
 
     Consecutive `StepsDone` are summed until they are due and the daemon reads them, or another

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.interface import Fragments
 from p2pdiloco_daemon.learner.messages import TakeSnapshot
 from p2pdiloco_daemon.learner.stopwatch import Clock
@@ -24,7 +24,7 @@ class FragmentServer:
 
     def __init__(
         self,
-        control: Control,
+        control: LearnerSocket,
         memory: SharedTensors,
         local: Fragments,
         on_command: Callable[[messages.TrainingCommand], None],

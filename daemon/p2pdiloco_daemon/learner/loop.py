@@ -15,7 +15,7 @@ from p2pdiloco.protocol.spans import packed, unpacked
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.fragment_server import FragmentServer
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
@@ -40,7 +40,7 @@ class LearnerProcess:
 
     def __init__(
         self,
-        control: Control,
+        control: LearnerSocket,
         memory: SharedTensors,
         trainer: Trainer,
         evaluator: Evaluator,

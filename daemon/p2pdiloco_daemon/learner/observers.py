@@ -9,7 +9,7 @@ from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 
 ROUTING_STEPS = 20
 """The load of the experts is counted over so many steps, so that few are idle by chance. The first
@@ -34,7 +34,7 @@ class TaskEvaluator:
 class ChangeReporter:
     """Tells the daemon the trainer's fit, the shard that it reads, and its experts' load."""
 
-    _control: Control
+    _control: LearnerSocket
     _task: Task
     _trainer: LocalModel
     _why_fit: str

@@ -25,7 +25,7 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.fitting import choose_fit
 from p2pdiloco_daemon.learner.group import Group, build_trainer, join_group
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
@@ -61,14 +61,14 @@ def main(control_fd: int, memory_fd: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for fd in (control_fd, memory_fd):
         os.set_inheritable(fd, False)
-    control = Control(socket.socket(fileno=control_fd))
+    control = LearnerSocket(socket.socket(fileno=control_fd))
     with suppress(EOFError):
         start = receive_start(control)
         run = _run_group if start.more_devices else _run_alone
         run(start, control, memory_fd)
 
 
-def receive_start(control: Control) -> Start:
+def receive_start(control: LearnerSocket) -> Start:
     """Receives the first message. The daemon sends nothing more before `Ready`."""
     while True:
         control.wait()
@@ -81,7 +81,7 @@ def receive_start(control: Control) -> Start:
                 raise ChannelError(f"expected Start and nothing else, got {others!r:.80}")
 
 
-def _run_alone(start: Start, control: Control, memory_fd: int) -> None:
+def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start)
     model = task.model(fit.precision, start.device)
@@ -90,7 +90,7 @@ def _run_alone(start: Start, control: Control, memory_fd: int) -> None:
     _lead(start, control, memory_fd, local, trainer, TaskEvaluator(task, model))
 
 
-def _run_group(start: Start, control: Control, memory_fd: int) -> None:
+def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     """Runs a learner on several devices, with this process as rank 0."""
     devices = [start.device, *start.more_devices.split(",")]
     store_fd = open_memory_file(0)
@@ -136,7 +136,7 @@ def _restore(trainer: LocalModel, start: Start) -> str | None:
 
 def _lead(
     start: Start,
-    control: Control,
+    control: LearnerSocket,
     memory_fd: int,
     local: _Rank,
     trainer: Trainer,

@@ -3,14 +3,14 @@
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.rollout.model_check import take_over
+from p2pdiloco.rollout.model_check import prepare_and_check
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.spec import RunSpec
 
 
 def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
     """UserError if a rollout worker would refuse the model. This leaves it unfit for training."""
-    take_over(model)
+    prepare_and_check(model)
     if spec.data.sequence_length > num_positions(model):
         raise UserError(
             f"data.sequence_length is {spec.data.sequence_length}, but the rollout engine can give "

@@ -81,7 +81,7 @@ class CatchUpHandlers:
         size = replica.fragments[fragment].size
         part = PartInfo(info.version, info.state_digest, replica.state_bytes(fragment))
         num_zeros = 4 * size if replica.stores_momentum and info.version == 0 else 0
-        body = await self._storage.arrivals.gathering(fragment, part, num_zeros)
+        body = await self._storage.arrivals.download(fragment, part, num_zeros)
         checked: list[FragmentState] = []
 
         def check(data: bytearray | memoryview, digest: str) -> None:

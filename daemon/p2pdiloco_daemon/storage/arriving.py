@@ -40,7 +40,7 @@ class Arrivals:
         self._slots = asyncio.Semaphore(STATE_CHUNKS_IN_FLIGHT_MAX)
         self._donor_slots = DonorSlots()
 
-    async def gathering(self, fragment: int, part: PartInfo, num_zeros: int = 0) -> Download:
+    async def download(self, fragment: int, part: PartInfo, num_zeros: int = 0) -> Download:
         """Returns the download buffer of a state, with the chunks that arrived earlier."""
         known = self._arriving.get(fragment)
         if known and known.part == part:

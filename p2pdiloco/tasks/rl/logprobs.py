@@ -27,7 +27,7 @@ TREE_SHARE_MAX = 0.75
 
 
 @dataclass(frozen=True, slots=True)
-class _Layout:
+class _Inputs:
     inputs: dict[str, Tensor]
     place_BT: Tensor
     """For each token of each episode, its flat position among the inputs."""
@@ -77,7 +77,7 @@ def takes_trees(model: torch.nn.Module) -> bool:
 
 def _layout(
     model: torch.nn.Module, tokens_BT: Tensor, mask_BT: Tensor, shares_prefixes: bool
-) -> _Layout:
+) -> _Inputs:
     width = tokens_BT.shape[1]
     if shares_prefixes and len(tokens_BT) > 1 and width <= min(TREE_NODES_MAX, _window(model)):
         last_generated_B = (mask_BT * torch.arange(width, device=mask_BT.device)).amax(dim=1)
@@ -85,7 +85,7 @@ def _layout(
         if tree is not None:
             return tree
     places = torch.arange(tokens_BT.numel(), device=tokens_BT.device)
-    return _Layout({"input_ids": tokens_BT}, places.view_as(tokens_BT))
+    return _Inputs({"input_ids": tokens_BT}, places.view_as(tokens_BT))
 
 
 def _window(model: Any) -> int:
@@ -96,7 +96,7 @@ def _window(model: Any) -> int:
     return min(getattr(config, name, None) or TREE_NODES_MAX for name in names)
 
 
-def _tree(tokens_BT: Tensor, lengths: list[int]) -> _Layout | None:
+def _tree(tokens_BT: Tensor, lengths: list[int]) -> _Inputs | None:
     """Merges the rows' first `lengths` tokens; None if that does not pay."""
     nodes: dict[tuple[int, int], int] = {}
     paths: list[list[int]] = []
@@ -120,7 +120,7 @@ def _tree(tokens_BT: Tensor, lengths: list[int]) -> _Layout | None:
         "attention_mask": torch.where(sees_MM, 0.0, torch.finfo(torch.float32).min)[None, None],
     }
     device = tokens_BT.device
-    return _Layout({name: each.to(device) for name, each in inputs.items()}, place_BT.to(device))
+    return _Inputs({name: each.to(device) for name, each in inputs.items()}, place_BT.to(device))
 
 
 def _logits(

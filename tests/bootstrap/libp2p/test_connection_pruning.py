@@ -7,13 +7,13 @@ import pytest
 from virtual_clock import run_virtual
 
 from p2pdiloco_bootstrap.libp2p import connection_pruning
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 
 DIRECT = "/ip4/44.128.1.2/tcp/8600"
 RELAYED = f"{DIRECT}/p2p/relay/p2p-circuit"
 
 
-class FakeControl(Control):
+class FakeControl(P2pdClient):
     def __init__(self) -> None:
         self.closed: list[str] = []
         self.found_at: dict[str, tuple[str, ...]] = {"ann": (DIRECT,), "bob": (RELAYED,)}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.addresses import encode
 
@@ -20,7 +20,7 @@ def test_the_connection_is_closed(
     opens_stream: bool, response: bytes, error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    control, rest = Control("p2pd.sock"), asyncio.Queue[bytes]()
+    control, rest = P2pdClient("p2pd.sock"), asyncio.Queue[bytes]()
 
     async def p2pd(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
@@ -56,6 +56,6 @@ def test_all_connections_of_a_peer_are_seen(
 
     async def main() -> None:
         async with await asyncio.start_unix_server(p2pd, "p2pd.sock"):
-            assert list((await Control("p2pd.sock").connections()).values()) == [addresses]
+            assert list((await P2pdClient("p2pd.sock").connections()).values()) == [addresses]
 
     asyncio.run(main())

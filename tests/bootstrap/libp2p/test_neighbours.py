@@ -7,7 +7,7 @@ from typing import Any
 
 from virtual_clock import run_virtual
 
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.neighbours import ALONE_RETRY_S_MAX, POLL_S, RETRY_S, Neighbours
 from p2pdiloco_bootstrap.membership.identity import Identity
 
@@ -20,7 +20,7 @@ class KnowsAll:
         return True
 
 
-class Hosted(Control):
+class Hosted(P2pdClient):
     """A p2pd that is connected to `peers`; a dial reaches whoever is `up`."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ import pytest
 from virtual_clock import run_virtual
 
 from p2pdiloco_bootstrap.libp2p import reachability
-from p2pdiloco_bootstrap.libp2p.control import Control
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.reachability import (
     PUNCH_PAUSE_S,
     PUNCHES_AFTER_S,
@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity, base58_decode
 GOOD, SMALL = Slot(4 << 30, ()), Slot(128 << 10, ())
 
 
-class FakeControl(Control):
+class FakeControl(P2pdClient):
     """A p2pd with connections to `peers`, some of which relay."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class Watched:
         self.changes = 0
         self._bootstraps = bootstraps
 
-        async def reserve(control: Control, relay: str) -> Slot:
+        async def reserve(control: P2pdClient, relay: str) -> Slot:
             self.control.asked.append(relay)
             if relay not in self.control.slots:
                 raise ConnectionError("no relay")

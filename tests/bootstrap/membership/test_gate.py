@@ -12,7 +12,7 @@ from p2pdiloco_bootstrap.membership.certificate import (
     CERTIFICATE_BYTES_MAX,
     LINKS_MAX,
     Certificate,
-    Link,
+    ChainLink,
     Refusal,
     make_certificate,
 )
@@ -57,7 +57,7 @@ def test_any_member_admits_a_newcomer_while_the_owner_is_offline(run: Run) -> No
 def test_a_copied_certificate_is_of_no_use(run: Run) -> None:
     certificate, thief = run.member().certificate, PeerId(Identity.generate().peer_id)
     assert run.judge(certificate, thief) is Refusal.COPIED
-    renamed = Link(certificate.credential._replace(peer=thief))
+    renamed = ChainLink(certificate.credential._replace(peer=thief))
     assert run.judge(replace(certificate, links=(renamed,))) is Refusal.FORGED
 
 

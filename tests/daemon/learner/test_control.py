@@ -1,7 +1,7 @@
 import socket
 
 from p2pdiloco.protocol.spans import packed, unpacked
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.messages import StepsDone
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
@@ -9,7 +9,7 @@ from p2pdiloco_daemon.system.processes.channel import MessageReader
 def test_summed_steps_keep_all_blocks_that_they_have_begun() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        control = Control(ours)
+        control = LearnerSocket(ours)
         for spans in ([(5, 7)], [], [(7, 8), (1, 2)]):
             control.post(StepsDone(1, 1, 10, 0.1, 0.0, 1.0, blocks=packed(spans)))
         control.drain()

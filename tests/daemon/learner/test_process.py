@@ -19,7 +19,7 @@ from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.rl.episodes import pack as pack_episode
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.control import Control
+from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import (
     Blend,
@@ -149,7 +149,7 @@ class Scene:
         self._reader: MessageReader[Message] = MessageReader(get_args(Message))
         self._script: Mapping[int, Sequence[Command]] = {}
         self._process = LearnerProcess(
-            Control(child, Clock(look_s)),
+            LearnerSocket(child, Clock(look_s)),
             SharedTensors(fd, SIZES),
             self.trainer,
             FakeJudge(),

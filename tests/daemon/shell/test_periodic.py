@@ -14,12 +14,12 @@ from virtual_clock import run_virtual
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco_bootstrap.libp2p.discovery import Member
+from p2pdiloco_bootstrap.libp2p.discovery import Announcement
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.shell import periodic
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 
-BERT = Member(
+BERT = Announcement(
     peer=B,
     addresses=("/ip4/127.0.0.1/tcp/4001",),
     roles=(periodic.LEARNER_ROLE,),
@@ -44,7 +44,7 @@ class OneMember:
     async def announce(self, roles: Sequence[str]) -> bool:
         return True
 
-    async def members(self) -> tuple[Member, ...]:
+    async def members(self) -> tuple[Announcement, ...]:
         return (BERT,)
 
     async def clock_offset(self) -> None: ...

@@ -185,8 +185,10 @@ def test_a_checkpoint_that_the_learner_writes_is_pressure(tmp_path: Path) -> Non
     run_virtual(scenario())
 
 
-def rollout_load(running: int, waiting: int = 0) -> messages.Load:
-    return messages.Load(running, waiting, 0.0, version=1, tokens=0, drafted=0, held=0, busy_s=0.0)
+def rollout_load(running: int, waiting: int = 0) -> messages.EngineLoad:
+    return messages.EngineLoad(
+        running, waiting, 0.0, version=1, tokens=0, drafted=0, held=0, busy_s=0.0
+    )
 
 
 def test_what_the_own_rollout_worker_answers_is_serving(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ def test_a_merge_does_not_queue_behind_the_chunks_of_states(
     async def main() -> None:
         slots = asyncio.Semaphore(8)
         async with open_storage(tmp_path) as storage, asyncio.TaskGroup() as tasks:
-            state = await storage.arrivals.gathering(0, PartInfo(4, "0" * 64, 16))
+            state = await storage.arrivals.download(0, PartInfo(4, "0" * 64, 16))
             tasks.create_task(download.gather_chunks(list("abcd"), state, chunk, slots))
             await asyncio.sleep(1)
             await download.gather_chunks(["maker"], download.Download(1), chunk, slots)

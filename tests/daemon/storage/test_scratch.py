@@ -106,7 +106,7 @@ def test_a_fetch_stays_out_of_memory_across_a_restart(
     async def fetch(chunks: slice) -> bytearray:
         with ThreadPoolExecutor(1) as thread:
             arrivals = NodeStorage(replica, store, thread, thread).arrivals
-            body = await arrivals.gathering(0, PartInfo(1, NEXT.digest, len(packed)))
+            body = await arrivals.download(0, PartInfo(1, NEXT.digest, len(packed)))
             for chunk in reversed(range(body.num_chunks)[chunks]):
                 body.data[body.span(chunk)] = packed[body.span(chunk)]
                 body.on_chunk(chunk)

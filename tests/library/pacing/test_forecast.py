@@ -13,11 +13,11 @@ CYCLES = ([1.0] * 12 + [9.0] * 6) * 12
 
 
 def prospect_after(rates: Iterable[float], left_s: float = 15.0) -> Prospect:
-    outlook = LoadForecast()
+    load_forecast = LoadForecast()
     for rate in rates:
-        outlook.add(0, rate, 0, syncing=False)
-    outlook.fit([0.5])
-    prospect = outlook.prospect(left_s)
+        load_forecast.add(0, rate, 0, syncing=False)
+    load_forecast.fit([0.5])
+    prospect = load_forecast.prospect(left_s)
     assert prospect
     return prospect
 
@@ -65,13 +65,13 @@ def test_a_sync_that_disturbs_only_at_its_end_begins_in_a_burst(
     sync: str, is_burst_better: bool
 ) -> None:
     def cost_after(rates: list[float]) -> float:
-        outlook = LoadForecast()
-        pacer = Pacer(Calibrated(outlook=outlook))
+        load_forecast = LoadForecast()
+        pacer = Pacer(Calibrated(load_forecast=load_forecast))
         for rate, second in zip(rates, cycle(sync + "." * 11), strict=False):
             answer = LatencySample(0.5 if second == "#" else 0.1, rate, second != ".")
             served = Served(0.2, rate, rate, (answer,) * int(rate), syncing=answer.syncing)
             pacer.measured(Pressure(), served)
-        prospect = outlook.prospect(15.0)
+        prospect = load_forecast.prospect(15.0)
         assert prospect
         return prospect.now
 

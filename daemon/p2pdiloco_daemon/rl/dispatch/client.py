@@ -31,9 +31,9 @@ from p2pdiloco_daemon.peers.client import (
 from p2pdiloco_daemon.rl.dispatch import turn_wire as wire
 from p2pdiloco_daemon.rl.dispatch.turn_wire import (
     Ask,
-    Refusal,
     Request,
     Response,
+    TurnRefusal,
     Withdraw,
 )
 from p2pdiloco_daemon.rl.worker.interface import (
@@ -102,7 +102,7 @@ class RemoteWorker(Worker):
         if len(history) > HISTORY_BYTES_MAX:
             raise TurnRefused(f"a history of {len(history)} bytes; {HISTORY_BYTES_MAX} may be sent")
         response = await self.client.connection(self.peer).ask(turn, history)
-        if isinstance(response, Refusal):
+        if isinstance(response, TurnRefusal):
             raise (RolloutsBusy if response.is_busy else TurnRefused)(response.reason)
         asked, held = (turn.step, turn.trajectory), response.held.turn
         if (held.step, held.trajectory) != asked or not turn.turn <= held.turn <= turn.turn + 1:

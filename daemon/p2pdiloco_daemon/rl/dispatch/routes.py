@@ -22,8 +22,8 @@ from p2pdiloco_daemon.rl.dispatch import turn_wire as wire
 from p2pdiloco_daemon.rl.dispatch.turn_wire import (
     Ask,
     LoadReport,
-    Refusal,
     Response,
+    TurnRefusal,
     TurnResponse,
     Withdraw,
 )
@@ -175,7 +175,7 @@ class _Connection:
             response = _response(ask.id, await self._serve(ask))
         except (RolloutsBusy, TurnRefused) as error:
             is_busy = isinstance(error, RolloutsBusy)
-            response = Refusal(ask.id, sentence(str(error)), is_busy)
+            response = TurnRefusal(ask.id, sentence(str(error)), is_busy)
         data = wire.pack(response)
         try:
             async with asyncio.timeout(wire.WRITE_TIMEOUT_S):

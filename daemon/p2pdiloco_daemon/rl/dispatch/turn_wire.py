@@ -1,7 +1,7 @@
 """The wire format of turns and load reports: validated msgpack maps.
 
 Peers have few streams, so one websocket (`GET /v1/rollouts/turns`) carries all turns between two
-nodes: `Ask` and `Withdraw` one way, `TurnResponse` and `Refusal` the other, in any order. The
+nodes: `Ask` and `Withdraw` one way, `TurnResponse` and `TurnRefusal` the other, in any order. The
 client chooses each `id`. Closing the websocket withdraws all turns.
 """
 
@@ -73,7 +73,7 @@ class TurnResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class TurnRefusal:
     """The reason why a turn is not played, now or at all."""
 
     id: Count
@@ -91,7 +91,7 @@ class LoadReport:
 
 
 Request = Ask | Withdraw
-Response = TurnResponse | Refusal
+Response = TurnResponse | TurnRefusal
 
 REQUEST: TypeAdapter[Request] = TypeAdapter(Annotated[Request, Field(discriminator="kind")])
 RESPONSE: TypeAdapter[Response] = TypeAdapter(Annotated[Response, Field(discriminator="kind")])

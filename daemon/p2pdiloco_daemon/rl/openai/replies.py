@@ -8,7 +8,7 @@ from array import array
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 
-from p2pdiloco_daemon.rl.openai.requests import ChatRequest, CompletionRequest, Request
+from p2pdiloco_daemon.rl.openai.requests import ChatRequest, CompletionRequest, GenerationRequest
 from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -19,7 +19,9 @@ CALL_ID_CHARACTERS = 9
 class Reply(ABC):
     """One response. Its choices are added in order, each part by part up to its end."""
 
-    def __init__(self, body: Request, model: str, seed: int, prefix: str, kind: str) -> None:
+    def __init__(
+        self, body: GenerationRequest, model: str, seed: int, prefix: str, kind: str
+    ) -> None:
         self._head: JsonObject = {
             "id": f"{prefix}-{secrets.token_hex(12)}",
             "object": kind,

@@ -47,7 +47,7 @@ class _Object(BaseModel):
         return {key: value for key, value in given.items() if value is not None}
 
 
-class Request(_Object):
+class GenerationRequest(_Object):
     """The parameters that completions and chats have in common."""
 
     model_config = ConfigDict(extra="forbid")
@@ -117,7 +117,7 @@ class Request(_Object):
         raise NotImplementedError
 
 
-class CompletionRequest(Request):
+class CompletionRequest(GenerationRequest):
     prompt: str | TokenIds | list[str] | list[TokenIds] = Field(
         description="a text, or token ids of 0 and more, or a list of either"
     )
@@ -216,7 +216,7 @@ class _TextFormat(_Object):
     type: Literal["text"]
 
 
-class ChatRequest(Request):
+class ChatRequest(GenerationRequest):
     messages: list[_Message] = Field(min_length=1)
     max_completion_tokens: TokenCount | None = None
     max_tokens: TokenCount | None = None

@@ -24,7 +24,7 @@ from pydantic import ValidationError
 from p2pdiloco_daemon.rl.openai.replies import ChatReply, CompletionReply, Reply
 from p2pdiloco_daemon.rl.openai.requests import ChatRequest, CompletionRequest
 from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy
-from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed, Refused
+from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed, RequestRefused
 from p2pdiloco_daemon.rl.worker.worker import Answer, Died, Rollouts
 from p2pdiloco_daemon.status.api_routes import CHAT_PATH, MODELS_PATH, NO_WORKER, api_error
 from p2pdiloco_daemon.status.view import JsonObject
@@ -179,7 +179,7 @@ async def _next(request: web.Request, answer: Answer) -> Progressed | Finished:
                 event = await answer.get()
         except TimeoutError:
             continue
-        if isinstance(event, Refused):
+        if isinstance(event, RequestRefused):
             raise Unanswered(503 if event.is_busy else 400, event.reason)
         if isinstance(event, Died):
             raise Unanswered(503, f"{event.reason}; it is started again: ask again in some seconds")

@@ -18,7 +18,7 @@ _NO_CHATS = "the model has no chat template; use /v1/completions, or train an in
 
 
 @dataclass(frozen=True, slots=True)
-class Calling:
+class ChatTools:
     """The tools of a chat."""
 
     format: ToolFormat
@@ -42,7 +42,7 @@ class Calling:
 @dataclass(frozen=True, slots=True)
 class Prompt:
     tokens: Sequence[int]
-    calling: Calling | None = None
+    calling: ChatTools | None = None
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class Detokenizer:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ModelWording(Detokenizer):
+class ModelDetokenizer(Detokenizer):
     """Encodes and decodes with a model's own tokenizer."""
 
     prompter: Prompter
@@ -114,11 +114,11 @@ class ModelWording(Detokenizer):
         tool_format = self.prompter.tool_format
         begun = "" if forced is None else tool_format.opening + forced
         return Prompt(
-            tokens + self.prompter.continuation(begun), Calling(tool_format, tools, begun)
+            tokens + self.prompter.continuation(begun), ChatTools(tool_format, tools, begun)
         )
 
 
-def wording_of(task: Task, generation: GenerationConfig | None) -> Detokenizer:
+def detokenizer_of(task: Task, generation: GenerationConfig | None) -> Detokenizer:
     """Returns the task's detokenizer. A new model's generation settings are only its architecture's
     defaults, and are not used."""
     spec, manifest = task.spec, task.spec.manifest
@@ -127,7 +127,7 @@ def wording_of(task: Task, generation: GenerationConfig | None) -> Detokenizer:
     signed = manifest.end_tokens if manifest else None
     ends = signed or end_tokens_of(task.tokenizer, generation if spec.model.checkpoint else None)
     has_start = manifest is not None and (spec.rl is None or signed is not None)
-    return ModelWording(prompter=Prompter(task.tokenizer, ends), has_start=has_start)
+    return ModelDetokenizer(prompter=Prompter(task.tokenizer, ends), has_start=has_start)
 
 
 class OpenCompletion:

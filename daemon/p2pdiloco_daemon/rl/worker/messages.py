@@ -28,7 +28,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Requests a completion; answered by `Progressed` and finally `Finished` or `Refused`."""
+    """Requests a completion; answered by `Progressed`, then `Finished` or `RequestRefused`."""
 
     id: int = 0
     prompt: str = ""
@@ -53,7 +53,7 @@ class Submit:
 
 @dataclass(frozen=True, slots=True)
 class Play:
-    """A turn of a trajectory; answered by `Played` or `Refused`."""
+    """A turn of a trajectory; answered by `TurnPlayed` or `RequestRefused`."""
 
     id: int
     """Shares one sequence with the ids of `Submit` and `Check`."""
@@ -140,7 +140,7 @@ class Finished:
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
+class TurnPlayed:
     """A turn is generated, and the environment has acted on it."""
 
     id: int
@@ -185,7 +185,7 @@ class Checked:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class RequestRefused:
     """A request was rejected."""
 
     id: int
@@ -203,7 +203,7 @@ class Installed:
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class EngineLoad:
     """The engine's utilization. Counters run from the start of the process."""
 
     running: int
@@ -236,12 +236,12 @@ Message = (
     Ready
     | Progressed
     | Finished
-    | Played
+    | TurnPlayed
     | Transcribed
     | Noted
     | Checked
-    | Refused
+    | RequestRefused
     | Installed
-    | Load
+    | EngineLoad
     | Speeds
 )

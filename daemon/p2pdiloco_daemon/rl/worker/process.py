@@ -35,21 +35,21 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.rl.user_code.task import OwnTask, code_of
-from p2pdiloco_daemon.rl.worker.detokenizer import Detokenizer, OpenCompletion, wording_of
+from p2pdiloco_daemon.rl.worker.detokenizer import Detokenizer, OpenCompletion, detokenizer_of
 from p2pdiloco_daemon.rl.worker.messages import (
     Cancel,
     Check,
     Command,
+    EngineLoad,
     Finished,
     Installed,
     InstallWeights,
-    Load,
     Message,
     Noted,
     Play,
     Progressed,
     Ready,
-    Refused,
+    RequestRefused,
     Speeds,
     Start,
     Stop,
@@ -73,7 +73,7 @@ NO_VERSION = -1
 Clock = Callable[[], float]
 
 
-class Control:
+class WorkerSocket:
     """The process's end of the socket. Sends block, which is safe as the daemon always reads."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -119,7 +119,7 @@ class RolloutProcess:
 
     def __init__(
         self,
-        control: Control,
+        control: WorkerSocket,
         memory: SharedTensors,
         fragments: Sequence[Fragment],
         engine: Backend,
@@ -134,7 +134,7 @@ class RolloutProcess:
         self._memory = memory
         self._fragments = fragments
         self._engine = engine
-        self._wording = detokenizer
+        self._detokenizer = detokenizer
         self._turns = turns
         self._clock = clock
         self._answers: dict[str, OpenCompletion] = {}
@@ -143,7 +143,7 @@ class RolloutProcess:
         self._busy_s = 0.0
         self._wall_ratio = WallClockRatio()
         self._load_at = self._speeds_at = clock()
-        self._last_load: Load | None = None
+        self._last_load: EngineLoad | None = None
         self._stopping = False
 
     def run(self) -> None:
@@ -173,7 +173,7 @@ class RolloutProcess:
                 self._turns.submit(command)
             case Play() | Check():
                 reason = "the run learns from text; it has no trajectories"
-                self._control.post(Refused(command.id, reason, is_busy=False))
+                self._control.post(RequestRefused(command.id, reason, is_busy=False))
             case Cancel():
                 if self._answers.pop(str(command.id), None):
                     self._engine.cancel(str(command.id))
@@ -191,15 +191,15 @@ class RolloutProcess:
     def _submit(self, command: Submit) -> None:
         if self._engine.version == NO_VERSION:
             reason = "the worker has no weights yet; ask again in some seconds"
-            self._control.post(Refused(command.id, reason, is_busy=True))
+            self._control.post(RequestRefused(command.id, reason, is_busy=True))
             return
         try:
-            prompt = self._wording.prompt(command)
+            prompt = self._detokenizer.prompt(command)
             self._engine.submit(self._request(command, tuple(prompt.tokens)))
         except (QueueFull, ValueError) as error:
-            self._control.post(Refused(command.id, str(error), isinstance(error, QueueFull)))
+            self._control.post(RequestRefused(command.id, str(error), isinstance(error, QueueFull)))
         else:
-            self._answers[str(command.id)] = OpenCompletion(self._wording, command, prompt)
+            self._answers[str(command.id)] = OpenCompletion(self._detokenizer, command, prompt)
 
     def _request(self, command: Submit, prompt: tuple[int, ...]) -> Request:
         num_tokens_max = command.num_tokens_max
@@ -223,7 +223,7 @@ class RolloutProcess:
             prompt=prompt,
             num_tokens_max=num_tokens_max,
             sampling=sampling,
-            stop_tokens=self._wording.end_tokens,
+            stop_tokens=self._detokenizer.end_tokens,
         )
 
     def _install(self, command: InstallWeights) -> None:
@@ -279,7 +279,7 @@ class RolloutProcess:
         now, engine = self._clock(), self._engine
         if now < self._load_at and engine.has_work:
             return
-        load = Load(
+        load = EngineLoad(
             running=engine.num_running,
             waiting=engine.num_waiting,
             cache_share=engine.cache_share,
@@ -331,7 +331,7 @@ def main(control_fd: int, memory_fd: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for fd in (control_fd, memory_fd):
         os.set_inheritable(fd, False)
-    control = Control(socket.socket(fileno=control_fd))
+    control = WorkerSocket(socket.socket(fileno=control_fd))
     try:
         process = _build(_receive_start(control), control, memory_fd)
     except EOFError:
@@ -340,7 +340,7 @@ def main(control_fd: int, memory_fd: int) -> None:
     process.run()
 
 
-def _receive_start(control: Control) -> Start:
+def _receive_start(control: WorkerSocket) -> Start:
     while not (commands := control.commands(wait=True)):
         pass
     match commands:
@@ -349,7 +349,7 @@ def _receive_start(control: Control) -> Start:
     raise ChannelError(f"expected Start and nothing else, got {commands!r:.80}")
 
 
-def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
+def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProcess:
     quiet_libraries()
     torch.set_num_threads(start.threads)
     files = RunFiles.in_directory(Path(start.directory))
@@ -364,7 +364,7 @@ def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
     )
     engine = _backend(start.backend, model, limits, spec.data.sequence_length)
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
-    detokenizer, turns = wording_of(task, model.generation_config), None
+    detokenizer, turns = detokenizer_of(task, model.generation_config), None
     if spec.rl is not None:
         own = _own_task(spec, files, control) if spec.code_digest else None
         transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
@@ -374,7 +374,7 @@ def _build(start: Start, control: Control, memory_fd: int) -> RolloutProcess:
     return RolloutProcess(control, memory, fragments, engine, detokenizer, length_max, turns)
 
 
-def _own_task(spec: RunSpec, files: RunFiles, control: Control) -> OwnTask:
+def _own_task(spec: RunSpec, files: RunFiles, control: WorkerSocket) -> OwnTask:
     """Opens the owner's task. A node starts its worker only after its member has consented to the
     code."""
 

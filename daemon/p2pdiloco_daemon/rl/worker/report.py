@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 
 from p2pdiloco.pacing.completions import CompletionLog
 from p2pdiloco_daemon.rl.worker.messages import (
+    EngineLoad,
     Finished,
     Installed,
-    Load,
-    Played,
     Progressed,
     Ready,
-    Refused,
+    RequestRefused,
+    TurnPlayed,
 )
 from p2pdiloco_daemon.rl.worker.worker import Asked, Died, RolloutEvent
 from p2pdiloco_daemon.status import view
@@ -51,11 +51,11 @@ class RolloutReport(view.Rollouts):
             case Finished():
                 self.completions.finished(event.id, event.prompt_tokens, now)
                 self.served += 1
-            case Played():
+            case TurnPlayed():
                 self.served += 1
-            case Refused():
+            case RequestRefused():
                 self.refused += 1
-            case Load():
+            case EngineLoad():
                 self._take_load(event, now)
             case Died():
                 self.state, self.last_error = view.RolloutState.RESTARTING, event.reason
@@ -71,7 +71,7 @@ class RolloutReport(view.Rollouts):
         recent = self.tokens - (self._samples[0][1] if self._samples else 0)
         return view.snapshot(view.Rollouts, self, tokens_per_s=recent / RATE_OVER_S)
 
-    def _take_load(self, load: Load, now: float) -> None:
+    def _take_load(self, load: EngineLoad, now: float) -> None:
         self.running, self.waiting = load.running, load.waiting
         counts = Counter(tokens=load.tokens, drafted=load.drafted, accepted=load.held)
         self._totals = self._before_restart + counts

@@ -29,7 +29,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
     Command,
     Installed,
     Play,
-    Refused,
+    RequestRefused,
     Speeds,
 )
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
@@ -47,7 +47,7 @@ CHECKS_AT_ONCE = 16
 """More checks in flight would only wait in the socket."""
 
 
-_Reply = messages.Played | Checked | Refused
+_Reply = messages.TurnPlayed | Checked | RequestRefused
 
 
 @dataclass(eq=False, slots=True)
@@ -126,7 +126,7 @@ class LocalWorker(Worker):
             if not playing.num_waiters:
                 self._playing.remove(playing)
                 self._cancel(playing.number)
-        if isinstance(reply, messages.Played):
+        if isinstance(reply, messages.TurnPlayed):
             return _played(turn, reply)
         raise _refusal(reply)
 
@@ -150,7 +150,9 @@ class LocalWorker(Worker):
 
     def _on_message(self, message: messages.Message) -> None:
         match message:
-            case messages.Played() | Checked() | Refused() if message.id in self._waiting:
+            case messages.TurnPlayed() | Checked() | RequestRefused() if (
+                message.id in self._waiting
+            ):
                 self._resolve(message)
             case Installed():
                 if message.version != self._held_version:
@@ -170,10 +172,10 @@ class LocalWorker(Worker):
         """Fails all requests after the process has exited. Held turns are kept."""
         self.version = self._speeds = None
         for number in list(self._waiting):
-            self._resolve(Refused(number, reason, is_busy=True))
+            self._resolve(RequestRefused(number, reason, is_busy=True))
 
     def _resolve(self, reply: _Reply) -> None:
-        if isinstance(reply, messages.Played):
+        if isinstance(reply, messages.TurnPlayed):
             playing = next(p for p in self._playing if p.number == reply.id)
             if playing.is_dispatched:
                 self._held.keep(_played(playing.turn, reply))
@@ -227,7 +229,7 @@ class LocalWorker(Worker):
             self._serving_child().send(Cancel(number))
 
 
-def _played(turn: TurnId, reply: messages.Played) -> Played:
+def _played(turn: TurnId, reply: messages.TurnPlayed) -> Played:
     holding = Holding.ENDED if reply.has_ended else Holding.READY
     now = TurnId(turn.step, turn.trajectory, reply.turn)
     return Played(Held(now, holding, reply.num_tokens), reply.num_reused, reply.episode)
@@ -240,5 +242,5 @@ def _checked(reply: _Reply) -> str | None:
 
 
 def _refusal(reply: _Reply) -> RolloutsBusy | TurnRefused:
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, RequestRefused)
     return RolloutsBusy(reply.reason) if reply.is_busy else TurnRefused(reply.reason)

@@ -9,7 +9,7 @@ from itertools import pairwise
 from math import inf
 
 from p2pdiloco.tasks.rl.episodes import Episode, unpack
-from p2pdiloco_daemon.rl.worker.messages import Message, Played, Transcribed
+from p2pdiloco_daemon.rl.worker.messages import Message, Transcribed, TurnPlayed
 
 PERIOD_S = 0.25
 """The shortest time between two transcripts. The page shows only a few."""
@@ -34,7 +34,7 @@ class Transcriber:
 
     def post(self, message: Message) -> None:
         self._post(message)
-        if isinstance(message, Played) and message.has_ended and self._clock() >= self._next_at:
+        if isinstance(message, TurnPlayed) and message.has_ended and self._clock() >= self._next_at:
             self._post(transcribe(unpack(message.episode), self._decode))
             self._next_at = self._clock() + PERIOD_S
 

@@ -19,7 +19,14 @@ from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco.tasks.rl.playing import Player, Turned
 from p2pdiloco.tasks.rl.replay import replay
-from p2pdiloco_daemon.rl.worker.messages import Check, Checked, Message, Play, Played, Refused
+from p2pdiloco_daemon.rl.worker.messages import (
+    Check,
+    Checked,
+    Message,
+    Play,
+    RequestRefused,
+    TurnPlayed,
+)
 
 
 class Turns:
@@ -48,13 +55,13 @@ class Turns:
             self._checks.append(command)
             return
         if self._player is None or command.step > self._engine.version:
-            self._post(Refused(command.id, _not_yet(command.step), is_busy=True))
+            self._post(RequestRefused(command.id, _not_yet(command.step), is_busy=True))
             return
         turn = TurnId(command.step, command.trajectory, command.turn)
         try:
             self._player.begin(command.id, turn, command.history)
         except (QueueFull, P2PDilocoError, ValueError) as error:
-            self._post(Refused(command.id, str(error), is_busy=isinstance(error, QueueFull)))
+            self._post(RequestRefused(command.id, str(error), is_busy=isinstance(error, QueueFull)))
 
     def cancel(self, number: int) -> None:
         """Cancels a request. Unknown numbers are ignored."""
@@ -67,7 +74,7 @@ class Turns:
         if self._player is not None:
             for number in self._player.withdraw_all():
                 reason = f"the policy has changed, it is that of step {version} now"
-                self._post(Refused(number, reason, is_busy=False))
+                self._post(RequestRefused(number, reason, is_busy=False))
         self._player = Player(self._engine, self._rulebook(version))
 
     def take(self, progress: Progress) -> None:
@@ -79,7 +86,7 @@ class Turns:
     def check_next(self) -> None:
         command = self._checks.popleft()
         if self._player is None or command.step > self._engine.version:
-            self._post(Refused(command.id, _not_yet(command.step), is_busy=True))
+            self._post(RequestRefused(command.id, _not_yet(command.step), is_busy=True))
             return
         try:
             episode = unpack(command.episode)
@@ -106,10 +113,10 @@ def _not_yet(step: int) -> str:
     return f"the worker has no policy of step {step} yet; ask again in some seconds"
 
 
-def _played(completed: Turned) -> Played:
+def _played(completed: Turned) -> TurnPlayed:
     conversation = completed.conversation
     ended = conversation.episode
-    return Played(
+    return TurnPlayed(
         id=completed.number,
         turn=conversation.turn if ended is None else conversation.turn - 1,
         has_ended=ended is not None,

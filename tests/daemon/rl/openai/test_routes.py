@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
 from p2pdiloco_daemon.rl.openai import routes
 from p2pdiloco_daemon.rl.openai.routes import Completions
 from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy
-from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed, Refused
+from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed, RequestRefused
 from p2pdiloco_daemon.rl.worker.worker import Answer, AnswerEvent, Died, Question, Rollouts
 from p2pdiloco_daemon.status.api_routes import MODELS_PATH, add_api
 from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, COMPLETIONS_PATH
@@ -152,15 +152,15 @@ def test_a_worker_that_dies_in_mid_stream_is_told_of() -> None:
 @pytest.mark.parametrize(
     ("events", "status"),
     [
-        ([Refused(1, "the prompt is too long", is_busy=False)], 400),
-        ([Refused(1, "32 requests wait", is_busy=True)], 503),
+        ([RequestRefused(1, "the prompt is too long", is_busy=False)], 400),
+        ([RequestRefused(1, "32 requests wait", is_busy=True)], 503),
         ([Died("the rollout worker ended", 1.0)], 503),
     ],
 )
 def test_a_refusal_of_the_worker_has_its_status(events: Sequence[AnswerEvent], status: int) -> None:
     got, answer = ask(Worker(*events))
     assert got == status
-    assert cast("Refused", events[0]).reason in str(answer["error"])
+    assert cast("RequestRefused", events[0]).reason in str(answer["error"])
 
 
 def test_a_node_that_starts_or_is_busy_says_so() -> None:

@@ -22,10 +22,10 @@ from p2pdiloco_daemon.rl.worker.messages import (
     InstallWeights,
     Message,
     Play,
-    Played,
     Speeds,
+    TurnPlayed,
 )
-from p2pdiloco_daemon.rl.worker.worker import Policy, RolloutOptions, Rollouts
+from p2pdiloco_daemon.rl.worker.worker import PolicyWeights, RolloutOptions, Rollouts
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
@@ -74,7 +74,7 @@ class Worker:
             case InstallWeights(version):
                 self._answer(Installed(version, 0.0))
             case Play(number, _, _, turn, _):
-                self._answer(Played(number, turn + 1, False, 9, 0, b"episode"))
+                self._answer(TurnPlayed(number, turn + 1, False, 9, 0, b"episode"))
 
     def _answer(self, message: Message) -> None:
         async def answer() -> None:
@@ -87,8 +87,8 @@ class Worker:
         task.add_done_callback(self._answers.discard)
 
 
-def policy(version: int) -> Policy:
-    return Policy(version, [np.zeros(4, np.float32)])
+def policy(version: int) -> PolicyWeights:
+    return PolicyWeights(version, [np.zeros(4, np.float32)])
 
 
 @pytest.fixture

@@ -19,18 +19,18 @@ from p2pdiloco_daemon.rl.worker.detokenizer import Detokenizer, OpenCompletion, 
 from p2pdiloco_daemon.rl.worker.messages import (
     Cancel,
     Command,
+    EngineLoad,
     Finished,
     Installed,
     InstallWeights,
-    Load,
     Message,
     Progressed,
-    Refused,
+    RequestRefused,
     Speeds,
     Stop,
     Submit,
 )
-from p2pdiloco_daemon.rl.worker.process import NO_VERSION, Control, RolloutProcess
+from p2pdiloco_daemon.rl.worker.process import NO_VERSION, RolloutProcess, WorkerSocket
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 from p2pdiloco_daemon.system.processes.shared_memory import (
     SharedTensors,
@@ -68,7 +68,7 @@ class Stage:
         )
         self._ours, self._theirs = socket.socketpair()
         self._process = RolloutProcess(
-            Control(self._theirs),
+            WorkerSocket(self._theirs),
             self.memory,
             self.fragments,
             self.engine,
@@ -98,7 +98,7 @@ class Stage:
     def play(self, *commands: Command) -> list[Message]:
         """What the worker answers to these, until it has nothing left to do."""
         messages = self.told(*commands)
-        return [message for message in messages if not isinstance(message, Load | Speeds)]
+        return [message for message in messages if not isinstance(message, EngineLoad | Speeds)]
 
     def told(self, *commands: Command) -> list[Message]:
         """Besides, what it reports of itself."""
@@ -151,7 +151,7 @@ def stage(request: pytest.FixtureRequest) -> Iterator[Stage]:
 
 def test_without_weights_requests_are_refused_for_now(stage: Stage) -> None:
     [refused] = stage.play(submit())
-    assert isinstance(refused, Refused) and refused.is_busy
+    assert isinstance(refused, RequestRefused) and refused.is_busy
     assert "no weights yet" in refused.reason
 
 
@@ -192,7 +192,7 @@ def test_what_can_never_run_is_refused_for_good(stage: Stage) -> None:
         bad, ("trained on 512 tokens; the prompt has 3", "one of the 61"), strict=True
     ):
         [refused] = stage.play(asked)
-        assert isinstance(refused, Refused) and not refused.is_busy
+        assert isinstance(refused, RequestRefused) and not refused.is_busy
         assert reason in refused.reason
 
 
@@ -233,7 +233,7 @@ def speeds_with_a_policy(messages: list[Message]) -> Speeds:
 def test_a_full_queue_refuses_for_now(stage: Stage) -> None:
     stage.play(stage.weights())
     told = stage.play(submit(1), submit(2), submit(3))
-    [refused] = [message for message in told if isinstance(message, Refused)]
+    [refused] = [message for message in told if isinstance(message, RequestRefused)]
     assert refused.id == 3 and refused.is_busy
     assert sum(isinstance(message, Finished) for message in told) == 2
 

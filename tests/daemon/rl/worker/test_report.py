@@ -1,11 +1,11 @@
-from p2pdiloco_daemon.rl.worker.messages import Finished, Installed, Load, Played, Ready
+from p2pdiloco_daemon.rl.worker.messages import EngineLoad, Finished, Installed, Ready, TurnPlayed
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.rl.worker.worker import Died
 from p2pdiloco_daemon.status.view import Rollouts, RolloutState
 
 
-def load(tokens: int, drafted: int = 0, held: int = 0) -> Load:
-    return Load(
+def load(tokens: int, drafted: int = 0, held: int = 0) -> EngineLoad:
+    return EngineLoad(
         running=1,
         waiting=2,
         cache_share=0.1,
@@ -36,7 +36,7 @@ def test_events_add_up_to_what_the_page_says() -> None:
 
 def test_a_turn_of_a_trajectory_is_an_answer_too() -> None:
     report = RolloutReport()
-    report.take(Played(1, 1, False, 20, 0, b"episode"), 1.0)
+    report.take(TurnPlayed(1, 1, False, 20, 0, b"episode"), 1.0)
     assert report.status(1.0).served == 1
 
 

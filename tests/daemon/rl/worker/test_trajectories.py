@@ -17,10 +17,10 @@ from p2pdiloco_daemon.rl.worker.messages import (
     Command,
     Installed,
     Play,
-    Refused,
+    RequestRefused,
     Speeds,
 )
-from p2pdiloco_daemon.rl.worker.messages import Played as PlayedThere
+from p2pdiloco_daemon.rl.worker.messages import TurnPlayed as PlayedThere
 from p2pdiloco_daemon.rl.worker.trajectories import (
     CHECKS_AT_ONCE,
     HISTORY_BYTES_MAX,
@@ -171,7 +171,7 @@ def test_a_refusal_is_raised_as_what_it_is() -> None:
             await worker.until_sent(1)
             [play] = worker.sent
             assert isinstance(play, Play)
-            worker._on_message(Refused(play.id, "not so", is_busy))
+            worker._on_message(RequestRefused(play.id, "not so", is_busy))
             with pytest.raises(kind, match="not so"):
                 await asking
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from p2pdiloco.learn.text import ByteTokenizer
 from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack
-from p2pdiloco_daemon.rl.worker.messages import Played
+from p2pdiloco_daemon.rl.worker.messages import TurnPlayed
 from p2pdiloco_daemon.rl.worker.recent_episodes import RecentEpisodes
 from p2pdiloco_daemon.rl.worker.transcripts import PART_CHARACTERS_MAX, Transcriber
 from p2pdiloco_daemon.status import episodes as shown
@@ -24,7 +24,7 @@ def after(*episodes: Episode, apart_s: float = 1.0) -> list[shown.Episode]:
     recent, now = RecentEpisodes(), [0.0]
     transcriber = Transcriber(recent.take, ByteTokenizer().decode, lambda: now[0])
     for episode in episodes:
-        transcriber.post(Played(1, 0, True, len(episode.tokens), 0, pack(episode)))
+        transcriber.post(TurnPlayed(1, 0, True, len(episode.tokens), 0, pack(episode)))
         now[0] += apart_s
     return list(recent.newest_first)
 

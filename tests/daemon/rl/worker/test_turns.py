@@ -10,7 +10,14 @@ from rollout_builders import small_engine, small_model
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
-from p2pdiloco_daemon.rl.worker.messages import Check, Checked, Message, Play, Played, Refused
+from p2pdiloco_daemon.rl.worker.messages import (
+    Check,
+    Checked,
+    Message,
+    Play,
+    RequestRefused,
+    TurnPlayed,
+)
 from p2pdiloco_daemon.rl.worker.turns import Turns
 
 STEP = TASKS.step
@@ -68,7 +75,7 @@ def test_a_trajectory_is_played_to_its_end() -> None:
     for turn in range(3):
         worker.turns.submit(play(turn, turn=turn, history=history))
         played = worker.work()[-1]
-        assert isinstance(played, Played) and played.id == turn
+        assert isinstance(played, TurnPlayed) and played.id == turn
         history = played.episode
         assert played.num_tokens == len(unpack(history).tokens)
         assert (played.turn, played.has_ended) == [(1, False), (2, False), (2, True)][turn]
@@ -81,8 +88,8 @@ def test_a_turn_of_a_later_step_is_for_later_and_of_an_older_one_for_nobody() ->
     worker.turns.submit(play(1, step=STEP + 1))
     worker.turns.submit(play(2, step=STEP - 1))
     later, older = worker.told
-    assert isinstance(later, Refused) and later.is_busy
-    assert isinstance(older, Refused) and not older.is_busy
+    assert isinstance(later, RequestRefused) and later.is_busy
+    assert isinstance(older, RequestRefused) and not older.is_busy
     assert "is none of step 5" in older.reason
 
 
@@ -90,7 +97,7 @@ def test_without_a_policy_nothing_is_played_or_checked() -> None:
     worker = Worker(version=None)
     worker.turns.submit(play())
     assert worker.checked(pack(made())) == []
-    assert all(isinstance(told, Refused) and told.is_busy for told in worker.told)
+    assert all(isinstance(told, RequestRefused) and told.is_busy for told in worker.told)
     assert len(worker.told) == 2
 
 
@@ -100,10 +107,10 @@ def test_a_new_policy_voids_what_is_being_generated() -> None:
     worker.engine.step()
     worker.install(STEP + 1)
     [refused] = worker.work()
-    assert isinstance(refused, Refused) and not refused.is_busy
+    assert isinstance(refused, RequestRefused) and not refused.is_busy
     assert "is that of step 6 now" in refused.reason
     worker.turns.submit(play(2, step=STEP + 1))
-    assert isinstance(worker.work()[-1], Played)
+    assert isinstance(worker.work()[-1], TurnPlayed)
 
 
 def test_a_withdrawn_turn_and_a_withdrawn_check_are_not_answered() -> None:
