@@ -1,7 +1,4 @@
-"""Muon for a sharded model, which gathers each whole matrix in turn.
-
-An update depends on the whole matrix, so each is gathered in turn.
-"""
+"""Muon for a sharded model, which gathers each whole matrix in turn."""
 
 from collections.abc import Iterable
 

@@ -1,4 +1,4 @@
-"""A node's limits, and their text form in commands, requests and its file.
+"""A node's limits, and their text form.
 
 Commands, requests and its file all give them as texts under `NAMES`.
 """

@@ -1,6 +1,6 @@
-"""Joins a run and loads its weights: the only place where `attach` waits.
+"""Joins a run and loads its weights.
 
-Only here does it wait.
+This is the only place where `attach` waits.
 """
 
 import sys

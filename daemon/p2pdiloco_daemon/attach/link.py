@@ -1,7 +1,4 @@
-"""Finds or starts a script's node, and connects to it without blocking.
-
-No call waits.
-"""
+"""Finds or starts a script's node, and connects to it without blocking."""
 
 import fcntl
 import os

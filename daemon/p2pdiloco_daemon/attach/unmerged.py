@@ -1,7 +1,4 @@
-"""Warns a script, on rank 0, about changes that the run does not merge.
-
-Rank 0 alone looks.
-"""
+"""Warns a script, on rank 0, about changes that the run does not merge."""
 
 import time
 from collections import Counter

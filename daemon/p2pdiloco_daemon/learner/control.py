@@ -1,7 +1,4 @@
-"""The learner's end of the control socket, which never blocks a step.
-
-It never blocks a step.
-"""
+"""The learner's end of the control socket, which never blocks a step."""
 
 import select
 import socket

@@ -1,4 +1,1 @@
-"""The daemon's part of rl runs: rollout worker, dispatch and serving.
-
-Text and chat need none.
-"""
+"""The daemon's part of rl runs: rollout worker, dispatch and serving."""
