@@ -6,7 +6,6 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.learn import muon
-from p2pdiloco.learn.sharded_muon import ShardedMuon
 from p2pdiloco.models.experts import mixture_names, stack_names
 from p2pdiloco.models.fragment_tensors import is_sharded, local_shard, shard_like, whole
 from p2pdiloco.models.presets import embedding_names, trained_parameters
@@ -108,7 +107,7 @@ def _placed_like(values: Tensor, parameter: Tensor) -> Tensor:
 
 
 def _make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
-    make = ShardedMuon if is_sharded(matrices[0]) else muon.make_muon
+    make = muon.ShardedMuon if is_sharded(matrices[0]) else muon.make_muon
     return make(matrices, spec.muon_learning_rate, spec.weight_decay, spec.muon_momentum)
 
 

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
+from p2pdiloco.models.fragment_tensors import local_shard, shard_like, whole
+
 MOMENTUM = 0.8
 """The momentum of runs whose spec names none."""
 STATE_KEY = "momentum_buffer"
@@ -83,6 +85,49 @@ class Float32Muon(torch.optim.Optimizer):
         if STATE_KEY not in state:
             state[STATE_KEY] = torch.zeros_like(matrix)
         return matrix.grad.lerp(state[STATE_KEY].lerp_(matrix.grad, 1 - momentum), momentum)
+
+
+class ShardedMuon(torch.optim.Optimizer):
+    """Muon for a sharded model, with momentum that is sharded like the weights. An update depends
+    on the whole matrix, so each is gathered in turn, and every rank computes every update."""
+
+    def __init__(
+        self, matrices: Iterable[Tensor], lr: float, weight_decay: float, momentum: float = MOMENTUM
+    ) -> None:
+        super().__init__(matrices, {"lr": lr, "weight_decay": weight_decay, "momentum": momentum})
+
+    @torch.no_grad()
+    def step(self) -> None:  # type: ignore[override]
+        """Updates the matrices that have a gradient."""
+        for group in self.param_groups:
+            for matrix in group["params"]:
+                if matrix.grad is not None:
+                    self._update(matrix, group["lr"], group["weight_decay"], group["momentum"])
+
+    def _update(self, matrix: Tensor, *settings: float) -> None:
+        assert matrix.grad is not None
+        state = self.state[matrix]
+        if STATE_KEY not in state:
+            state[STATE_KEY] = torch.zeros_like(matrix)
+        sharded = matrix, matrix.grad, state[STATE_KEY]
+        if matrix.ndim == 2:
+            weights, gradient, momentum = map(whole, sharded)
+            _step_with_momentum(weights, gradient, momentum, *settings)
+            local_shard(matrix).copy_(shard_like(weights, matrix))
+            local_shard(state[STATE_KEY]).copy_(shard_like(momentum, matrix))
+        elif local_shard(matrix).numel():  # a shard of a stack consists of whole experts
+            weights, gradient, momentum = map(local_shard, sharded)
+            _step_with_momentum(weights, gradient, momentum, *settings)
+
+
+def _step_with_momentum(
+    weights: Tensor, gradient: Tensor, momentum: Tensor, *settings: float
+) -> None:
+    """Changes the weights and the momentum in place; `settings` are those of `make_muon`."""
+    weights.grad = gradient
+    optimizer = make_muon([weights], *settings)
+    optimizer.state[weights][STATE_KEY] = momentum
+    optimizer.step()
 
 
 def orthogonalize(x_nrc: Tensor) -> Tensor:

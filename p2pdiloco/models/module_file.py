@@ -2,11 +2,13 @@
 
 The owner's file (`model.module` in the spec) is safetensors, with a `ModuleLayout` as metadata. The
 run carries that layout and the small fixed tensors. Of a large fixed tensor, such as a pretrained
-base, it has only the digest.
+base, it has only the digest. peft is imported only for a model that has been through it.
 """
 
 import hashlib
+import json
 import math
+import os
 from pathlib import Path
 
 import torch
@@ -17,7 +19,6 @@ from torch import Tensor, nn
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.fragment_tensors import whole
-from p2pdiloco.models.module_origin import ModuleAdapter, adapter_of, source_of
 from p2pdiloco.models.module_state import ModuleState, Role, unwrapped
 
 LAYOUT_FILE = "module.json"
@@ -28,6 +29,8 @@ CARRIED_BYTES_MAX = 64 << 20
 
 _METADATA_KEY = "p2pdiloco"
 
+_PEFT_PREFIX = "base_model.model."
+
 
 class ModuleTensor(BaseModel, frozen=True):
     shape: tuple[int, ...]
@@ -35,6 +38,13 @@ class ModuleTensor(BaseModel, frozen=True):
     is_embedding: bool = False
     digest: str | None = None
     """Set for a fixed tensor whose values the run does not carry."""
+
+
+class ModuleAdapter(BaseModel, frozen=True):
+    config: str
+    """Its adapter_config.json."""
+    names: dict[str, str]
+    """The run's name for each tensor of its file."""
 
 
 class ModuleLayout(BaseModel, frozen=True):
@@ -78,8 +88,8 @@ def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:
         tensors=tensors,
         aliases=state.aliases,
         config=_config_of(module),
-        source=source_of(module),
-        adapter=adapter_of(module, state),
+        source=_source_of(module),
+        adapter=_adapter_of(module, state),
     )
     return layout, values
 
@@ -136,3 +146,40 @@ def _config_of(module: nn.Module) -> str | None:
     describe."""
     render = getattr(getattr(module, "config", None), "to_json_string", None)
     return None if render is None or hasattr(module, "peft_config") else str(render())
+
+
+def _source_of(module: nn.Module) -> str | None:
+    """The folder or hub name of a model of transformers."""
+    name = getattr(getattr(module, "config", None), "name_or_path", None)
+    if not (name and isinstance(name, str)):
+        return None
+    return os.path.abspath(name) if os.path.isdir(name) else name
+
+
+def _adapter_of(module: nn.Module, state: ModuleState) -> ModuleAdapter | None:
+    """Returns the model's adapter, if it has exactly one and peft saves it as some of its
+    tensors."""
+    configs = getattr(module, "peft_config", None)
+    if not (isinstance(configs, dict) and len(configs) == 1):
+        return None
+    from peft import PeftModel, get_peft_model_state_dict
+
+    ((name, config),) = configs.items()
+    if config.is_prompt_learning:
+        return None
+    tensors = dict(state) | {alias: state[own] for alias, own in state.aliases.items()}
+    saved = get_peft_model_state_dict(module, tensors, name, save_embedding_layers=False)
+    own_names = {id(tensor): own for own, tensor in state.items()}
+    if not (saved and all(id(tensor) in own_names for tensor in saved.values())):
+        return None
+    prefix = "" if isinstance(module, PeftModel) else _PEFT_PREFIX
+    table = config.to_dict() | {"inference_mode": True}
+    table["base_model_name_or_path"] = _source_of(module) or table["base_model_name_or_path"]
+    return ModuleAdapter(
+        config=json.dumps(table, indent=2, sort_keys=True, default=_plain),
+        names={prefix + key: own_names[id(tensor)] for key, tensor in saved.items()},
+    )
+
+
+def _plain(value: object) -> object:
+    return sorted(value) if isinstance(value, set) else str(value)

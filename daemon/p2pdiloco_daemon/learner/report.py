@@ -5,7 +5,6 @@ from dataclasses import asdict, dataclass, field
 from math import isfinite, isnan
 
 from p2pdiloco_daemon.learner import learner as learners
-from p2pdiloco_daemon.learner.share_report import ShareReport
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
 from p2pdiloco_daemon.system.processes.channel import ChannelError
@@ -15,6 +14,29 @@ logger = logging.getLogger(__name__)
 STILL_S = 60.0
 STILL_STEPS = 20
 """A learner is stuck after both limits, which far exceed any evaluation or checkpoint."""
+
+
+@dataclass
+class ShareReport(view.Learning):
+    """The results of the shares that an rl learner has processed."""
+
+    rewards: Curve = field(default_factory=Curve)
+
+    def take(self, share: learners.ShareProcessed) -> None:
+        self.step = share.step
+        self.drift = share.drift if share.num_learnt_from else None
+        self.episodes += share.num_episodes
+        self.learnt_from += share.num_learnt_from
+        self.dropped += share.num_dropped
+        self.failed += share.num_failed
+        if share.num_failed < share.num_episodes:
+            self.reward = share.reward
+            self.rewards.add(share.step, share.reward)
+        else:
+            self.reward = None
+
+    def status(self) -> view.Learning:
+        return view.snapshot(view.Learning, self)
 
 
 @dataclass

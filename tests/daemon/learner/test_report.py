@@ -1,7 +1,7 @@
 """What a node says of the shares that its learner was done with."""
 
 from p2pdiloco_daemon.learner.learner import ShareProcessed
-from p2pdiloco_daemon.learner.share_report import ShareReport
+from p2pdiloco_daemon.learner.report import ShareReport
 from p2pdiloco_daemon.status import view
 
 
