@@ -24,7 +24,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.export.facts import credited_members, held_out_words
+from p2pdiloco_daemon.export.facts import credited_members, describe_held_out
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
@@ -89,7 +89,7 @@ def export_checkpoint(
         outcome = Outcome(
             num_merges=sum(exported.versions),
             tokens=book.tokens_merged if book and exported.tokens is None else exported.tokens,
-            held_out=held_out_words(task, anchors, precision, exported.scored),
+            held_out=describe_held_out(task, anchors, precision, exported.scored),
             members=credited_members(node_directory),
         )
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint

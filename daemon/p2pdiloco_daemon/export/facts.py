@@ -32,14 +32,14 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
     )
 
 
-def held_out_words(
+def describe_held_out(
     task: Task, anchors: Sequence[Vector], precision: Precision, scored: ScoredModel | None
 ) -> str:
     """Scores the model as the first peer does, unless that has `scored` it."""
     spec = task.spec
     assert spec.genesis
     if scored:
-        return _words(scored.loss, scored.accuracy)
+        return _describe_score(scored.loss, scored.accuracy)
     if spec.rl or spec.data.source == "own":
         return "none, since the run has no held-out data that its members share"
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
@@ -51,10 +51,12 @@ def held_out_words(
     set_weights(model, spec, anchors)
     if (score := task.score(model)) is None:
         return "none, since the run's task has no score"
-    return _words(score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy)
+    return _describe_score(
+        score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy
+    )
 
 
-def _words(loss: float, accuracy: float | None) -> str:
+def _describe_score(loss: float, accuracy: float | None) -> str:
     if accuracy is None:
         return f"{loss:.4f} nats per token, on a fixed sample"
     return f"{loss:.4f} nats per image and an accuracy of {accuracy:.1%}, on a fixed sample"
