@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import islice
 
-from p2pdiloco.protocol.backoff import Backoff
+from p2pdiloco.protocol.backoff import Backoff, backoff_s
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.relay import reserve
@@ -208,7 +208,7 @@ class Reachability:
         return slot.is_good
 
     async def _keep_asking(self) -> None:
-        pause, longest = ASK_S
+        num_tries = 1
         while True:
             self._recheck.clear()
             try:
@@ -220,11 +220,11 @@ class Reachability:
                 self.dialable = dialable
                 log.info("%s", self.sentence())
             try:
-                async with asyncio.timeout(pause):
+                async with asyncio.timeout(backoff_s(ASK_S[0], num_tries, ASK_S[1])):
                     await self._recheck.wait()
-                pause = ASK_S[0]
+                num_tries = 1
             except TimeoutError:
-                pause = min(2 * pause, longest)
+                num_tries += 1
 
     async def _ask_peers(self) -> bool | None:
         """Whether a peer could dial us; None when none could tell."""

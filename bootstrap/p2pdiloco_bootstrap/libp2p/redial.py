@@ -9,6 +9,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from p2pdiloco.protocol.backoff import backoff_s
+
 log = logging.getLogger(__name__)
 
 PAUSE_S = (2.0, 60.0)
@@ -30,8 +32,8 @@ CONCURRENCY = 8
 @dataclass(slots=True)
 class _Retry:
     next_at: float
-    pause_s: float
     asked_at: float
+    num_tries: int = 0
     found: bool = False
 
 
@@ -52,11 +54,11 @@ class Redialer:
         known = self._retries.get(peer)
         if known and known.found and now > known.asked_at + HEALTHY_S:
             del self._retries[peer]
-        retry = self._retries.setdefault(peer, _Retry(now, PAUSE_S[0], now))
+        retry = self._retries.setdefault(peer, _Retry(now, now))
         retry.asked_at = now
         if now >= retry.next_at and not self._due.full():
-            retry.next_at = now + retry.pause_s
-            retry.pause_s = min(2 * retry.pause_s, PAUSE_S[1])
+            retry.num_tries += 1
+            retry.next_at = now + backoff_s(PAUSE_S[0], retry.num_tries, PAUSE_S[1])
             self._due.put_nowait(peer)
 
     async def run(self) -> None:

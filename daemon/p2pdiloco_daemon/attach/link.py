@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, get_args
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
@@ -66,7 +67,7 @@ class NodeLink:
         self._connection: socket.socket | None = None
         self._reader: MessageReader[Greeting] = MessageReader(get_args(Greeting))
         self._try_at = self._start_at = 0.0
-        self._pause_s = RESTART_S[0]
+        self._num_failures = 0
         self._foreign_since: float | None = None
 
     def poll(self) -> Attachment | None:
@@ -131,7 +132,7 @@ class NodeLink:
                 f"{ours}; stop that node"
             )
         attachment = Attachment(self._connection, memory_fd, welcome.page_url)
-        self._connection, self._pause_s = None, RESTART_S[0]
+        self._connection, self._num_failures = None, 0
         return attachment
 
     def _hang_up(self) -> None:
@@ -144,8 +145,9 @@ class NodeLink:
             if now >= self._start_at and not self._has_left() and not self._is_foreign(now):
                 self._start()
         elif reason := self.daemon.why_ended():
-            self.daemon, self._start_at = None, now + self._pause_s
-            self._pause_s = min(2 * self._pause_s, RESTART_S[1])
+            self.daemon = None
+            self._num_failures += 1
+            self._start_at = now + backoff_s(RESTART_S[0], self._num_failures, RESTART_S[1])
             if not self._port or _is_free(self._port):  # else another node was quicker to take it
                 raise UserError(f"the node has ended: {reason}")
 
