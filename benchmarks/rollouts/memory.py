@@ -34,7 +34,7 @@ from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy, TurnRefused
 from p2pdiloco_daemon.rl.worker.messages import EngineLoad, Finished, Installed, Progressed
 from p2pdiloco_daemon.rl.worker.worker import (
-    PolicyWeights,
+    Policy,
     Question,
     RolloutEvent,
     RolloutOptions,
@@ -78,8 +78,8 @@ class Work:
     samples: list[tuple[float, float, float]] = field(default_factory=list)
     """(seconds, MB, share of the cache)"""
 
-    def newest(self) -> PolicyWeights | None:
-        return PolicyWeights(self.version, self.values) if self.values else None
+    def newest(self) -> Policy | None:
+        return Policy(self.version, self.values) if self.values else None
 
     def hear(self, event: RolloutEvent) -> None:
         if isinstance(event, EngineLoad):

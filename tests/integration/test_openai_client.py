@@ -24,12 +24,7 @@ from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.rl.openai.routes import Completions
 from p2pdiloco_daemon.rl.worker.messages import Installed
-from p2pdiloco_daemon.rl.worker.worker import (
-    PolicyWeights,
-    RolloutEvent,
-    RolloutOptions,
-    running_rollouts,
-)
+from p2pdiloco_daemon.rl.worker.worker import Policy, RolloutEvent, RolloutOptions, running_rollouts
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
@@ -82,7 +77,7 @@ def write_taught_model(folder: Path) -> None:
 async def serving(
     spec: RunSpec, directory: Path, forkserver: Forkserver | None
 ) -> AsyncIterator[str]:
-    policy, installed = PolicyWeights(7, genesis_anchors(directory, spec)), asyncio.Event()
+    policy, installed = Policy(7, genesis_anchors(directory, spec)), asyncio.Event()
 
     def hear(event: RolloutEvent) -> None:
         if isinstance(event, Installed):

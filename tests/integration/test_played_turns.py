@@ -28,7 +28,7 @@ from p2pdiloco_daemon.rl.worker.interface import Played, RolloutsBusy, TurnRefus
 from p2pdiloco_daemon.rl.worker.messages import Installed, Speeds
 from p2pdiloco_daemon.rl.worker.trajectories import ROWS_MAX
 from p2pdiloco_daemon.rl.worker.worker import (
-    PolicyWeights,
+    Policy,
     RolloutEvent,
     RolloutOptions,
     Rollouts,
@@ -86,7 +86,7 @@ def _game(rng: random.Random) -> str:
 class Worker:
     """A rollout worker whose policy a test sets."""
 
-    newest: PolicyWeights | None = None
+    newest: Policy | None = None
     rollouts: Rollouts = field(init=False)
     news: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -94,7 +94,7 @@ class Worker:
         if isinstance(event, Installed | Speeds):
             self.news.set()
 
-    async def serve(self, policy: PolicyWeights) -> None:
+    async def serve(self, policy: Policy) -> None:
         """Waits until it is the worker's, measured."""
         self.newest = policy
         while self.rollouts.version != policy.version or not self.rollouts.is_ready:
@@ -134,7 +134,7 @@ async def trajectory(number: int, *workers: Worker) -> list[Played]:
 
 def test_a_trajectory_is_the_same_at_one_worker_and_at_two() -> None:
     async def run() -> None:
-        newest = PolicyWeights(STEP, [weights()])
+        newest = Policy(STEP, [weights()])
         async with working() as one, working() as two:
             await asyncio.gather(one.serve(newest), two.serve(newest))
             alone = [await trajectory(number, one) for number in range(4)]
@@ -171,7 +171,7 @@ async def move_on(worker: Worker) -> None:
     assert [number for number, _seconds in load.token_s] == [1, 2, 4, 8, 16, 32]
     assert all(seconds > 0 for _number, seconds in load.token_s)
     assert load.prefill_tokens_per_s > 0
-    await worker.serve(PolicyWeights(STEP + 1, [weights()]))
+    await worker.serve(Policy(STEP + 1, [weights()]))
     with pytest.raises(RolloutsBusy):
         await rollouts.held(STEP, 0)
     with pytest.raises(TurnRefused, match="is none of step 4"):
@@ -183,7 +183,7 @@ async def move_on(worker: Worker) -> None:
 def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
     async def run() -> None:
         async with working() as worker:
-            await worker.serve(PolicyWeights(STEP, [weights()]))
+            await worker.serve(Policy(STEP, [weights()]))
             pid = worker.rollouts.pid
             assert pid is not None
             os.kill(pid, signal.SIGSTOP)
@@ -195,7 +195,7 @@ def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
                 with pytest.raises(RolloutsBusy):
                     await waiting
             assert not worker.rollouts.is_ready
-            await worker.serve(worker.newest or PolicyWeights(STEP, []))
+            await worker.serve(worker.newest or Policy(STEP, []))
             [refusal] = await worker.rollouts.check(STEP, [b"garbage"])
             assert refusal is not None and "malformed episode" in refusal
             assert (await trajectory(0, worker))[0].held.turn.trajectory == 0

@@ -53,7 +53,7 @@ from p2pdiloco_daemon.rl.dispatch.service import RlService
 from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.rl.worker.worker import (
-    PolicyWeights,
+    Policy,
     RolloutEvent,
     RolloutOptions,
     Rollouts,
@@ -293,13 +293,13 @@ async def _generating(
             context.completions.rollouts = None
 
 
-def _newest_policy(storage: NodeStorage) -> PolicyWeights | None:
+def _newest_policy(storage: NodeStorage) -> Policy | None:
     """The anchors, once all are held."""
     held = [storage.replica.state(p) for p in range(len(storage.replica.fragments))]
     states = [state for state in held if state]
     if len(states) < len(held):
         return None
-    return PolicyWeights(sum(state.version for state in states), [state.anchor for state in states])
+    return Policy(sum(state.version for state in states), [state.anchor for state in states])
 
 
 def _reporter(context: NodeContext, run: RunContext, lag: LagMonitor) -> Reporter:

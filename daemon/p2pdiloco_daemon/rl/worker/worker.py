@@ -67,14 +67,14 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class PolicyWeights:
+class Policy:
     """A whole model, as one immutable float32 vector per fragment."""
 
     version: int
     """The sum of the fragments' versions."""
     values: Sequence[Vector]
 
-    def is_same(self, other: "PolicyWeights") -> bool:
+    def is_same(self, other: "Policy") -> bool:
         """Whether both hold the same weights. Vectors are never changed, so identity decides."""
         return all(a is b for a, b in zip(self.values, other.values, strict=True))
 
@@ -112,7 +112,7 @@ class RolloutOptions:
     spec: RunSpec
     run_id: str
     fragments: tuple[Fragment, ...]
-    newest: Callable[[], PolicyWeights | None]
+    newest: Callable[[], Policy | None]
     device: str = "cpu"
     threads: int = 1
     backend: str = TORCH
@@ -152,7 +152,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._executor = executor
         self._memory = SharedTensors(memory_fd, [f.size for f in options.fragments])
         self._answers: dict[int, Answer] = {}
-        self._policy: PolicyWeights | None = None
+        self._policy: Policy | None = None
         """The last installed policy, kept across restarts."""
         self._installed: asyncio.Queue[Installed] = asyncio.Queue()
         self._is_installing = False
@@ -248,7 +248,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     async def _renew_policy(self, child: Child[Command]) -> None:
         """Installs the newest policy, at a limited rate."""
         self._installed, self._is_installing = asyncio.Queue(), False
-        served: PolicyWeights | None = None
+        served: Policy | None = None
         is_rl = self._options.spec.rl is not None
         poll_s = RL_POLL_S if is_rl else POLL_S
         while True:
@@ -267,13 +267,13 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                     pause_s = max(REFRESH_S, installed.seconds / REFRESH_SHARE_MAX)
             await asyncio.sleep(pause_s)
 
-    def _invalidate_on_fork(self, policy: PolicyWeights) -> None:
+    def _invalidate_on_fork(self, policy: Policy) -> None:
         """Invalidates the policy if its weights changed at the same version, as on another
         lineage."""
         before = self._policy
         if before and before.version == policy.version and not policy.is_same(before):
             self._invalidate()
 
-    def _copy(self, policy: PolicyWeights) -> None:
+    def _copy(self, policy: Policy) -> None:
         for target, source in zip(self._memory.incoming, policy.values, strict=True):
             np.copyto(target, source)

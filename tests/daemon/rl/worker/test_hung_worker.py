@@ -28,7 +28,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.rl.worker.worker import (
     HUNG_S,
-    PolicyWeights,
+    Policy,
     Question,
     RolloutEvent,
     RolloutOptions,
@@ -122,7 +122,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
     """Has a scenario happen, from the first policy on."""
 
     async def happen(scenario: Scenario) -> None:
-        harness, policy = Harness(), PolicyWeights(TURN.step, [np.zeros(4, np.float32)])
+        harness, policy = Harness(), Policy(TURN.step, [np.zeros(4, np.float32)])
         monkeypatch.setattr(supervisor, "start_child", harness.start)
         options = RolloutOptions(
             spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: policy

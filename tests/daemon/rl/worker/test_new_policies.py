@@ -25,7 +25,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
     Speeds,
     TurnPlayed,
 )
-from p2pdiloco_daemon.rl.worker.worker import PolicyWeights, RolloutOptions, Rollouts
+from p2pdiloco_daemon.rl.worker.worker import Policy, RolloutOptions, Rollouts
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
@@ -87,8 +87,8 @@ class Worker:
         task.add_done_callback(self._answers.discard)
 
 
-def policy(version: int) -> PolicyWeights:
-    return PolicyWeights(version, [np.zeros(4, np.float32)])
+def policy(version: int) -> Policy:
+    return Policy(version, [np.zeros(4, np.float32)])
 
 
 @pytest.fixture
