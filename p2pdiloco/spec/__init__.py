@@ -1,5 +1,13 @@
 """The run spec: what a run trains and how. Its tables are imported from here."""
 
+from p2pdiloco.spec.data import (
+    CLASSES_MAX,
+    IMAGE_KEYS,
+    IMAGE_SIZE_MAX,
+    TEXT_KEYS,
+    Augmentation,
+    DataSpec,
+)
 from p2pdiloco.spec.genesis import (
     Digest,
     Footprint,
@@ -9,37 +17,27 @@ from p2pdiloco.spec.genesis import (
     RunFile,
     TensorLayout,
 )
+from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
+from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec, Preset
+from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.spec.run import (
     ADAPTIVE_PROTOCOL_VERSION,
-    CLASSES_MAX,
-    IMAGE_KEYS,
-    IMAGE_SIZE_MAX,
+    DEFAULTS,
     MANIFEST_PROTOCOL_VERSION,
     ORDERS_PROTOCOL_VERSION,
     POLICY_PROTOCOL_VERSION,
     STEERING_PROTOCOL_VERSION,
-    TEXT_KEYS,
     TRAJECTORY_TOKENS_MAX,
-    VISION_PRESETS,
-    AdapterSpec,
-    Augmentation,
-    DataSpec,
-    EndSpec,
-    InnerSpec,
-    LimitsSpec,
-    ModelSpec,
-    OuterSpec,
-    Preset,
     RunSpec,
-    SecuritySpec,
-    Share,
-    SyncSpec,
 )
+from p2pdiloco.spec.section import Share
+from p2pdiloco.spec.sync import SyncSpec
 
 __all__ = [
     "ADAPTIVE_PROTOCOL_VERSION",
     "CLASSES_MAX",
+    "DEFAULTS",
     "IMAGE_KEYS",
     "IMAGE_SIZE_MAX",
     "MANIFEST_PROTOCOL_VERSION",

@@ -1,9 +1,14 @@
-"""What all tables of the run spec have in common."""
+"""The base class and field types of the run spec's tables."""
 
 import json
 from typing import Annotated, Any, TypeAlias
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationInfo
+
+AWAITS_RECIPE = "awaits recipe"
+"""The validation context of a draft whose missing keys a recipe will fill in."""
+
+Share = Annotated[float, Field(ge=0, lt=1)]
 
 
 def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
@@ -34,3 +39,7 @@ class Section(BaseModel):
         allow_inf_nan=False,
         use_attribute_docstrings=True,  # `p2pdiloco new` writes them as the file's comments
     )
+
+    def is_final(self, info: ValidationInfo, *keys: str) -> bool:
+        """Returns whether no recipe will change these keys, so that a rule can check them."""
+        return info.context != AWAITS_RECIPE or self.model_fields_set.issuperset(keys)

@@ -1,4 +1,4 @@
-"""Reads a run spec from TOML, and explains its errors. spec_lines.py finds their lines."""
+"""Reads a run spec from TOML, and explains its errors."""
 
 import difflib
 import json
@@ -14,7 +14,9 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.files.encoding import unicode_encoding
 from p2pdiloco.files.exclusions import private_name
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
-from p2pdiloco.spec.run import VISION_PRESETS, RunSpec
+from p2pdiloco.spec.model import VISION_PRESETS
+from p2pdiloco.spec.run import RunSpec
+from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
 
 SPEC_BYTES_MAX = 1 << 20
@@ -40,7 +42,7 @@ _OTHER_NAMES = {
     **dict.fromkeys(("max_length", "max_seq_length", "cutoff_len"), "data.sequence_length"),
     **dict.fromkeys(("base_model", "model_name", "model_name_or_path"), "model.checkpoint"),
 }
-"""What other trainers call our keys."""
+"""Other trainers' names for our keys."""
 _DEEP_KEY = re.compile(
     rf"""(\.[ \t]*+([\w-]++|"(\\.|[^"\\\n])*+"|'[^'\n]*+')[ \t]*+){{{SPEC_NESTING_MAX}}}"""
 )
@@ -89,9 +91,10 @@ def parse_spec(text: str, source: str) -> RunSpec:
     version = values.get("protocol_version", PROTOCOL_VERSION)
     if isinstance(version, int) and (problem := protocol_problem(version)):
         raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
+    context = AWAITS_RECIPE if "defaults" in values else None
     try:
         # By way of JSON, because strict mode takes a list for a tuple only from there.
-        return RunSpec.model_validate_json(json.dumps(values, default=str))
+        return RunSpec.model_validate_json(json.dumps(values, default=str), context=context)
     except ValidationError as error:
         raise UserError(describe_errors(error, source, text)) from error
 
@@ -144,7 +147,7 @@ def _complete_data(data: dict[str, Any]) -> None:
 
 
 def protocol_problem(version: int) -> str | None:
-    """Why a spec of this protocol version cannot be run here, or None."""
+    """Returns why a spec of this protocol version cannot be run here, or None."""
     if PROTOCOL_VERSION <= version <= PROTOCOL_VERSION_MAX:
         return None
     remedy = "update p2pdiloco on this machine" if version > PROTOCOL_VERSION else "ask its owner"
@@ -157,7 +160,7 @@ def protocol_problem(version: int) -> str | None:
 def differences(
     one: RunSpec, other: RunSpec, names: tuple[str, str] = ("ours", "theirs")
 ) -> list[str]:
-    """How two specs differ, one sentence per key; empty if they are the same."""
+    """Returns one sentence for each key in which the two specs differ."""
     mine, yours = flatten(one.model_dump(mode="json")), flatten(other.model_dump(mode="json"))
     return [
         f"{key}: {names[0]} {_shown(mine.get(key))}, {names[1]} {_shown(yours.get(key))}"

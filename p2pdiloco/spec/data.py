@@ -1,0 +1,91 @@
+"""The table [data] of the run spec."""
+
+from typing import Annotated, Literal, Self
+from unicodedata import normalize
+
+from pydantic import AfterValidator, Field, model_validator
+
+from p2pdiloco.spec.section import Section, added
+
+CLASSES_MAX = 10_000
+"""Every node downloads at least one held-out image of each class before its first step."""
+
+IMAGE_SIZE_MAX = 1024
+"""In pixels. An image of this size takes up to 3 MB of a shard."""
+
+IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment")
+"""The keys of [data] that only the task vision reads."""
+TEXT_KEYS = (
+    *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
+    *("tokenizer", "chat_template", "sequence_length", "long_rows"),
+)
+"""The keys of [data] that it does not read."""
+
+Augmentation = Literal["none", "shift", "shift-and-flip"]
+
+
+_ClassName = Annotated[
+    str, Field(min_length=1), AfterValidator(lambda name: normalize("NFC", name))
+]
+
+
+class DataSpec(Section):
+    """The data. Every node draws its own deterministic stream from it."""
+
+    source: Literal["kjv", "files", "datasets", "own"] = "kjv"
+    """`kjv`: the King James Bible, which ships in a package; `files`: `paths`, and `datasets`:
+    `dataset`, both sent to every member; `own`: each member trains on what it names with
+    `join --data`, which never leaves its machine."""
+    paths: tuple[str, ...] = ()
+    """Files, folders or glob patterns, relative to this file. With source = "own" they are a sample
+    that is checked and not sent."""
+    dataset: str | None = None
+    """A name on the hub or a local directory, for source = "datasets"."""
+    dataset_config: str | None = None
+    """The configuration of the dataset, where it has several."""
+    split: str = "train"
+    """The split of the dataset to train on."""
+    text_column: str = "text"
+    """The column of a table that holds documents."""
+    messages_column: str | None = added(None)
+    """The column that holds conversations, where its name is not a usual one."""
+    prompt_column: str | None = added(None)
+    """With completion_column: the columns of question and answer, where they are not recognized."""
+    completion_column: str | None = added(None)
+    """The column of answers, with prompt_column."""
+    encoding: str | None = added(None)
+    """The encoding of files that are not UTF-8 and have no byte order mark, such as "cp1252"."""
+    tokenizer: str = "bytes"
+    """A Hugging Face tokenizer, as a directory or a hub name, or `bytes`: one token per byte. Left
+    out, a checkpoint's own."""
+    chat_template: str | None = added(None)
+    """A Jinja file, for a tokenizer that has no chat template or in place of its own."""
+    sequence_length: int = Field(default=128, ge=8, le=1 << 20)
+    """Tokens per sequence of text; the maximum length of a conversation or an rl trajectory."""
+    long_rows: Literal["truncate", "skip"] = added("truncate")
+    """The treatment of a conversation that is longer than sequence_length."""
+    image_column: str | None = added(None)
+    """The column of a table that holds images, where it has several."""
+    label_column: str | None = added(None)
+    """The column that holds their classes, where it is not recognized."""
+    classes: tuple[_ClassName, ...] = added((), max_length=CLASSES_MAX)
+    """The classes, in the order of the model's outputs. Left out, they are those of the data. With
+    source = "own", name them if the sample lacks some."""
+    image_size: int | None = added(None, ge=4, le=IMAGE_SIZE_MAX)
+    """The side of the square, in pixels, to which a new model's images are scaled. Left out, it
+    follows from the images and is at most 64. A checkpoint brings its own."""
+    augment: Augmentation = added("none")
+    """`shift`: move each training image at random by up to an eighth of its side;
+    `shift-and-flip`: also mirror half of them, which suits photos but not digits or letters."""
+
+    @model_validator(mode="after")
+    def _source_has_what_it_needs(self) -> Self:
+        if self.source != "own" and (self.source == "files") != bool(self.paths):
+            raise ValueError('paths and source = "files" belong together: set both or neither')
+        if (self.source == "datasets") != (self.dataset is not None):
+            raise ValueError('dataset and source = "datasets" belong together: set both or neither')
+        if (self.prompt_column is None) != (self.completion_column is None):
+            raise ValueError("prompt_column and completion_column belong together: set both")
+        if len(set(self.classes)) < len(self.classes) or len(self.classes) == 1:
+            raise ValueError("classes must name two or more classes, each once")
+        return self

@@ -1,0 +1,59 @@
+"""The tables [inner] and [outer] of the run spec."""
+
+from typing import Literal, Self
+
+from pydantic import Field, ValidationInfo, model_validator
+
+from p2pdiloco.spec.section import Section, Share, added
+
+
+class InnerSpec(Section):
+    """The inner optimizer, as every learner runs it between merges."""
+
+    optimizer: Literal["adamw", "muon"] = added("adamw")
+    """`muon`: Muon for the hidden matrices and AdamW for the rest. It learns more per step, but its
+    step is slow for wide models with small batches."""
+    muon_learning_rate: float = added(0.01, gt=0, le=1)
+    """Muon's peak; it follows the same schedule."""
+    muon_momentum: Share = added(0.8)
+    """The decay of Muon's momentum."""
+    learning_rate: float = Field(default=3e-3, gt=0, le=1)
+    """AdamW's peak, reached after the warm-up."""
+    betas: tuple[Share, Share] = (0.9, 0.95)
+    """Decay of Adam's first and second moment."""
+    weight_decay: float = Field(default=0.1, ge=0, le=1)
+    """Decoupled from the gradient; matrices only."""
+    warmup_steps: int = Field(default=20, ge=0)
+    """Steps of linear warm-up. With sync.adaptive they are the run's, otherwise each node's own."""
+    schedule: Literal["constant", "cosine", "linear"] = "constant"
+    """The schedule after the warm-up. `linear` falls to zero at the run's end, also an amended one,
+    and is constant in a run without an end."""
+    decay_steps: int = Field(default=4000, ge=1)
+    """Steps after which `cosine` has come down to a tenth of the learning rate, and stays."""
+    batch_size: int = Field(default=4, ge=1, le=1 << 16)
+    """Sequences, conversations or images per step and node, in as many micro-batches as needed."""
+    autoscale: bool = added(False)
+    """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
+    with the outer step, to suit the period and the number of members. It needs sync.adaptive, and
+    has no effect on rl, scripts and paced runs."""
+    clip_norm: float = Field(default=1.0, gt=0)
+    """Gradients are scaled down to this norm."""
+
+    @model_validator(mode="after")
+    def _decay_after_warmup(self, info: ValidationInfo) -> Self:
+        is_early = self.decay_steps <= self.warmup_steps and self.is_final(info, "warmup_steps")
+        if self.schedule == "cosine" and is_early:
+            raise ValueError(
+                f"decay_steps must be larger than warmup_steps = {self.warmup_steps}, "
+                f"got {self.decay_steps}"
+            )
+        return self
+
+
+class OuterSpec(Section):
+    """The outer optimizer, SGD with Nesterov momentum, as every replica applies it to a merge."""
+
+    learning_rate: float = Field(default=0.5, gt=0, le=10)
+    """The factor on the merged outer gradient."""
+    momentum: Share = 0.3
+    """0 merges by plain steps."""

@@ -1,0 +1,130 @@
+"""The table [sync] of the run spec."""
+
+from typing import Literal, Self
+
+from pydantic import Field, ValidationInfo, model_validator
+
+from p2pdiloco import registry
+from p2pdiloco.protocol.wire import FRAGMENTS_MAX
+from p2pdiloco.spec.section import Section, added
+
+
+class SyncSpec(Section):
+    """The timing and method of merges (Decoupled DiLoCo; the symbols are the paper's)."""
+
+    strategy: Literal["quorum", "gossip", "factored", "diloco"] = "quorum"
+    """`quorum`: a rotating synchronizer merges the contributions of a quorum of learners; `gossip`:
+    every node mixes its parameters with partners (`mix`) and takes its own outer step; `factored`:
+    gossip in which learners also wait for a quorum of outer gradients, plus the grace window;
+    `diloco`: the baseline, in which all learners block and merge at once."""
+    adaptive: bool = added(False)
+    """Except in rl and diloco: H, tau, the grace window and the density follow the measured links
+    and step times. inner_steps and overlap_steps are then minimums."""
+    inner_steps: int = Field(default=12, ge=1, le=1_000_000)
+    """H: inner steps of the median learner between two merges of the same fragment."""
+    num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)
+    """P: fragments of the model, merged one after the other, one every H/P steps."""
+    overlap_steps: int = Field(default=2, ge=1)
+    """tau: inner steps behind which one merge may hide; also the most rounds in flight."""
+    quorum: int = Field(default=1, ge=1)
+    """K: contributions needed to close a round. For factored: outer gradients, including the node's
+    own, after which a learner waits only for the grace window."""
+    grace_factor: float = Field(default=0.8, gt=0, lt=1)
+    """gamma: the part of the measured slack that a round may wait for more than the quorum."""
+    merge: registry.MergeRuleName = "rda"
+    """`rda`: average radius and direction apart; `mean`: plain average (embeddings always);
+    `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
+    wire: registry.CodecName = "int8"
+    """The codec of outer gradients, applied before zstd."""
+    density: float = added(1 / 32, ge=1 / 256, le=1 / 4)
+    """For the codec `sparse`: the share of the values that a contribution carries, from 0.004 to
+    0.25. With adaptive, each member raises or lowers it to suit its uplink."""
+    error_decay: float = added(0.95, ge=0, le=1)
+    """For the codec `sparse`: the share of the unsent rest that enters the next contribution."""
+    error_lookahead: float = added(0.0, ge=0, le=1)
+    """For quorum with the codec `sparse`: the share of that rest which stays in the learner's
+    weights, so that it is not learnt a second time. It is 0 in SparseLoCo."""
+    keep_in_flight: float = added(0.0, ge=0, le=1)
+    """For quorum: the share that a learner keeps of what it learns while a merge is under way.
+    0 overwrites it, as in the paper."""
+    term_merges: int = Field(default=4, ge=1, le=10_000)
+    """Merges after which the synchronizers rotate."""
+    mix: Literal["GlobalM1", "GlobalM1LocalM2", "pairwise", "hypercube", "exponential", "ring"] = (
+        "hypercube"
+    )
+    """For gossip and factored: the partners with which a node mixes parameters while it trains.
+    `GlobalM1`: all, in groups of up to 16; `GlobalM1LocalM2`: the same, and learners then wait for
+    a group's outer gradients; `pairwise`: one, at random in each round; `hypercube`: one, in
+    rotation; `exponential`: two, in rotation; `ring`: always the same two."""
+    gossip_below_quorum: bool = False
+    """For quorum: whether nodes that are fewer than the quorum mix their learners' values by gossip
+    until more are back. Nothing is merged meanwhile, and no token is lost."""
+    mix_group: int = Field(default=2, ge=2, le=64)
+    """For GlobalM1LocalM2: members of a group, drawn anew in each round."""
+    mix2_tensors: Literal["all", "ends"] = "all"
+    """For GlobalM1LocalM2 and factored: of which tensors the outer gradients are waited for.
+    `ends`: embedding, head and the two shallowest layers, which the paper found to suffice."""
+    mix_wire: registry.CodecName = "int8"
+    """For gossip and factored: the codec of parameters, or of their change since the last mix."""
+    pacing: Literal[
+        "fixed", "tokens", "load", "pressure-gate", "workload-aware", "calibrated", "random"
+    ] = "fixed"
+    """The start of a merge within the slack: `fixed` at once; `calibrated` when it is measured to
+    disturb a machine's other work least; `tokens`, `load`, `pressure-gate` and `workload-aware` as
+    published; `random` as a baseline."""
+    pacing_tokens: int = Field(default=1_000_000, ge=1)
+    """For pacing `tokens`: tokens after which a learner stops asking to defer the merge."""
+    slack_steps: int = Field(default=0, ge=0)
+    """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
+    between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average."""
+
+    @property
+    def gossips(self) -> bool:
+        """Whether each node holds a state of its own, and there is no synchronizer."""
+        return self.strategy in ("gossip", "factored")
+
+    @model_validator(mode="after")
+    def _strategy_fits(self, info: ValidationInfo) -> Self:
+        is_cut = self.num_fragments != 1 and self.is_final(info, "num_fragments")
+        if self.strategy == "diloco" and is_cut:
+            raise ValueError(
+                f"num_fragments must be 1 for diloco, which merges the whole model at once, "
+                f"got {self.num_fragments}"
+            )
+        if self.strategy == "factored" and self.mix == "GlobalM1LocalM2":
+            raise ValueError(
+                "mix must name one mix for factored, whose other is of the quorum, got "
+                "GlobalM1LocalM2; GlobalM1 is its first half"
+            )
+        if self.strategy != "quorum" and self.pacing != "fixed":
+            raise ValueError(
+                f"pacing must be fixed for {self.strategy}, got {self.pacing}; quorum can be paced"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _periods_fit(self, info: ValidationInfo) -> Self:
+        def is_final(key: str) -> bool:
+            return self.is_final(info, "inner_steps", key)
+
+        if self.slack_steps >= self.inner_steps and is_final("slack_steps"):
+            raise ValueError(
+                f"slack_steps must be smaller than inner_steps = {self.inner_steps}, "
+                f"got {self.slack_steps}"
+            )
+        if (self.pacing == "fixed") != (self.slack_steps == 0):
+            raise ValueError(
+                f"slack_steps must be {'0' if self.pacing == 'fixed' else 'above 0'} for pacing "
+                f"{self.pacing}, got {self.slack_steps}"
+            )
+        if self.num_fragments > self.inner_steps and is_final("num_fragments"):
+            raise ValueError(
+                f"num_fragments must be at most inner_steps = {self.inner_steps} (one fragment is "
+                f"launched every inner_steps/num_fragments steps), got {self.num_fragments}"
+            )
+        if self.overlap_steps >= self.inner_steps and is_final("overlap_steps"):
+            raise ValueError(
+                f"overlap_steps must be smaller than inner_steps = {self.inner_steps}, "
+                f"got {self.overlap_steps}"
+            )
+        return self
