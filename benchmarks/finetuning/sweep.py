@@ -20,8 +20,8 @@ from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.recipes import fine_tuning
-from p2pdiloco.spec import AdapterSpec, DataSpec, OuterSpec, RunSpec
+from p2pdiloco.recipes import fine_tuning, with_defaults
+from p2pdiloco.spec import AdapterSpec, DataSpec, OuterSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
@@ -78,11 +78,11 @@ def measure(cell: Cell, model: str, data: Path, directory: Path) -> float:
 
 def _draft(cell: Cell, model: str, data: Path) -> RunSpec:
     files = DataSpec(source="files", paths=(str(data),))
-    draft = fine_tuning("sweep", model, files, ADAPTERS[cell.trained])
+    draft = with_defaults(fine_tuning("sweep", model, files, ADAPTERS[cell.trained]))
     rate, momentum = cell.outer or (1.0, 0.0)
     inner = draft.inner.model_copy(update={"learning_rate": cell.learning_rate})
     outer = OuterSpec(learning_rate=rate, momentum=momentum)
-    sync = draft.sync.model_copy(update={"merge": "rda"})
+    sync = SyncSpec(inner_steps=6 if draft.adapter else 12, adaptive=True)
     return draft.model_copy(update={"inner": inner, "outer": outer, "sync": sync})
 
 

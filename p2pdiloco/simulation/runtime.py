@@ -19,7 +19,7 @@ from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.simulation.disk import WRITES_MAX, Disk
 from p2pdiloco.simulation.machine import Clock, LearnerModel, Machine
 from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import DEFAULTS, RunSpec
 
 Trace = Callable[[float, str, str], None]
 """Receives every note, fault and commit as (virtual time, source, text)."""
@@ -81,7 +81,7 @@ class Swarm:
 
     def with_defaults(self, num_parameters: int) -> "Swarm":
         """Returns the same machines with the settings that a new run gets."""
-        spec = recipes.with_defaults(RunSpec(name="simulation"))
+        spec = recipes.with_defaults(RunSpec(name="simulation", defaults=DEFAULTS))
         sync, share = spec.sync, 1 / spec.sync.num_fragments
         return replace(
             self,

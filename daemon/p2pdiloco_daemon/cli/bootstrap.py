@@ -12,13 +12,13 @@ from pathlib import Path
 
 from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
+from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.directories import bootstrap_directory, directory_path
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
@@ -131,7 +131,7 @@ def run(arguments: argparse.Namespace) -> int:
     directory: Path = arguments.dir or bootstrap_directory(draft.name)
     with lock_after_commands(directory):
         started = read_signed_spec(directory)
-        draft = with_defaults(draft, started.spec if started else None)
+        draft = resolve_draft(draft, started.spec if started else None)
         if started:
             doing = f"going on with the run in {directory}; its model and data are not read again"
         else:

@@ -1,4 +1,4 @@
-"""`p2pdiloco check FILE`: whether a run can be trained, on what, and at what cost."""
+"""`p2pdiloco check FILE`: tries a draft, and reports its data and costs."""
 
 import argparse
 import base64
@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import with_defaults
+from p2pdiloco.recipes import draft_warnings, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.numbers import count_of
@@ -49,7 +49,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     try:
-        draft = with_defaults(read_spec_file(arguments.file))
+        draft = resolve_draft(read_spec_file(arguments.file))
         base = arguments.file.absolute().parent
         if arguments.examples:
             _print_examples(draft, base, arguments.examples)
@@ -66,6 +66,15 @@ def run(arguments: argparse.Namespace) -> int:
         quoted = shlex.quote(str(arguments.file))
         print(*report.lines(), f"next: p2pdiloco bootstrap {quoted}", sep="\n")
     return 0
+
+
+def resolve_draft(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
+    """Fills in the draft's defaults, and prints the warnings about them. Advice on tuning comes
+    too late for a run that has started."""
+    resolved = with_defaults(draft, started)
+    for warning in () if started and draft.defaults else draft_warnings(draft):
+        print(f"warning: {warning}", file=sys.stderr, flush=True)
+    return resolved
 
 
 def _print_examples(draft: RunSpec, base: Path, count: int) -> None:

@@ -256,11 +256,7 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
 
 
 def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
-    """Only a quorum draft of a pretrained model has keys that are left to be filled in later."""
-    if draft.model.checkpoint and strategy in (None, "quorum"):
-        return draft
-    keys = dict(draft.sync) if draft.model.checkpoint else {}
-    sync = SyncSpec.model_validate(keys | _SYNC[strategy or "quorum"])
+    sync = SyncSpec.model_validate(_SYNC[strategy or "quorum"])
     return draft.model_copy(update={"sync": sync})
 
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from p2pdiloco.data.image_folders import LAYOUT, look_like_images
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.recipes import RL_KEYS, SEQUENCE_LENGTH, fine_tuning, for_images, for_rl
+from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl, new_model, sequence_length_for
 from p2pdiloco.recipes.inner import width_in
-from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, ModelSpec, Preset, RunSpec
+from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, Preset, RunSpec
 
 _HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -27,7 +27,7 @@ _FILE_ENDING = re.compile(r"\.[A-Za-z]\w{1,6}$")
 def pretrained_draft(
     name: str, model: str, data: DataSpec, adapter: AdapterSpec | None, base: Path | None
 ) -> RunSpec:
-    """A draft that fine-tunes `model`, a folder or a name on the hub. It warns if the model's
+    """Returns a draft that fine-tunes `model`, a folder or a name on the hub. Warns if the model's
     width, which sets the learning rate, cannot be found."""
     checkpoint, folder = checkpoint_of(model, base), Path(os.path.expanduser(model))
     try:
@@ -41,11 +41,11 @@ def pretrained_draft(
             "small model; lower it for a large one",
             file=sys.stderr,
         )
-    return fine_tuning(name, checkpoint, data, adapter, _length_for(config), width)
+    return fine_tuning(name, checkpoint, data, adapter, sequence_length_for(config), width)
 
 
 def checkpoint_of(model: str, base: Path | None) -> str:
-    """How a spec names `model`."""
+    """Returns the value of model.checkpoint for `model`."""
     folder = os.path.expanduser(model)
     if os.path.isdir(folder):
         return _seen_from(base, model)
@@ -68,7 +68,7 @@ def vision_draft(
     adapter: AdapterSpec | None,
     base: Path | None,
 ) -> RunSpec:
-    """A draft that classifies images, with the pretrained `model` or else a new one."""
+    """Returns a draft that classifies images, with the pretrained `model` or else a new one."""
     if not (data.paths or data.dataset):
         sample = ", as a sample that fixes the classes" if data.source == "own" else ""
         raise UserError(f"the task vision needs --data{sample}: a folder that has {LAYOUT}")
@@ -79,8 +79,7 @@ def vision_draft(
             f"--preset {preset} is a language model; for images choose "
             f"{' or '.join(VISION_PRESETS)}"
         )
-    new = ModelSpec(preset=preset or VISION_PRESETS[0])
-    return RunSpec(name=name, task="vision", model=new, data=data)
+    return new_model(name, preset, data, "vision")
 
 
 def rl_draft(
@@ -91,20 +90,19 @@ def rl_draft(
     prompts: str | None,
     base: Path | None,
 ) -> RunSpec:
-    """A draft in which `model` learns from the rewards in `code`. No hub is asked."""
-    length = _length_for(_config_in(model))
+    """Returns a draft in which `model` learns from the rewards in `code`. No hub is asked."""
+    length = sequence_length_for(_config_in(model))
     pretrained = fine_tuning(name, checkpoint_of(model, base), DataSpec(), adapter, length)
     files = {"code": code} | ({"prompts": prompts} if prompts is not None else {})
     for key, path in files.items():
         if not os.path.exists(os.path.expanduser(path)):
             raise UserError(f"--{key} {path}: no such file")
     keys = {key: _seen_from(base, path) for key, path in files.items()}
-    answer_tokens = min(RL_KEYS["answer_tokens_max"], length // 2)
-    return for_rl(pretrained, **keys, answer_tokens_max=answer_tokens)
+    return for_rl(pretrained, **keys)
 
 
 def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | None) -> bool:
-    """Whether the preset, the model's folder or the data is for images. No hub is asked."""
+    """Returns whether the preset, the model's folder or the data is for images. No hub is asked."""
     if preset:
         return preset in VISION_PRESETS
     match _config_in(model) if model else None:
@@ -114,7 +112,7 @@ def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | No
 
 
 def data_of(names: Sequence[str], base: Path | None, *, is_own: bool = False) -> DataSpec:
-    """Files where they exist; else a single name of the form owner/name is a dataset on the hub."""
+    """Returns the table [data]. A single owner/name that is no file is a dataset on the hub."""
     missing = [name for name in names if not _exists(name)]
     if missing:
         dataset = _hub_name(missing[0]) or ""
@@ -144,16 +142,8 @@ def _seen_from(base: Path | None, name: str) -> str:
     return os.path.relpath(name, os.path.realpath(base)) if base else os.path.abspath(name)
 
 
-def _length_for(config: Mapping[str, object]) -> int:
-    """Caps the sequence length at the model's limit. `check` reports an invalid config."""
-    match config:
-        case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
-            return min(SEQUENCE_LENGTH, positions)
-    return SEQUENCE_LENGTH
-
-
 def _config_in(folder: str) -> Mapping[str, object]:
-    """Empty unless it is a folder with a valid config."""
+    """Returns the folder's config, or an empty one if it has no valid one."""
     with suppress(OSError, ValueError):
         return _read_config(Path(os.path.expanduser(folder), "config.json"))
     return {}

@@ -1,30 +1,23 @@
-"""`p2pdiloco new FILE`: a commented run spec, and the owner's key beside it."""
+"""`p2pdiloco new FILE`: writes a run spec and its owner's key."""
 
 import argparse
 import re
 import shlex
-import textwrap
 from pathlib import Path
 from typing import get_args
 
-import tomlkit
-from pydantic import BaseModel
-
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import FINE_TUNING_EPOCHS, with_defaults
-from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES, TASKS
+from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, new_model
+from p2pdiloco.registry import DATA_TASKS, TASKS
 from p2pdiloco.spec import (
-    IMAGE_KEYS,
-    TEXT_KEYS,
     VISION_PRESETS,
     AdapterSpec,
     EndSpec,
-    ModelSpec,
     Preset,
-    RlSpec,
     RunSpec,
 )
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.cli.drafts import (
     data_of,
     pretrained_draft,
@@ -34,32 +27,6 @@ from p2pdiloco_daemon.cli.drafts import (
 )
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
 
-_DECIDING_KEYS = {"adaptive", "autoscale"}
-"""They are written out, so that setting an automatic key changes no other."""
-_GENERATED_KEYS = ("genesis", "protocol_version")
-_SCRIPT_KEYS = ("module", "max_step_tokens")
-"""`p2pdiloco.new_run` sets them."""
-_OPTIONAL_TABLES: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
-"""The defaults of optional tables, which a draft without them shows as comments."""
-_REGISTERED = {
-    "task": DATA_TASKS,
-    "merge": MERGE_RULES,
-    "wire": CODECS,
-    "mix_wire": CODECS,
-    "environment": ENVIRONMENTS,
-}
-_SECTION_COMMENTS = {
-    "model": "Exactly one of preset, config, checkpoint.",
-    "adapter": "LoRA: the checkpoint is frozen, and only the adapter is trained and sent.",
-    "data": "Every node draws its own order from the data; a part is held out.",
-    "inner": "The optimizer that every learner runs between merges.",
-    "outer": "Nesterov SGD, as every node applies it to each merged fragment.",
-    "sync": "When and how the learners are merged.",
-    "rl": "Reinforcement learning in place of text; needs sync.num_fragments = 1.",
-    "limits": "Bounds that all nodes share.",
-    "security": "What the run defends itself against.",
-    "end": "When the run ends: after so many tokens or epochs, or else by `p2pdiloco finish`.",
-}
 _DEFAULT_END = (
     f"the run ends after {FINE_TUNING_EPOCHS} epochs, and its learning rate decays towards that "
     "end; --epochs or --end-tokens chooses another"
@@ -120,6 +87,20 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         choices=(*DATA_TASKS, "rl"),
         help="what to learn; rl learns from the rewards in --code (default: as the data suggests)",
     )
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help="write every key with its description (default: those most often changed)",
+    )
+    # This abbreviated --adapter before there was --all.
+    parser.add_argument(
+        "--a",
+        dest="adapter",
+        type=str.lower,
+        choices=("lora", "none"),
+        default="none",
+        help=argparse.SUPPRESS,
+    )
     _add_rl_options(parser)
     _add_end_options(parser)
     parser.set_defaults(run=run)
@@ -170,7 +151,7 @@ def run(arguments: argparse.Namespace) -> int:
     lacks_end = arguments.model and not is_rl and end == EndSpec()
     if lacks_end and not arguments.own_data:
         end = EndSpec(epochs=FINE_TUNING_EPOCHS)
-    write_draft(path, draft.model_copy(update={"end": end}))
+    write_draft(path, draft.model_copy(update={"end": end}), all_keys=arguments.all)
     if lacks_end:
         print(_DEFAULT_END if end.epochs else _NO_END)
     if draft.data.dataset:
@@ -201,7 +182,7 @@ def _draft(arguments: argparse.Namespace) -> RunSpec:
     elif model is not None:
         draft = pretrained_draft(name, model, data, adapter, base)
     else:
-        draft = RunSpec(name=name, data=data, model=ModelSpec(preset=preset or "tiny"))
+        draft = new_model(name, preset, data, task)
     return draft.model_copy(update={"task": task})
 
 
@@ -211,7 +192,7 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
     if not (arguments.model and arguments.code):
         raise UserError(
             "--task rl needs --model, a pretrained model, and --code, a Python file with the "
-            "rewards; for a built-in environment, leave out --task and uncomment [rl] in the spec"
+            "rewards; for a built-in environment, leave out --task and add [rl] to the spec"
         )
     if arguments.data or arguments.own_data:
         raise UserError("an rl run learns from its own rollouts; name its tasks with --prompts")
@@ -223,11 +204,11 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
 
 
 def owner_key_path(spec_path: Path) -> Path:
-    """run.toml -> run.key"""
+    """Returns the path of the owner's key: run.key for run.toml."""
     return spec_path.with_suffix(".key")
 
 
-def write_draft(path: Path, draft: RunSpec) -> None:
+def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:
     """Writes spec and key; refuses to overwrite either."""
     if not path.name:
         raise UserError(f"{path} is a directory; name a file, for example {path / 'run.toml'}")
@@ -240,7 +221,7 @@ def write_draft(path: Path, draft: RunSpec) -> None:
                     f"{existing} exists already and is not overwritten; name another file"
                 )
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(draft_text(draft), encoding="utf-8")
+        path.write_text(draft_text(draft, all_keys=all_keys), encoding="utf-8")
     except OSError as error:
         raise UserError(
             f"{path}: cannot be written: {error.strerror}; name another file"
@@ -248,52 +229,7 @@ def write_draft(path: Path, draft: RunSpec) -> None:
     Identity.load_or_create(owner_key_path(path))
 
 
-def draft_text(draft: RunSpec) -> str:
-    """Renders the draft as TOML, with each key's description. Unset keys are commented out."""
-    given, draft = draft, with_defaults(draft)
-    parts = [
-        "# A p2pdiloco run, described once and signed by its owner.",
-        "# A value marked automatic follows from the other keys. Remove its first # to set it.",
-        "# Do not edit this file once `p2pdiloco bootstrap` has started the run.",
-        "# `p2pdiloco amend` can then change the learning rates and the end.\n",
-        _table_text(draft, without=(*_GENERATED_KEYS, *_SECTION_COMMENTS)),
-    ]
-    unused: tuple[str, ...] = TEXT_KEYS if draft.data_format == "images" else IMAGE_KEYS
-    unused += () if draft.model.module else _SCRIPT_KEYS
-    unused += ("environment", "source", "paths", "dataset") if draft.rl and draft.rl.code else ()
-    for name, comment in _SECTION_COMMENTS.items():
-        section = getattr(draft, name)
-        text = f"[{name}]\n# {comment}\n{_table_text(section or _OPTIONAL_TABLES[name], unused)}"
-        chosen = section.model_fields_set - getattr(given, name).model_fields_set if section else ()
-        for key in set(chosen) - _DECIDING_KEYS:
-            text = re.sub(f"(?m)^{key} = .*", r"# \g<0>  # automatic", text)
-        parts.append(text if section else textwrap.indent(text, "# "))
-    return "\n".join(parts)
-
-
-def _table_text(section: BaseModel, without: tuple[str, ...] = ()) -> str:
-    document = tomlkit.document()
-    for name, field in type(section).model_fields.items():
-        if name in without:
-            continue
-        for line in textwrap.wrap(" ".join((field.description or "").split()), 96):
-            document.add(tomlkit.comment(line))
-        if name in _REGISTERED:
-            document.add(tomlkit.comment(f"One of: {', '.join(_REGISTERED[name])}."))
-        match name, getattr(section, name):
-            case _, None | ():
-                document.add(tomlkit.comment(f"{name} ="))
-            case "tokenizer", "bytes":  # left out, so that a checkpoint brings its own
-                document.add(tomlkit.comment('tokenizer = "bytes"'))
-            case _, dict() as values:
-                document[name] = inline = tomlkit.inline_table()
-                inline.update(values)
-            case _, value:
-                document[name] = value
-    return document.as_string()
-
-
 def _name_from(path: Path) -> str:
-    """A run name from the file's: lower case, dashes for everything else."""
+    """Derives a run name from the file's: lower case, dashes for everything else."""
     name = re.sub(r"[^a-z0-9]+", "-", path.stem.lower()).strip("-")
     return name[:63] or "run"

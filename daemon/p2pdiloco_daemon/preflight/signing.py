@@ -1,4 +1,4 @@
-"""How a draft becomes a run: it is built and tried (`preflight`), then signed by its owner.
+"""Turns a draft into a run: builds it, tries it and signs it.
 
 The first weights are made once, by the owner: torch's random numbers differ between instruction
 sets, so they are data that everybody fetches, not a seed.
@@ -21,7 +21,7 @@ SIGNED_SPEC_FILE = "run.spec"
 
 
 class AnyReport(Protocol):
-    """What was found of a draft, for people and for programs."""
+    """The result of a check, as text and as JSON."""
 
     def lines(self) -> list[str]: ...
 
@@ -35,7 +35,7 @@ def prepare_run(
     base: Path = Path(),
     on_checked: Callable[[AnyReport], None] = lambda _: None,
 ) -> SignedSpec:
-    """The run of this draft in `directory`: the one that is there, or a new one."""
+    """Returns the run of this draft in `directory`: the one that is there, or a new one."""
     existing = read_signed_spec(directory)
     if existing is not None:
         _require_same_run(existing, draft, owner, directory)
@@ -60,7 +60,7 @@ def build_draft(request: TrialRequest) -> tuple[GenesisSpec, AnyReport]:
 
 
 def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
-    """The run's files in the first peer's directory, by digest; UserError if one is gone."""
+    """Returns the paths of the run's files by digest; UserError if one is gone."""
     root = RunFiles.in_directory(directory).root
     for file in listed(spec):
         path = root / file.name
@@ -73,7 +73,7 @@ def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
 
 
 def read_signed_spec(directory: Path) -> SignedSpec | None:
-    """The run in a bootstrap peer's directory, verified; None if there is none yet."""
+    """Reads the run in a bootstrap peer's directory, verified; None if there is none yet."""
     path = directory / SIGNED_SPEC_FILE
     try:
         return SignedSpec.unpack(path.read_bytes(), verify_with_key)

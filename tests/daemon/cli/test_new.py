@@ -1,4 +1,4 @@
-"""`p2pdiloco new`: the draft it writes says everything and reads back as written."""
+"""`p2pdiloco new`: its short and its long file describe the run that was asked for."""
 
 import json
 import re
@@ -24,8 +24,8 @@ from p2pdiloco.spec import (
 )
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli import demo
+from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.cli.new import draft_text
 from p2pdiloco_daemon.cli.numbers import token_count
 
 MODEL = "some/model-0.5B"
@@ -49,6 +49,64 @@ def hub_config(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mon
 def written(folder: Path, *options: str) -> RunSpec:
     assert main(["new", str(folder / "run.toml"), *options]) == 0
     return read_spec_file(folder / "run.toml")
+
+
+def read_back(draft: RunSpec, all_keys: bool = False) -> RunSpec:
+    return with_defaults(parse_spec(draft_text(draft, all_keys=all_keys), "draft"))
+
+
+KINDS = {
+    "text": [],
+    "chat": ["--model", MODEL, "--adapter", "lora", "--data", __file__, "--task", "chat"],
+    "vision": ["--task", "vision", "--data", str(Path(__file__).parent)],
+    "rl": ["--model", MODEL, "--a", "lora", "--code", __file__, "--prompts", __file__],
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_file_fits_on_a_screen_and_means_what_the_long_one_does(
+    tmp_path: Path, kind: str
+) -> None:
+    short = written(tmp_path / "a", *KINDS[kind])
+    long = written(tmp_path / "b", "--all", *KINDS[kind])
+    assert short.defaults == "0.3" and with_defaults(short) == with_defaults(long)
+    text = (tmp_path / "a" / "run.toml").read_text()
+    assert len(text.splitlines()) <= 40 and "new --all" in text
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_comment_of_the_short_file_can_be_set(tmp_path: Path, kind: str) -> None:
+    run = with_defaults(written(tmp_path, *KINDS[kind]))
+    text = (tmp_path / "run.toml").read_text()
+    for line in re.findall(r"(?m)^# (\w+ = .*)", text):
+        edited = with_defaults(parse_spec(text.replace(f"# {line}", line), "run.toml"))
+        assert (edited == run) != line.startswith(("paths", "tokens"))
+
+
+@pytest.mark.parametrize("all_keys", [False, True])
+@pytest.mark.parametrize(
+    ("line", "key"),
+    [
+        ('preset = "tiny"', 'model.preset = "small"'),
+        ('# strategy = "quorum"', 'sync.strategy = "gossip"'),
+        ('# strategy = "quorum"', 'sync.strategy = "factored"'),
+    ],
+)
+def test_the_defaults_follow_a_kind_that_is_edited_into_the_file(
+    line: str, key: str, all_keys: bool
+) -> None:
+    edited = draft_text(RunSpec(name="a"), all_keys=all_keys).replace(line, key.split(".")[1])
+    expected = with_defaults(parse_spec(f'name = "a"\n{key}', "run.toml"))
+    assert with_defaults(parse_spec(edited, "run.toml")) == expected
+
+
+def test_check_names_the_key_for_which_a_file_gets_earlier_settings(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "run.toml"
+    path.write_text('name = "a"\nouter.learning_rate = 0.7\nmodel.module = "missing"')
+    main(["check", str(path)])
+    assert "warning: the file has no key `defaults` and sets outer.le" in capsys.readouterr().err
 
 
 def test_it_writes_spec_and_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -129,7 +187,7 @@ def test_the_draft_reads_back() -> None:
         outer=OuterSpec(learning_rate=1.0, momentum=0.0),
         sync=SyncSpec(wire="int4"),
     )
-    assert parse_spec(draft_text(draft), "draft") == draft
+    assert read_back(draft) == read_back(draft, all_keys=True) == with_defaults(draft)
 
 
 def test_a_model_configuration_reads_back() -> None:
@@ -141,20 +199,20 @@ def test_a_model_configuration_reads_back() -> None:
 
 def test_an_rl_table_reads_back() -> None:
     draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), rl=RlSpec(environment="sums"))
-    assert parse_spec(draft_text(draft), "draft") == draft
+    assert read_back(draft) == read_back(draft, all_keys=True) == with_defaults(draft)
 
 
 def test_a_table_that_a_run_need_not_have_is_there_as_comments() -> None:
-    text = draft_text(RunSpec(name="a", sync=SyncSpec(num_fragments=1)))
+    text = draft_text(RunSpec(name="a"), all_keys=True)
     rl = text[text.index("# [rl]") : text.index("[limits]")]
     assert all(line.startswith("# ") for line in rl.strip().splitlines())
-    uncommented = text.replace(rl, rl.replace("\n# ", "\n").removeprefix("# "))
-    assert parse_spec(uncommented, "draft").rl == RlSpec()
+    uncommented = text.replace(rl, re.sub(r"(?m)^# (\[rl]|\w+ = .+)", r"\1", rl))
+    assert with_defaults(parse_spec(uncommented, "draft")).rl == RlSpec()
 
 
 def test_every_key_of_the_spec_is_in_the_draft() -> None:
     vision = parse_spec('name = "a"\ntask = "vision"\ndata.paths = ["photos"]', "run.toml")
-    text = draft_text(RunSpec(name="a")) + draft_text(vision)
+    text = draft_text(RunSpec(name="a"), all_keys=True) + draft_text(vision, all_keys=True)
     keys = {line.lstrip("# ").split(" =")[0] for line in text.splitlines()} | {"module"}
     for section in (ModelSpec, DataSpec, InnerSpec, OuterSpec, SyncSpec, RlSpec):
         assert set(section.model_fields) <= keys
@@ -263,7 +321,7 @@ def test_it_offers_what_is_registered(
 ) -> None:
     for table in (registry.MERGE_RULES, registry.CODECS, registry.ENVIRONMENTS):
         monkeypatch.setitem(table.data, "added", "some:where")
-        assert f"# One of: {', '.join(table)}.\n" in draft_text(RunSpec(name="a"))
+        assert f"# One of: {', '.join(table)}.\n" in draft_text(RunSpec(name="a"), all_keys=True)
     with pytest.raises(SystemExit):
         main(["new", "--help"])
     assert f"--task {{{','.join(registry.DATA_TASKS)},rl}}" in capsys.readouterr().out

@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
@@ -64,6 +64,23 @@ def test_a_factored_run_names_its_first_mix_alone() -> None:
 def test_only_quorum_can_be_paced() -> None:
     with pytest.raises(ValidationError, match="pacing must be fixed for gossip"):
         SyncSpec(strategy="gossip", pacing="calibrated", slack_steps=4)
+
+
+def test_every_key_that_an_owner_can_set_has_a_description() -> None:
+    run = parse_spec(
+        'name = "a"\nmodel.checkpoint = "b"\nsync.num_fragments = 1\n[adapter]\n[rl]', "run.toml"
+    )
+    tables = {name: type(table) for name, table in run if isinstance(table, BaseModel)}
+    for section in (RunSpec, *tables.values()):
+        for key, field in section.model_fields.items():
+            assert field.description or key in (*tables, "genesis"), key
+
+
+def test_a_run_does_not_carry_the_key_defaults() -> None:
+    run = complete_spec()
+    assert RunSpec(name="kjv", defaults="0.3").with_genesis(run.genesis) == run
+    with pytest.raises(PeerError, match="defaults belongs to a draft"):
+        spec_from_bytes(canonical_bytes(run.model_copy(update={"defaults": "0.3"})))
 
 
 def test_a_name_is_enough() -> None:

@@ -5,13 +5,14 @@ from typing import Any, Literal
 import pytest
 
 from p2pdiloco.models.presets import build_config
-from p2pdiloco.recipes.inner import pretraining, width_of
-from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
+from p2pdiloco.recipes.inner import best_optimizer, optimizer_settings, width_of
+from p2pdiloco.spec import InnerSpec, ModelSpec
 
 
-def chosen(width: Any, **inner: Any) -> InnerSpec:
-    model = ModelSpec(config={"model_type": "gpt2", "n_embd": width})
-    return InnerSpec(**pretraining(model, DataSpec(), InnerSpec(**inner)))
+def chosen(n_embd: Any, batch_size: int = 4, optimizer: str | None = None) -> InnerSpec:
+    width = width_of(ModelSpec(config={"model_type": "gpt2", "n_embd": n_embd}))
+    settings = optimizer_settings(optimizer or best_optimizer(width, batch_size * 128), width)
+    return InnerSpec(**{key.removeprefix("inner."): value for key, value in settings.items()})
 
 
 def test_a_wider_model_needs_a_larger_batch_for_muon() -> None:
@@ -20,7 +21,8 @@ def test_a_wider_model_needs_a_larger_batch_for_muon() -> None:
 
 
 def test_the_learning_rate_falls_with_the_width_within_bounds() -> None:
-    assert [chosen(n).learning_rate for n in (8, 128, 384, 8192)] == [3e-3, 1.2e-3, 4e-4, 2e-4]
+    rates = [chosen(n, optimizer="adamw").learning_rate for n in (8, 128, 384, 8192)]
+    assert rates == [3e-3, 1.2e-3, 4e-4, 2e-4]
 
 
 def test_a_named_optimizer_is_kept_and_gets_its_rate() -> None:

@@ -1,4 +1,4 @@
-"""Which drafts of gossip get adaptive rounds, and which keep the paper's."""
+"""Gossip files without the key `defaults` get adaptive rounds or keep the paper's."""
 
 import pytest
 
@@ -6,7 +6,6 @@ from p2pdiloco.recipes import merge_rule_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, parse_spec
 from p2pdiloco.strategies.gossip.settings import follows_links
-from p2pdiloco_daemon.cli.new import draft_text
 
 
 def draft(text: str = "", strategy: str = "gossip") -> RunSpec:
@@ -22,14 +21,6 @@ def test_a_new_run_follows_its_links(strategy: str, text: str) -> None:
     RunSpec.model_validate_json(spec.model_dump_json())
     assert follows_links(spec) and spec.sync.mix_wire == "sparse"
     assert merge_rule_warning(spec) is None
-
-
-@pytest.mark.parametrize("strategy", ["gossip", "factored"])
-def test_the_strategy_can_be_edited_into_the_written_file(strategy: str) -> None:
-    text = draft_text(RunSpec(name="run")).replace('= "quorum"', f'= "{strategy}"')
-    spec = with_defaults(parse_spec(text, "run.toml"))
-    RunSpec.model_validate_json(spec.model_dump_json())
-    assert follows_links(spec) and (spec.sync.mix_wire, spec.sync.num_fragments) == ("sparse", 1)
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,11 @@
-"""New runs get the recommended settings; tuned drafts and started runs keep theirs."""
+"""Files without the key `defaults` keep their meaning, and their owners are told."""
 
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import merge_rule_warning, with_defaults
+from p2pdiloco.recipes import draft_warnings, merge_rule_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, parse_spec
-from p2pdiloco_daemon.cli.new import draft_text
 
 
 def draft(text: str = "") -> RunSpec:
@@ -74,33 +73,27 @@ def test_the_file_of_a_started_run_still_describes_it(started: RunSpec) -> None:
     assert differences(with_defaults(draft(), started), started) == []
 
 
-def test_the_optimizer_follows_a_model_that_is_edited_into_the_written_file() -> None:
-    edited = draft_text(draft()).replace('preset = "tiny"', 'preset = "small"')
-    expected = with_defaults(draft('model.preset = "small"'))
-    assert differences(with_defaults(parse_spec(edited, "run.toml")), expected) == []
+@pytest.mark.parametrize(
+    ("text", "cause", "lost"),
+    [
+        ("outer.learning_rate = 0.7", "outer.learning_rate", "sparse payloads, adaptive rounds"),
+        ("sync.inner_steps = 30", "sync.inner_steps", "autoscale, Muon"),
+        ("sync.adaptive = false", "sync.adaptive", "sparse payloads"),
+        ("sync.keep_in_flight = 0.75", "sync.keep_in_flight", "without autoscale."),
+        ("inner.learning_rate = 0.003", "inner.learning_rate", "without Muon."),
+        ('sync = {strategy = "gossip", inner_steps = 30}', "sync.inner_steps", "sparse mixing"),
+    ],
+)
+def test_a_fallback_is_told_with_its_cause_and_its_cure(text: str, cause: str, lost: str) -> None:
+    [warning] = draft_warnings(draft(text))
+    assert cause in warning and lost in warning and warning.endswith('defaults = "0.3"')
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "wire", "merge"),
-    [
-        ('# wire = "sparse"', 'wire = "int4"', "int4", "mean"),
-        ('# merge = "mean"', 'merge = "mean"', "sparse", "mean"),
-        ("autoscale = true", "autoscale = false", "sparse", "senders"),
-        ("# momentum = 0.0", "momentum = 0.3", "sparse", "mean"),
-        ("adaptive = true", "adaptive = false", "int8", "rda"),
-        ("# inner_steps = ", "inner_steps = 3", "sparse", "mean"),
-        ("# num_fragments = 3", "num_fragments = 12", "sparse", "mean"),
-    ],
+    "text", ["", "sync.quorum = 2", "inner.autoscale = false", "sync.num_fragments = 1\n[rl]"]
 )
-def test_one_edit_of_the_written_file_gives_settings_that_belong_together(
-    before: str, after: str, wire: str, merge: str
-) -> None:
-    text = draft_text(draft())
-    assert before in text
-    spec = with_defaults(parse_spec(text.replace(before, after), "run.toml"))
-    RunSpec.model_validate_json(spec.model_dump_json())
-    assert (spec.sync.wire, spec.sync.merge) == (wire, merge)
-    assert (spec.outer == draft().outer) == (merge == "rda")
+def test_a_file_that_loses_nothing_unasked_is_not_warned(text: str) -> None:
+    assert draft_warnings(draft(text)) == []
 
 
 IMAGES = 'task = "vision"\ndata = {source = "files", paths = ["photos"]}\n'

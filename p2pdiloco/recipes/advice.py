@@ -1,0 +1,103 @@
+"""Warns of settings that do not belong together, or are an earlier release's."""
+
+import json
+
+from p2pdiloco.recipes import legacy
+from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
+from p2pdiloco.recipes.kinds import recipe_for
+from p2pdiloco.recipes.resolve import given_in, settings_of, with_defaults
+from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.strategies.gossip.settings import follows_links
+
+HARMFUL_RATE_FACTOR = 3
+"""Full fine-tuning was clearly worse at this multiple of its rate."""
+
+_FEATURES = {
+    ("sync.wire", "sparse"): "sparse payloads",
+    ("sync.mix_wire", "sparse"): "sparse mixing",
+    ("sync.adaptive", True): "adaptive rounds",
+    ("inner.autoscale", True): "autoscale",
+    ("inner.optimizer", "muon"): "Muon",
+    ("inner.schedule", "linear"): "the linear schedule",
+}
+
+
+def draft_warnings(draft: RunSpec) -> list[str]:
+    """Returns the warnings that depend on which keys the draft leaves out."""
+    checks = (_optimizer_warning, _momentum_warning) if draft.defaults else (_fallback_warning,)
+    return [warning for check in checks if (warning := check(draft))]
+
+
+def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None:
+    """Returns a sentence if the learning rate is likely to make a pretrained model worse."""
+    usual = fine_tuning_rate(None if spec.rl else width, has_adapter=spec.adapter is not None)
+    if spec.model.checkpoint is None or spec.inner.learning_rate < HARMFUL_RATE_FACTOR * usual:
+        return None
+    return (
+        f"inner.learning_rate {spec.inner.learning_rate:g} is likely to make a pretrained model "
+        f"worse; for this one, {usual:g} is usual"
+    )
+
+
+def merge_rule_warning(spec: RunSpec) -> str | None:
+    """Returns a sentence if the merge rule does not suit the codec or autoscale."""
+    sync = spec.sync
+    if spec.autoscales and sync.merge != "mean":
+        return (
+            f'sync.merge "{sync.merge}" may overshoot with inner.autoscale, which enlarges '
+            'the outer step for "mean"; set sync.merge = "mean" or inner.autoscale = false'
+        )
+    is_sparse = sync.wire == "sparse"
+    if spec.autoscales or follows_links(spec) or is_sparse == (sync.merge == "senders"):
+        return None
+    return (
+        f'sync.wire "{sync.wire}" with sync.merge "{sync.merge}" is likely to train worse: where '
+        'autoscale has no effect, "sparse" and "senders" belong together; set sync.merge = '
+        + ('"senders" and outer.learning_rate = 0.7' if is_sparse else '"mean"')
+    )
+
+
+def _fallback_warning(draft: RunSpec) -> str | None:
+    """Names the keys for which a draft without `defaults` loses parts of today's algorithm."""
+    got, given, recipe = settings_of(with_defaults(draft)), given_in(draft), recipe_for(draft)
+    lost = [
+        name
+        for (key, value), name in _FEATURES.items()
+        if recipe.get(key) == value != got[key] and key not in given
+    ]
+    causes = legacy.selecting_keys(draft)
+    causes += ["inner.learning_rate"] if "Muon" in lost and "inner.learning_rate" in given else []
+    if not (lost and causes):
+        return None
+    return (
+        f"the file has no key `defaults` and sets {', '.join(causes)}, so it gets the settings of "
+        f"an earlier release, without {', '.join(lost)}. For a new run in which each key changes "
+        f'only itself, add this first line: defaults = "{DEFAULTS}"'
+    )
+
+
+def _optimizer_warning(draft: RunSpec) -> str | None:
+    """Names the settings that suit the owner's optimizer, or the owner's batch."""
+    if draft.model.checkpoint or draft.task_name not in ("text", "chat"):
+        return None
+    spec, given, width = with_defaults(draft), given_in(draft), width_of(draft.model)
+    step_tokens = spec.inner.batch_size * spec.data.sequence_length
+    optimizer = given.get("inner.optimizer") or best_optimizer(width, step_tokens)
+    if optimizer == recipe_for(draft)["inner.optimizer"] or "inner.learning_rate" in given:
+        return None
+    tuned = optimizer_settings(optimizer, width)
+    keys = ", ".join(f"{key} = {json.dumps(tuned[key])}" for key in tuned if key not in given)
+    if "inner.optimizer" in given:
+        return f'the defaults are not tuned for inner.optimizer "{optimizer}"; set {keys}'
+    return f"at {step_tokens:,} tokens per step, this model is likely to learn faster with {keys}"
+
+
+def _momentum_warning(draft: RunSpec) -> str | None:
+    given = given_in(draft)
+    factor = (1 - recipe_for(draft).get("outer.momentum", 1)) / (1 - draft.outer.momentum)
+    if factor < 2 or "outer.learning_rate" in given:
+        return None
+    return (
+        f"outer.momentum {draft.outer.momentum:g} makes the outer steps up to {factor:.2g} times "
+        "as long, which may overshoot; set a lower outer.learning_rate"
+    )

@@ -1,0 +1,110 @@
+"""The drafts that commands start from, with the keys that no recipe can know.
+
+These follow from a checkpoint's config or a script's tensors, or are for the owner to choose.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pdiloco.recipes.inner import fine_tuning_rate
+from p2pdiloco.spec import (
+    DEFAULTS,
+    AdapterSpec,
+    DataSpec,
+    InnerSpec,
+    LimitsSpec,
+    ModelSpec,
+    OuterSpec,
+    Preset,
+    RlSpec,
+    RunSpec,
+    SyncSpec,
+)
+
+FINE_TUNING_EPOCHS = 3
+"""As in the trainers of transformers and TRL."""
+
+SEQUENCE_LENGTH = 1024
+"""Most chats fit, and even GPT-2 knows that many positions."""
+
+SCRIPT_STEP_TOKENS_MAX = 1 << 20
+
+SPARSE_PARAMETERS_MIN = 500_000
+"""A smaller model is sent whole in under a second at 5 Mbit/s."""
+
+SPARSE_FRAGMENT_VALUES, DENSE_FRAGMENT_VALUES = 1_000_000, 200_000
+"""Either makes at most 200 kB. Smaller fragments would hardly be merged sooner, and each round
+costs the script a millisecond."""
+
+
+def new_model(name: str, preset: Preset | None, data: DataSpec, task: str | None) -> RunSpec:
+    """Returns a draft that trains a preset from random weights, by default the smallest."""
+    model = ModelSpec(preset=preset or ("tiny-vit" if task == "vision" else "tiny"))
+    return RunSpec(name=name, defaults=DEFAULTS, task=task, model=model, data=data)
+
+
+def fine_tuning(
+    name: str,
+    checkpoint: str,
+    data: DataSpec,
+    adapter: AdapterSpec | None,
+    sequence_length: int = SEQUENCE_LENGTH,
+    width: int | None = None,
+) -> RunSpec:
+    """Returns a draft without an end that fine-tunes the checkpoint on the data. Without the
+    checkpoint's `width`, the learning rate is a small model's."""
+    return RunSpec(
+        name=name,
+        defaults=DEFAULTS,
+        model=ModelSpec(checkpoint=checkpoint),
+        adapter=adapter,
+        data=data.model_copy(update={"sequence_length": sequence_length}),
+        inner=InnerSpec(learning_rate=fine_tuning_rate(width, has_adapter=adapter is not None)),
+    )
+
+
+def sequence_length_for(config: Mapping[str, object]) -> int:
+    """Caps the sequence length at the model's limit. `check` reports an invalid config."""
+    match config:
+        case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
+            return min(SEQUENCE_LENGTH, positions)
+    return SEQUENCE_LENGTH
+
+
+def for_images(draft: RunSpec) -> RunSpec:
+    """Turns a draft of `fine_tuning` into one for the task vision."""
+    data = DataSpec(**draft.data.model_dump(exclude_unset=True, exclude={"sequence_length"}))
+    return draft.model_copy(update={"task": "vision", "data": data})
+
+
+def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
+    """Turns a draft of `fine_tuning` into one that learns from rewards."""
+    answer_tokens = min(256, draft.data.sequence_length // 2)
+    keys = {"num_groups": 12, "group_size": 8, "answer_tokens_max": answer_tokens} | rl_keys
+    tables = {"inner": InnerSpec(), "sync": SyncSpec(num_fragments=1), "rl": RlSpec(**keys)}
+    return RunSpec(**draft.model_dump(exclude_unset=True) | tables)
+
+
+def script_draft(
+    name: str, module: str, sizes: Sequence[int], num_special: int, *, is_dense: bool
+) -> RunSpec:
+    """Returns a draft for a script's model. Embeddings and buffers take `num_special` fragments;
+    the other tensors, of these sizes, take as many as they need."""
+    wanted = math.ceil(sum(sizes) / (DENSE_FRAGMENT_VALUES if is_dense else SPARSE_FRAGMENT_VALUES))
+    count = min(SyncSpec().num_fragments, num_special + min(len(sizes), wanted))
+    dense = SyncSpec(num_fragments=count, inner_steps=12, wire="int8", merge="mean")
+    return RunSpec(
+        name=name,
+        defaults=DEFAULTS,
+        model=ModelSpec(module=module),
+        data=DataSpec(source="own"),
+        outer=OuterSpec(learning_rate=1.0, momentum=0.0) if is_dense else OuterSpec(),
+        sync=dense if is_dense else SyncSpec(num_fragments=count),
+        limits=LimitsSpec(max_step_tokens=SCRIPT_STEP_TOKENS_MAX),
+    )
+
+
+def is_sent_whole(num_trained: int, num_fixed: int) -> bool:
+    """Returns whether a script's model is so small, or so largely frozen, that it is sent dense."""
+    return num_trained < max(SPARSE_PARAMETERS_MIN, num_fixed)

@@ -1,0 +1,193 @@
+"""The recipes of `defaults = "0.3"`: one function for each kind of run.
+
+A recipe maps `table.key` to a value; any other key has the spec's default. A variant starts from
+its base and overrides keys. docs/measurements.md says where the values come from.
+"""
+
+from typing import Any, TypeAlias
+
+from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
+from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
+
+Recipe: TypeAlias = dict[str, Any]
+
+NEW_MODEL_STEPS = 3
+"""H and P for a model that starts from random weights, where learners drift apart fastest."""
+
+
+def recipe_for(draft: RunSpec) -> Recipe:
+    """Chooses by model, adapter, task, rl, sync.strategy and sync.pacing, and by no other key."""
+    if draft.rl:
+        return rl_fine_tuning(draft.adapter is not None) if draft.model.checkpoint else rl()
+    base, is_new = _quorum_recipe(draft), draft.model.checkpoint is None
+    match draft.sync.strategy:
+        case "gossip" | "factored" if draft.model.module:
+            return script_gossip()
+        case "gossip":
+            return gossip(base, is_new)
+        case "factored":
+            return factored(base, is_new)
+        case "diloco":
+            return diloco(base)
+        case "quorum":
+            return base if draft.sync.pacing == "fixed" else paced(base)
+
+
+def _quorum_recipe(draft: RunSpec) -> Recipe:
+    model, is_vision = draft.model, draft.data_format == "images"
+    if model.module:
+        return script()
+    if model.checkpoint:
+        base = lora_fine_tuning() if draft.adapter else full_fine_tuning()
+        return vision_fine_tuning(base) if is_vision else base
+    if is_vision:
+        is_vit = model.preset == "tiny-vit" or (model.config or {}).get("model_type") == "vit"
+        return vit() if is_vit else vision()
+    return pretraining(width_of(model))
+
+
+def secured() -> Recipe:
+    return {"security.members_only": True, "security.robust": True}
+
+
+def scaled() -> Recipe:
+    """Sparse, adaptive rounds in which a member alone trains much as it would without merges. See
+    `pacing/scaling.py` for how the settings grow with the swarm."""
+    return secured() | {
+        "inner.autoscale": True,
+        "inner.schedule": "linear",
+        "outer.learning_rate": 1.0,
+        "outer.momentum": 0.0,
+        "sync.adaptive": True,
+        "sync.inner_steps": 6,
+        "sync.wire": "sparse",
+        "sync.merge": "mean",
+        "sync.error_decay": 1.0,
+        "sync.error_lookahead": 1.0,
+        "sync.keep_in_flight": 1.0,
+    }
+
+
+def unscaled(base: Recipe) -> Recipe:
+    """A variant for runs whose batch and rates cannot follow the period."""
+    recipe = base | {"inner.autoscale": False, "sync.keep_in_flight": 0.75}
+    if base["sync.wire"] != "sparse":
+        return recipe
+    return recipe | {
+        "outer.learning_rate": 0.7,
+        "sync.merge": "senders",
+        "sync.error_decay": 0.97,
+        "sync.error_lookahead": 0.5,
+    }
+
+
+def pretraining(width: int) -> Recipe:
+    """A new language model. The optimizer is the best one for the default batch."""
+    optimizer = best_optimizer(width, InnerSpec().batch_size * DataSpec().sequence_length)
+    return scaled() | {
+        **optimizer_settings(optimizer, width),
+        "inner.muon_learning_rate": 0.012,
+        "inner.muon_momentum": 0.9,
+        "sync.inner_steps": NEW_MODEL_STEPS,
+        "sync.num_fragments": NEW_MODEL_STEPS,
+    }
+
+
+def full_fine_tuning() -> Recipe:
+    """The rate is that of a small model; `p2pdiloco new` writes one for the model's width."""
+    return scaled() | {
+        "inner.learning_rate": fine_tuning_rate(None, has_adapter=False),
+        "inner.weight_decay": 0.0,
+        "inner.warmup_steps": 5,
+    }
+
+
+def lora_fine_tuning() -> Recipe:
+    """An adapter is small enough to be sent whole."""
+    rate = fine_tuning_rate(None, has_adapter=True)
+    return full_fine_tuning() | {"inner.learning_rate": rate, "sync.wire": "int8"}
+
+
+def vision() -> Recipe:
+    """A new image classifier. It did worse with periods of 3 steps."""
+    return scaled() | {
+        "inner.batch_size": 32,
+        "inner.learning_rate": 1e-3,
+        "inner.weight_decay": 0.05,
+        "sync.inner_steps": 4,
+        "sync.num_fragments": 4,
+    }
+
+
+def vit() -> Recipe:
+    """Nearly all of a ViT is matrices. Muon would leave a convolutional model to AdamW."""
+    return vision() | {"inner.optimizer": "muon", "inner.muon_learning_rate": 0.02}
+
+
+def vision_fine_tuning(base: Recipe) -> Recipe:
+    """Few images per step, since pretrained models are slow, but enough for batch normalization."""
+    return base | {"inner.batch_size": 16}
+
+
+def rl() -> Recipe:
+    """A step is rolled out with one version of the whole model."""
+    return secured() | {"sync.num_fragments": 1}
+
+
+def rl_fine_tuning(has_adapter: bool) -> Recipe:
+    return rl() | {
+        "inner.learning_rate": 5e-4 if has_adapter else 1e-5,
+        "inner.weight_decay": 0.0,
+        "inner.warmup_steps": 0,
+        "outer.learning_rate": 1.0,
+        "outer.momentum": 0.0,
+        "sync.inner_steps": 2,
+        "sync.overlap_steps": 1,
+        "sync.merge": "mean",
+    }
+
+
+def script() -> Recipe:
+    """A script chooses its own batch, rates and schedule."""
+    return unscaled(scaled()) | {"inner.schedule": "constant"}
+
+
+def script_gossip() -> Recipe:
+    """The paper's fixed rounds, since adaptive gossip steers its learners."""
+    return secured() | {"security.robust": False}
+
+
+def paced(base: Recipe) -> Recipe:
+    """Longer periods leave slack in which a merge can be put off."""
+    return unscaled(base) | {"sync.inner_steps": 12, "sync.num_fragments": 6}
+
+
+def gossip(base: Recipe, is_new: bool) -> Recipe:
+    """Mix1 and the outer step both undo a node's deviation from its partners. They overshoot once
+    the outer rate and the half step of Mix1 add up to 2."""
+    return _without_merges(base) | {
+        "outer.learning_rate": 1.2 if is_new else 1.0,
+        "outer.momentum": 0.0,
+        "sync.adaptive": True,
+        "sync.inner_steps": 2 if is_new else 6,
+        "sync.num_fragments": 1 if is_new else 6,
+        "sync.overlap_steps": 1,
+        "sync.mix_wire": "sparse",
+        "sync.error_decay": 0.8,
+        "security.robust": False,
+    }
+
+
+def factored(base: Recipe, is_new: bool) -> Recipe:
+    """Mix2 averages the largest values. The rest stays with the node, and travels with Mix1."""
+    return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
+
+
+def diloco(base: Recipe) -> Recipe:
+    """The baseline: fixed rounds that merge the whole model."""
+    fixed = {"inner.autoscale": False, "inner.schedule": "constant", "sync.num_fragments": 1}
+    return _without_merges(base) | fixed
+
+
+def _without_merges(base: Recipe) -> Recipe:
+    return {key: value for key, value in base.items() if not key.startswith(("outer.", "sync."))}

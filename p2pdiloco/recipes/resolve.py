@@ -1,0 +1,85 @@
+"""Fills in the keys that a draft leaves out, from the recipe of its kind."""
+
+from typing import Any
+
+from pydantic import ValidationError
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import legacy
+from p2pdiloco.recipes.kinds import Recipe, recipe_for
+from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec.toml import describe_errors
+
+_TABLES = ("inner", "outer", "sync", "security")
+"""The tables in which recipes set keys."""
+
+_ONLY_WITH = {
+    "inner.muon_learning_rate": ("inner.optimizer", "muon"),
+    "inner.muon_momentum": ("inner.optimizer", "muon"),
+    "sync.error_decay": ("sync.wire", "sparse"),
+    "sync.error_lookahead": ("sync.wire", "sparse"),
+}
+"""The parameters of an optimizer or codec. A run without it does not get them."""
+
+
+def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
+    """Fills in what the draft leaves out. If its run has `started`, the values are the run's.
+
+    Raises UserError if the draft's keys cannot be made to fit its recipe.
+    """
+    if draft.defaults is None:
+        return legacy.with_defaults(draft, started)
+    settings = _resolved(draft)
+    if started:
+        of_run = settings_of(started)
+        settings |= {key: of_run[key] for key in recipe_for(draft).keys() - given_in(draft).keys()}
+    try:
+        return RunSpec(**dict(_with(draft, settings)) | {"defaults": None})
+    except ValidationError as error:
+        raise UserError(describe_errors(error, f"run {draft.name}")) from error
+
+
+def upgraded(draft: RunSpec) -> RunSpec:
+    """Returns a draft of the same run that has the key `defaults`."""
+    wanted = settings_of(with_defaults(draft))
+    draft = draft.model_copy(update={"defaults": DEFAULTS})
+    while other := dict(wanted.items() - _resolved(draft).items()):
+        draft = _with(draft, other)
+    return draft
+
+
+def settings_of(spec: RunSpec) -> dict[str, Any]:
+    """Returns every key that a recipe could set, as `table.key`, with its value in the spec."""
+    return {f"{table}.{key}": value for table in _TABLES for key, value in getattr(spec, table)}
+
+
+def given_in(draft: RunSpec) -> dict[str, Any]:
+    """Returns those of `settings_of` that the draft sets itself."""
+    given = {f"{name}.{key}" for name in _TABLES for key in getattr(draft, name).model_fields_set}
+    return {key: value for key, value in settings_of(draft).items() if key in given}
+
+
+def _resolved(draft: RunSpec) -> dict[str, Any]:
+    """Lays the recipe over the spec's defaults, and the draft's own keys over both. Of the keys
+    of the period, those that are left out give way until all fit."""
+    own, given = settings_of(draft), given_in(draft)
+    settings = own | recipe_for(draft) | given
+    settings |= {key: own[key] for key, (by, value) in _ONLY_WITH.items() if settings[by] != value}
+    if "sync.inner_steps" not in given:
+        least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
+        steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)
+        return settings | {"sync.inner_steps": steps}
+    steps = given["sync.inner_steps"]
+    fitting = {
+        "sync.num_fragments": min(settings["sync.num_fragments"], steps),
+        "sync.overlap_steps": min(settings["sync.overlap_steps"], max(1, steps - 1)),
+    }
+    return settings | fitting | given
+
+
+def _with(draft: RunSpec, settings: Recipe) -> RunSpec:
+    for path, value in settings.items():
+        table, key = path.split(".")
+        section = getattr(draft, table).model_copy(update={key: value})
+        draft = draft.model_copy(update={table: section})
+    return draft

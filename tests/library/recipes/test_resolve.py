@@ -1,0 +1,187 @@
+"""With the key `defaults`, each key that the owner sets changes that key alone."""
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import tomlkit
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import draft_warnings, merge_rule_warning, with_defaults
+from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
+from p2pdiloco.spec.signed import canonical_bytes
+from p2pdiloco.spec.toml import differences, parse_spec
+
+Keys = dict[str, Any]
+
+IMAGES: Keys = {"task": "vision", "data.paths": ["photos"]}
+PRETRAINED: Keys = {"model.checkpoint": "base"}
+LORA: Keys = PRETRAINED | {"adapter.kind": "lora"}
+SCRIPT: Keys = {"model.module": "run.safetensors", "data.source": "own"}
+NEW_MODELS: dict[str, Keys] = {
+    "text": {},
+    "wide text": {"model.preset": "small"},
+    "vit": IMAGES,
+    "resnet": IMAGES | {"model.preset": "tiny-resnet"},
+    "script": SCRIPT,
+    "rl": {"rl.environment": "sums", "sync.num_fragments": 1},
+    "gossip": {"sync.strategy": "gossip"},
+    "factored": {"sync.strategy": "factored"},
+    "script gossip": SCRIPT | {"sync.strategy": "gossip"},
+}
+KINDS = NEW_MODELS | {
+    "full": PRETRAINED,
+    "lora": LORA,
+    "vision lora": LORA | IMAGES,
+    "rl lora": LORA | {"rl.code": "rewards.py"},
+    "lora gossip": LORA | {"sync.strategy": "gossip"},
+    "diloco": {"sync.strategy": "diloco"},
+    "paced": {"sync.pacing": "calibrated", "sync.slack_steps": 2},
+}
+
+OTHER_VALUES: Keys = {
+    "inner.optimizer": ["adamw", "muon"],
+    "inner.schedule": ["constant", "cosine", "linear"],
+    "inner.betas": [[0.5, 0.6]],
+    "sync.wire": ["int4", "int8", "sparse"],
+    "sync.merge": ["mean", "rda", "senders"],
+    "sync.mix_wire": ["int8", "sparse"],
+    "sync.mix": ["ring"],
+    "sync.mix2_tensors": ["ends"],
+    "end.tokens": [1000],
+    "end.epochs": [2.0],
+}
+FORCED = {
+    "inner.optimizer": {"inner.muon_learning_rate", "inner.muon_momentum"},
+    "sync.wire": {"sync.error_decay", "sync.error_lookahead"},
+    "sync.inner_steps": {"sync.num_fragments", "sync.overlap_steps"},
+    "sync.num_fragments": {"sync.inner_steps"},
+    "sync.overlap_steps": {"sync.inner_steps"},
+    "sync.slack_steps": {"sync.inner_steps"},
+}
+"""The parameters of an optimizer or codec come and go with it, and the period's keys must fit."""
+
+
+def draft(keys: Keys, defaults: object = "0.3") -> RunSpec:
+    keys = {"name": "run"} | ({"defaults": defaults} if defaults else {}) | keys
+    lines = (f"{key} = {tomlkit.item(value).as_string()}" for key, value in keys.items())
+    return parse_spec("\n".join(lines), "run.toml")
+
+
+def resolved(keys: Keys) -> Keys:
+    run = with_defaults(draft(keys))
+    tables = {name: table for name, table in run if hasattr(table, "model_dump")}
+    values = {f"{name}.{key}": value for name, table in tables.items() for key, value in table}
+    return values | {"seed": run.seed}
+
+
+def other_values(key: str, value: object) -> list[Any]:
+    match value:
+        case bool():
+            return [not value]
+        case int():
+            return [value + 1, value - 1, 8 * value]
+        case float():
+            return [value / 2 or 0.5]
+    return list(OTHER_VALUES.get(key, ()))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_key_set_to_its_own_value_changes_nothing(kind: str) -> None:
+    before = resolved(KINDS[kind])
+    for key, value in before.items():
+        if value is not None:
+            assert resolved(KINDS[kind] | {key: value}) == before, key
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
+    before, tried = resolved(KINDS[kind]), set()
+    for key, value in before.items():
+        for other in other_values(key, value):
+            with suppress(UserError):
+                after = resolved(KINDS[kind] | {key: other})
+                changed = {each for each in before if before[each] != after[each]}
+                assert changed <= {key, *FORCED.get(key, ())}, (key, other)
+                assert after[key] == (tuple(other) if isinstance(other, list) else other)
+                tried |= changed & {key}
+    tunable = {key for key in before if key.startswith(("inner.", "outer.", "sync."))}
+    of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps"}
+    assert tunable - tried <= of_the_kind | {"sync.num_fragments", "sync.gossip_below_quorum"}
+
+
+def test_the_outer_rate_leaves_the_algorithm_alone() -> None:
+    run = with_defaults(draft({"outer.learning_rate": 0.7}))
+    assert (run.sync.wire, run.inner.optimizer, run.autoscales) == ("sparse", "muon", True)
+
+
+@pytest.mark.parametrize(
+    ("keys", "period"),
+    [
+        ({"inner_steps": 4}, (4, 3, 2)),
+        ({"inner_steps": 30}, (30, 3, 2)),
+        ({"inner_steps": 2}, (2, 2, 1)),
+        ({"num_fragments": 2}, (3, 2, 2)),
+        ({"num_fragments": 20}, (20, 20, 2)),
+        ({"overlap_steps": 20}, (21, 3, 20)),
+    ],
+)
+def test_the_period_gives_way_only_as_far_as_it_must(keys: Keys, period: tuple[int, ...]) -> None:
+    sync = with_defaults(draft({f"sync.{key}": value for key, value in keys.items()})).sync
+    assert (sync.inner_steps, sync.num_fragments, sync.overlap_steps) == period
+
+
+def test_keys_that_cannot_fit_are_refused() -> None:
+    with pytest.raises(UserError, match=r"run\.toml: sync: num_fragments must be at most"):
+        draft({"sync.inner_steps": 4, "sync.num_fragments": 5})
+    with pytest.raises(UserError, match="overlap_steps must be smaller than inner_steps = 1"):
+        with_defaults(draft({"sync.inner_steps": 1}))
+
+
+@pytest.mark.parametrize("defaults", ["0.4", "0.2", 0.3, True])
+def test_unknown_defaults_are_refused(defaults: object) -> None:
+    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.3", in quotes'):
+        draft({}, defaults)
+
+
+@pytest.mark.parametrize("kind", NEW_MODELS)
+def test_the_key_alone_changes_no_signed_byte(kind: str) -> None:
+    def signed(spec: RunSpec) -> bytes:
+        tensors = (TensorLayout(name="a", shape=(6,)),)
+        digests = ("0" * 64,) * spec.sync.num_fragments
+        genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=digests)
+        return canonical_bytes(spec.model_copy(update={"genesis": genesis}))
+
+    new, old = (with_defaults(draft(KINDS[kind], each)) for each in ("0.3", None))
+    assert signed(new) == signed(old) and b"defaults" not in signed(new)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_recipe_is_complete_and_gets_no_warning(kind: str) -> None:
+    run = with_defaults(draft(KINDS[kind]))
+    assert with_defaults(run) == run == with_defaults(draft(KINDS[kind]), run)
+    assert draft_warnings(draft(KINDS[kind])) == [] and merge_rule_warning(run) is None
+
+
+def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
+    started = with_defaults(draft({"sync.keep_in_flight": 0.5}))
+    assert with_defaults(draft({}), started) == started
+    edited = with_defaults(draft({"outer.learning_rate": 0.7}), started)
+    assert differences(started, edited) == ["outer.learning_rate: ours 1.0, theirs 0.7"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "advice"),
+    [
+        ({"inner.optimizer": "adamw"}, "inner.learning_rate = 0.0012"),
+        ({"inner.batch_size": 1}, 'inner.optimizer = "adamw"'),
+        ({"model.preset": "small", "inner.batch_size": 16}, 'inner.optimizer = "muon"'),
+        ({"outer.momentum": 0.9}, "lower outer.learning_rate"),
+        ({"inner.autoscale": False}, 'sync.merge = "senders"'),
+        ({"sync.adaptive": False}, 'sync.merge = "senders"'),
+        ({"sync.merge": "rda"}, 'sync.merge = "mean"'),
+    ],
+)
+def test_a_harmful_combination_is_told_with_its_cure(keys: Keys, advice: str) -> None:
+    warnings = [*draft_warnings(draft(keys)), merge_rule_warning(with_defaults(draft(keys)))]
+    assert [advice in warning for warning in warnings if warning] == [True]
