@@ -1,4 +1,4 @@
-"""A plain PyTorch loop as a learner: a small CNN reads the digits of scikit-learn.
+"""A plain PyTorch loop as a learner: a CNN reads scikit-learn's digits.
 
 python examples/plain_loop.py            # starts a run, and prints its invite
 python examples/plain_loop.py INVITE     # joins it, here or on another machine

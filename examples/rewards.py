@@ -1,4 +1,4 @@
-"""Rewards for questions about a short note. `trl.GRPOTrainer` takes the same functions.
+"""Rewards for questions about a short note, as `trl.GRPOTrainer` takes them.
 
 python examples/rewards.py > prompts.jsonl
 p2pdiloco new run.toml --task rl --model HuggingFaceTB/SmolLM2-135M-Instruct --adapter lora \\
@@ -14,7 +14,7 @@ CITIES = ("Oslo", "Lima", "Rome", "Cairo", "Tokyo", "Paris", "Delhi", "Quito")
 
 
 def names_the_city(completions, city, **kwargs):
-    """1 for an answer that names the right city and no other."""
+    """Returns 1 for an answer that names the right city and no other."""
     named = [set(CITIES).intersection(_words(completion)) for completion in completions]
     return [float(found == {wanted}) for found, wanted in zip(named, city, strict=True)]
 

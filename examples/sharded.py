@@ -1,4 +1,4 @@
-"""Several devices as one learner: a byte-level transformer under FSDP2 reads Python's manual.
+"""Several devices as one learner: a byte-level transformer under FSDP2.
 
 torchrun --standalone --nproc-per-node 2 examples/sharded.py           # starts a run
 torchrun --standalone --nproc-per-node 2 examples/sharded.py INVITE    # joins it

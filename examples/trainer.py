@@ -1,4 +1,4 @@
-"""A transformers.Trainer as a learner: LoRA on a pretrained model and each member's own text.
+"""A transformers.Trainer as a learner: LoRA on each member's own text.
 
 python examples/trainer.py my.txt            # starts a run, and prints its invite
 python examples/trainer.py my.txt INVITE     # joins it, here or on another machine

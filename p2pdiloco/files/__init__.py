@@ -1,0 +1,1 @@
+"""Rules for the files that a spec or its data names."""

@@ -1,4 +1,4 @@
-"""Decides which files are not training data. Data is sent to members, so secrets must stay out."""
+"""Keeps secrets and metadata out of the data, which is sent to members."""
 
 import re
 from collections.abc import Iterable

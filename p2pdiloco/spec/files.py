@@ -1,4 +1,4 @@
-"""Where the files that a run carries lie in the directory of a node or of the first peer.
+"""The paths of a run's files in the directory of a node or the first peer.
 
     DIR/run-files/base/        the frozen checkpoint under an adapter, as on the hub
     DIR/run-files/model/       generation settings, and tensors that are neither trained nor base
@@ -33,7 +33,7 @@ class RunFiles:
 
     @classmethod
     def in_directory(cls, directory: Path) -> "RunFiles":
-        """Those of the peer whose directory this is."""
+        """Returns the files of the peer whose directory this is."""
         return cls(directory.absolute() / "run-files")
 
     @property
@@ -61,7 +61,7 @@ class RunFiles:
         return self.root / CODE_FILE
 
     def localized(self, spec: RunSpec) -> RunSpec:
-        """The spec with `data.tokenizer` naming this peer's copy, where the run carries one."""
+        """Returns the spec with `data.tokenizer` naming this peer's copy, if the run has one."""
         if not listed(spec, "tokenizer/"):
             return spec
         data = spec.data.model_copy(update={"tokenizer": str(self.tokenizer)})
@@ -69,36 +69,39 @@ class RunFiles:
 
 
 def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
-    """The files of the manifest whose names begin with `prefix`, in the order of their names."""
+    """Returns the manifest's files whose names begin with `prefix`, sorted by name."""
     files = spec.manifest.files if spec.manifest else ()
     return sorted((f for f in files if f.name.startswith(prefix)), key=lambda f: f.name)
 
 
 def sha256_of(path: Path) -> str:
-    """The digest of a file, as a manifest states it."""
+    """Returns the digest of a file, as a manifest states it."""
     with path.open("rb") as file:
         return file_digest(file, "sha256").hexdigest()
 
 
 def training_shards(spec: RunSpec) -> list[RunFile]:
-    """The training shards that the run carries, by index."""
+    """Returns the training shards that the run carries, by index."""
     return listed(spec, f"data/{_TRAINING_PREFIX}")
 
 
 def shard_name(index: int) -> str:
-    """The name of a training shard in `data/`."""
+    """Returns the name of a training shard in `data/`."""
     return f"{_TRAINING_PREFIX}{index:04d}.shard"
 
 
 def shards_in(folder: Path) -> list[int]:
-    """The indexes of the training shards that are in `folder` now, ascending."""
+    """Returns the indexes of the training shards that are in `folder` now, ascending."""
     found = folder.glob(f"{_TRAINING_PREFIX}{'[0-9]' * 4}.shard")
     return sorted(int(path.stem.removeprefix(_TRAINING_PREFIX)) for path in found)
 
 
 def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
-    """None where each member reads in an order of its own: before protocol 6, and in a run without
-    epochs, whose data is the members' own. The built-in text counts as one shard."""
+    """Returns the order in which members share the data. The built-in text counts as one shard.
+
+    None where each member reads in an order of its own: before protocol 6, and in a run without
+    epochs, whose data is the members' own.
+    """
     epoch_tokens = spec.genesis and spec.genesis.epoch_tokens
     if spec.protocol_version < STEERING_PROTOCOL_VERSION or not epoch_tokens:
         return None
@@ -107,6 +110,6 @@ def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
 
 
 def first_shard(seed: int, node_key: str, num_shards: int) -> int:
-    """Where a node begins. It goes on with the next index that it holds, in a circle."""
+    """Returns a node's first shard. It goes on with the next index that it holds, in a circle."""
     digest = blake2b(f"{seed}/{node_key}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little") % num_shards

@@ -1,4 +1,4 @@
-"""The part of a run spec that `p2pdiloco bootstrap` writes: first weights, files and footprint."""
+"""The table that `bootstrap` writes: first weights, files and footprint."""
 
 import math
 from typing import Annotated, Self
@@ -36,14 +36,14 @@ class RunFile(Section):
 
 
 class HubSource(Section):
-    """Where on the Hugging Face hub the files of `base/` are, under the same names."""
+    """The repository on the Hugging Face hub that has the files of `base/`."""
 
     repository: str = Field(pattern=r"^[\w.-]{1,96}(/[\w.-]{1,96})?$")
     revision: str = Field(pattern=r"^[\w.-]{1,96}$")
 
 
 class Footprint(Section):
-    """What the owner measured of a learner's memory, so that a node can plan without the model."""
+    """A learner's memory as the owner measured it, so that a node can plan without the model."""
 
     num_frozen_parameters: int = Field(ge=0)
     num_quantizable_parameters: int = Field(ge=0)

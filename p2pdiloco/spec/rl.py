@@ -50,7 +50,7 @@ class RlSpec(Section):
     temperature: float = Field(default=1.0, ge=0.001, le=2)
     """The sampling temperature. Far below the minimum, the scaled logits overflow float32."""
     variant: Literal["dapo", "grpo", "dr_grpo"] = "dapo"
-    """How the loss is averaged, how far up it is clipped (0.28 in dapo, else 0.2), and whether
+    """The loss: how it is averaged, its upper clip (0.28 in dapo, else 0.2), and whether
     advantages are divided by their deviation (not in dr_grpo)."""
     kl_weight: float = Field(default=0.0, ge=0, le=10)
     """The weight of the KL penalty against a reference policy: 0.04 in GRPO's paper, 0 in those of

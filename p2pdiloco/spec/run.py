@@ -267,7 +267,7 @@ class RunSpec(Section):
         return self.end.tokens
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
-        """The draft completed to a run."""
+        """Completes the draft to a run, which asks for the lowest protocol that it needs."""
         version = MANIFEST_PROTOCOL_VERSION if genesis.manifest else self.protocol_version
         if self.needs_protocol_3:
             version = ADAPTIVE_PROTOCOL_VERSION

@@ -24,8 +24,8 @@ ModelConfig: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)
 
 
 def added(default: object, **bounds: Any) -> Any:
-    """A key that 0.1.0 does not know. It is written only where it differs from its default, so that
-    older nodes can join a run that does not use it."""
+    """Declares a key that 0.1.0 does not know. It is written only where it differs from its
+    default, so that older nodes can join a run that does not use it."""
     return Field(default=default, exclude_if=lambda value: value == default, **bounds)
 
 

@@ -1,4 +1,4 @@
-"""A run's spec as its owner signed it: the bytes that travel, and what a node checks of them.
+"""The signed spec: the bytes that travel, and their verification.
 
 `p2pdiloco bootstrap` completes a draft with the genesis weights' digests and signs its canonical
 bytes (`canonical_bytes`); their digest with the owner's key is the run id. A node takes part only
@@ -54,7 +54,7 @@ class SignedSpec:
         return spec_from_bytes(self.spec_bytes)
 
     def pack(self) -> bytes:
-        """msgpack of the three fields."""
+        """Encodes the three fields with msgpack."""
         fields = {"spec": self.spec_bytes, "owner": self.owner, "signature": self.signature}
         return bytes(msgpack.packb(fields))
 
@@ -100,12 +100,12 @@ class SignedSpec:
 
 
 def canonical_bytes(spec: RunSpec) -> bytes:
-    """The bytes that are signed: compact JSON with sorted keys."""
+    """Returns the bytes that are signed: compact JSON with sorted keys."""
     return _compact(spec.model_dump(mode="json"))
 
 
 def spec_from_bytes(spec_bytes: bytes) -> RunSpec:
-    """The complete spec that any release up to this one signed as these bytes; else PeerError."""
+    """Parses a spec that any release up to this one has signed; else PeerError."""
     if len(spec_bytes) > MAX_SPEC_BYTES:
         raise PeerError(f"a spec has at most {MAX_SPEC_BYTES} bytes, got {len(spec_bytes)}")
     try:
@@ -141,10 +141,10 @@ def _why_refused(error: ValidationError, values: JsonValue) -> str:
 
 
 def bytes_to_sign(spec_bytes: bytes) -> bytes:
-    """What the owner's key signs."""
+    """Returns the message that the owner's key signs."""
     return _SIGNED_DOMAIN + spec_bytes
 
 
 def run_id(spec_bytes: bytes, owner: str) -> str:
-    """32 hex digits: blake2b-128 over the spec's bytes and the owner's public key (hex)."""
+    """Returns the blake2b-128 of the spec's bytes and the owner's public key, in hex."""
     return blake2b(spec_bytes + bytes.fromhex(owner), digest_size=16).hexdigest()

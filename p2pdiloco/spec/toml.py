@@ -170,8 +170,8 @@ def differences(
 
 
 def describe_errors(error: ValidationError, source: str, text: str = "") -> str:
-    """One line per mistake: where, what was expected, what was got, the likely cause. Below each of
-    the first stands its line of the TOML `text`."""
+    """Returns one line per mistake: the key, what was expected and got, and the likely cause. Below
+    each of the first stands its line of the TOML `text`."""
     lines = []
     for index, item in enumerate(error.errors()):
         about = item["msg"] if item["type"] == "value_error" else ""
@@ -219,7 +219,7 @@ def _likely_cause(item: Mapping[str, Any]) -> str:
 
 
 def _nearest_keys(location: tuple[str | int, ...]) -> str:
-    """Advice for an unknown key: a near one in its table, or its right table, or all keys."""
+    """Suggests, for an unknown key, a near one in its table, or its right table, or all keys."""
     table, name = location[:-1], str(location[-1])
     known = sorted(_section_at(table).model_fields)
     if table and name in RunSpec.model_fields and not _section_type(RunSpec, name):
@@ -260,7 +260,7 @@ def _all_keys() -> list[str]:
 
 
 def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Nested tables as one: `table.key` -> value."""
+    """Turns nested tables into one: `table.key` -> value."""
     flat: dict[str, Any] = {}
     for key, value in values.items():
         if isinstance(value, dict):

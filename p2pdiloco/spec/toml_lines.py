@@ -1,4 +1,4 @@
-"""Finds the line of a mistake in a TOML file, and the likely cause of a syntax error.
+"""Finds the line and the likely cause of a mistake in a TOML file.
 
 Neither tomllib nor tomlkit tells where a key stands, so the lines are scanned. The result only ever
 adds to a message.

@@ -84,7 +84,7 @@ class FirstPeer:
             remember_first_peer(self._directory)
 
     def invite(self) -> str | None:
-        """None until the peer serves. Raises UserError if it has ended."""
+        """Returns the invite, or None until the peer serves. Raises UserError if it has ended."""
         if self.daemon is None and user_of(self._directory) is None:
             self.daemon = OwnDaemon(self._arguments)
         if self.daemon is None:
@@ -94,8 +94,8 @@ class FirstPeer:
         return self.daemon.invite
 
     def leave(self, own_node: str | None) -> str | None:
-        """Call it once the script's node has left. Returns what the owner should know if the run
-        goes on. A peer that this script has started then stays, and otherwise it is stopped."""
+        """Stops a peer that this script has started, unless other members go on; it then returns a
+        note for the owner. Call it once the script's node has left."""
         if self.daemon and not self.daemon.invite:  # it may still be importing
             self.daemon.ask_to_leave()
         if self.daemon:

@@ -1,4 +1,4 @@
-"""`p2pdiloco amend`: changes the learning rates or the end of a run that has started."""
+"""`p2pdiloco amend`: changes a started run's learning rates or end."""
 
 import argparse
 import math

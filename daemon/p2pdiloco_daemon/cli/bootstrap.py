@@ -103,7 +103,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def announced_address(text: str) -> str:
-    """argparse type: turns HOST:PORT into a multiaddr. A name is resolved by whoever dials it."""
+    """Parses HOST:PORT into a multiaddr. A name is resolved by whoever dials it."""
     host, port = host_and_port(text) if ":" in text else (text, 0)
     try:
         ip = ipaddress.ip_address(host)

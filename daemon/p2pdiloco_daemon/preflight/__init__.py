@@ -1,1 +1,1 @@
-"""What `check` and `bootstrap` do before a run is signed: build it, try it, and report."""
+"""Builds, tries and describes a run before it is signed."""

@@ -1,4 +1,4 @@
-"""Writes a run's genesis states and the files of its manifest to the first peer's directory."""
+"""Writes a run's genesis states and the files of its manifest."""
 
 import shutil
 from collections.abc import Iterator
@@ -48,7 +48,7 @@ _MOSTLY_IMAGES = (
 
 
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
-    """A run that `is_kept` does not depend on the owner's files afterwards."""
+    """Builds the run in `directory`. If it `is_kept`, it no longer needs the owner's files."""
     draft = inputs.draft
     if draft.data_format == "images":
         return build_vision_run(inputs, directory, is_kept)
@@ -102,7 +102,7 @@ def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
 def _surprises(
     model: PreTrainedModel, adapter: AdapterSpec | None, comes_4bit: bool
 ) -> Iterator[str]:
-    """What the run does to this checkpoint that its spec does not say."""
+    """Warns of changes to this checkpoint that the spec does not state."""
     if towers := dropped_towers(model):
         names = ", ".join(name.rpartition(".")[2] for name in towers)
         yield f"only the text model is trained; what text does not use stays as it is: {names}"
@@ -170,7 +170,7 @@ def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
 def _write_data(
     inputs: Inputs, files: RunFiles, model: PreTrainedModel
 ) -> tuple[TaskName, DataFacts | None, int]:
-    """The task, what was written, and the length of the longest example that a node will meet."""
+    """Writes the shards. Returns the task, facts about them, and the longest example's length."""
     draft, tokenizer = inputs.draft, inputs.tokenizer
     length, is_own = draft.data.sequence_length, draft.data.source == "own"
     if draft.rl:

@@ -9,7 +9,7 @@ from p2pdiloco.spec import RunSpec
 
 
 def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
-    """UserError if a rollout worker would refuse the model. This leaves it unfit for training."""
+    """Raises UserError if a rollout worker would refuse the model. Leaves it unfit to train."""
     prepare_and_check(model)
     if spec.data.sequence_length > num_positions(model):
         raise UserError(

@@ -1,4 +1,4 @@
-"""Writes and describes what a genesis signs, for any kind of run. It needs no model code."""
+"""Writes and describes the files of a genesis, without model code."""
 
 import os
 from collections.abc import Collection, Mapping

@@ -1,4 +1,4 @@
-"""A draft's inputs on the owner's machine: where they are, its tokenizer, and its examples."""
+"""A draft's model, tokenizer and examples on the owner's machine."""
 
 from collections.abc import Iterator
 from functools import cached_property
@@ -58,8 +58,8 @@ class Inputs:
         return read_examples(draft.data, wanted, self.tokenizer, self.base, self.report, progress)
 
     def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
-        """`p2pdiloco new` of 0.1.0 wrote tokenizer = "bytes" into every spec, so that line counts
-        only for a checkpoint that has no tokenizer."""
+        """Loads the checkpoint's tokenizer. Every file of 0.1.0 has tokenizer = "bytes", so that
+        line counts only for a checkpoint that has no tokenizer."""
         asks_for_bytes = "tokenizer" in self.draft.data.model_fields_set
         vocabulary = load_config(checkpoint).get_text_config().vocab_size
         try:
@@ -86,7 +86,7 @@ class Inputs:
 
 
 def _require_same_ids(tokenizer: PreTrainedTokenizerBase, checkpoint: str) -> None:
-    """Another tokenizer may add or rename a few special tokens, as an instruct model's does."""
+    """Refuses another vocabulary. A few special tokens may differ, as in an instruct model."""
     try:
         own = load_tokenizer(checkpoint).get_vocab().items()
     except UserError:

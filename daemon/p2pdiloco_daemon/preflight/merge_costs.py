@@ -19,7 +19,7 @@ UPLINKS_MBIT = (5, 20, 100)
 MEMBERS = 4
 """Merge times assume this many members: one upload to the synchronizer, and three from it."""
 ROUND_TRIPS_S = 0.2
-"""What an adaptive round is assumed to take beside its uploads."""
+"""The assumed duration of an adaptive round without its uploads."""
 
 
 class MergeCost(BaseModel):
@@ -34,7 +34,7 @@ class MergeCost(BaseModel):
 
 
 def adapts(spec: RunSpec) -> bool:
-    """Whether `sync.adaptive` is set and has an effect."""
+    """Returns whether `sync.adaptive` is set and has an effect."""
     has_quorum = spec.sync.strategy == "quorum" and not spec.rl
     return (spec.sync.adaptive and has_quorum) or follows_links(spec)
 
@@ -42,7 +42,7 @@ def adapts(spec: RunSpec) -> bool:
 def merge_costs(
     spec: RunSpec, step_s: float, run_s: float = 0.0, uplinks_mbit: Sequence[int] = UPLINKS_MBIT
 ) -> list[MergeCost]:
-    """`run_s` is the duration of a run with an end."""
+    """Estimates the cost on each typical uplink. `run_s` is the duration of a run with an end."""
     if follows_links(spec):
         return [_gossip_cost(spec, step_s, mbit) for mbit in uplinks_mbit]
     if adapts(spec):
@@ -64,8 +64,8 @@ def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None)
 
 
 def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int, run_s: float) -> MergeCost:
-    """The link decides the density, and the time that such merges take decides the period. A plan
-    that fills the link has allowed for that time already."""
+    """Derives the density from the link, and the period from the time that such merges take. A
+    plan that fills the link has allowed for that time already."""
     plan = _plan(spec, step_s, mbit, run_s, ROUND_TRIPS_S)
     cost = _cost(spec, step_s, mbit, plan.density)
     if not (spec.autoscales and plan.density):

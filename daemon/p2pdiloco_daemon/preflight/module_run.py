@@ -1,4 +1,4 @@
-"""Builds a run of a model that members bring in their scripts, from the owner's file alone."""
+"""Builds the run of a script's model from the owner's weights file."""
 
 import shutil
 from importlib.metadata import version
@@ -24,7 +24,7 @@ from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 
 class ModuleReport(BaseModel):
-    """What `check` and `bootstrap` say of such a run."""
+    """The report on a script's run."""
 
     name: str
     task: str = "script"

@@ -58,7 +58,7 @@ def write_task(inputs: Inputs, files: RunFiles) -> None:
 
 
 def try_task(spec: RunSpec, files: RunFiles, inputs: Inputs) -> CodeFacts:
-    """UserError if the code fails, or if a second process disagrees in the opposite order."""
+    """Tries the code; UserError if it fails, or a second process disagrees in reverse order."""
     rl, code = rl_of(spec), code_of(spec, files)
     try:
         with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_unheard)) as task:
@@ -182,7 +182,7 @@ def _argument(schema: JsonValue) -> JsonValue:
 
 
 def _play(task: OwnTask, case: _Case) -> list[object]:
-    """The prompt and every outcome."""
+    """Plays one episode, and returns its prompt and every outcome."""
     seed, completion = case
     dialogue = task.begin(seed)
     played: list[object] = [dialogue.prompt]
@@ -214,4 +214,4 @@ def _shown(completion: Completion) -> str:
 
 
 def _unheard(_cause: str) -> None:
-    """The first failure ends the trial, with its cause."""
+    """Ignores a report, since the first failure ends the trial with its cause."""

@@ -1,4 +1,4 @@
-"""Estimates on which uplinks a few equal members would beat one of them alone."""
+"""Estimates on which uplinks a few equal members beat one of them alone."""
 
 from pydantic import BaseModel
 
@@ -27,12 +27,12 @@ class Prospect(BaseModel):
 
 
 def card_step_s(num_parameters: int, num_tokens: float) -> float:
-    """The time of a step that passes so many tokens through the model."""
+    """Estimates the time of a step that passes so many tokens through the model."""
     return max(CARD_STEP_MIN_S, num_parameters * num_tokens / CARD_PARAMETER_TOKENS_PER_S)
 
 
 def run_s_of(spec: RunSpec, step_s: float, step_tokens: float) -> float:
-    """How long `MEMBERS` members need, whose steps count as `step_tokens`; 0 without an end."""
+    """Estimates the run's duration with `MEMBERS` members; 0 without an end."""
     return (spec.end_tokens or 0) / (MEMBERS * step_tokens) * step_s
 
 

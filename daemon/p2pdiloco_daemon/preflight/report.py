@@ -1,4 +1,4 @@
-"""What a check has found, as JSON and in words."""
+"""The report of a check, as JSON and as text."""
 
 import json
 
@@ -41,7 +41,7 @@ class DataFacts(BaseModel):
 
 
 class ImageFacts(BaseModel):
-    """What the task vision adds. In its `DataFacts`, an image is an example and a token."""
+    """Facts about a vision run. In its `DataFacts`, an image is an example and a token."""
 
     classes: dict[str, int]
     """The training images of each class, in the order of the model's outputs."""
@@ -81,7 +81,7 @@ class NodeNeeds(BaseModel):
 
 
 class Method(BaseModel):
-    """How the run learns and what it sends."""
+    """The run's optimizer, codec and merge settings."""
 
     optimizer: str
     codec: str
@@ -93,7 +93,7 @@ class Method(BaseModel):
 
 
 class EndFacts(BaseModel):
-    """When the run ends."""
+    """The end of the run."""
 
     tokens: int | None
     epoch_tokens: int | None
@@ -102,7 +102,7 @@ class EndFacts(BaseModel):
 
 
 class Report(BaseModel):
-    """What `check --json` prints."""
+    """The output of `check --json`."""
 
     name: str
     task: str
@@ -122,7 +122,7 @@ class Report(BaseModel):
     warnings: list[str]
 
     def lines(self) -> list[str]:
-        """The report for a person."""
+        """Renders the report as text."""
         step = self.step
         sections = {
             "run": [f"{self.name}, task {self.task}"],
@@ -193,7 +193,7 @@ def end_of(spec: RunSpec) -> EndFacts:
 
 
 def sharing_of(spec: RunSpec) -> str:
-    """Who gets to see the data, in a sentence."""
+    """Says in a sentence who gets to see the data."""
     if spec.model.module:
         return "each member's script reads its own; none is sent"
     if spec.rl and not spec.rl.prompts:
@@ -334,6 +334,6 @@ def _node_lines(node: NodeNeeds) -> list[str]:
 
 
 def _quoted(text: str) -> str:
-    """Escaped, so that the data cannot control the terminal."""
+    """Escapes the text, so that the data cannot control the terminal."""
     part = text if len(text) <= 600 else f"{text[:400]} ... {text[-200:]}"
     return json.dumps(part, ensure_ascii=False)

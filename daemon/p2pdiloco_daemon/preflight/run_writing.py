@@ -92,7 +92,7 @@ def finish_files(
 
 
 def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
-    """Only a run that takes orders states its epoch, since older nodes refuse unknown keys."""
+    """Completes the draft. Older nodes refuse an epoch, so only runs with orders state one."""
     if not draft.takes_orders or draft.rl or draft.data.source == "own":
         return draft.with_genesis(genesis)
     epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
@@ -105,7 +105,8 @@ def _built_in_epoch_tokens(draft: RunSpec) -> int:
 
 
 def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:
-    """An adapter's base has all tensors. Data that lies in the checkpoint's folder is not sent."""
+    """Records what export needs of the checkpoint. An adapter's base has all tensors. Data that
+    lies in the checkpoint's folder is not sent."""
     draft = inputs.draft
 
     @cache

@@ -1,4 +1,4 @@
-"""Builds a run of the task vision: the images decide the classes, and those the model's head."""
+"""Builds a vision run, whose classes and head follow from its images."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from p2pdiloco_daemon.system.progress import progress_bar
 
 
 def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
-    """What can be refused from the configuration is refused before the images are read."""
+    """Builds the run. A bad configuration is refused before the images are read."""
     draft, files = inputs.draft, RunFiles.in_directory(directory)
     config, processing = architecture_of(inputs)
     precision = _check_architecture(inputs, config)
@@ -55,7 +55,7 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
 
 
 def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
-    """The model's configuration, still without the data's classes, and its image processor."""
+    """Returns the model's configuration, still without classes, and its image processor."""
     model, data = inputs.model, inputs.draft.data
     if model.checkpoint:
         return vision.checkpoint_config(model.checkpoint), ImageProcessing.load(model.checkpoint)
