@@ -14,7 +14,7 @@ export GOMP_SPINCOUNT ?= 0
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install demo test test-all check style types imports format clean
+.PHONY: help install demo test test-all check style types imports format docs clean
 
 help:
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
@@ -22,6 +22,7 @@ help:
 	@echo "make test-all the tests with every seed and case"
 	@echo "make check    style, types, import rules"
 	@echo "make format   rewrite the sources as 'make style' wants them"
+	@echo "make docs     regenerate the references of commands, spec keys and status"
 	@echo "make install  the command $(BIN)/p2pdiloco"
 
 # torch comes first and alone, so that whichever build of it was chosen (CPU or CUDA) stays.
@@ -63,6 +64,9 @@ imports: $(VENV)/installed-dev
 format: $(VENV)/installed-dev
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+
+docs: $(VENV)/installed
+	$(BIN)/python -m docs.generate
 
 clean:
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis dist

@@ -1,22 +1,27 @@
-"""The Markdown files refer only to pages, headings, files and modules that exist."""
+"""Pages and source refer only to what exists, and the generated references are current."""
 
 import re
 from pathlib import Path
 
 import pytest
 
+from docs import generate
+
 ROOT = Path(__file__).parent.parent
-PATTERNS = ("*.md", "docs/*.md", "benchmarks/**/*.md")
+PATTERNS = ("*.md", "docs/**/*.md", "benchmarks/**/*.md")
 PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
 SOURCE_ROOTS = (ROOT, ROOT / "daemon", ROOT / "bootstrap")
+SOURCE_FOLDERS = ("p2pdiloco", "daemon", "bootstrap", "benchmarks", "examples", "tests")
+SOURCE_SUFFIXES = (".py", ".html", ".js", ".css")
 
 CODE_BLOCK = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 HEADING = re.compile(r"^#+ (.+)", re.MULTILINE)
 RELATIVE_LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
 REPO_PATH = re.compile(r"`((?:p2pdiloco|daemon|bootstrap|benchmarks|tests|docs|\.ci)/[\w./-]*)`")
 MODULE = re.compile(r"python3?\s+-m\s+((?:p2pdiloco|benchmarks)\w*(?:\.\w+)*)")
+CITED_PAGE = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 
-pytestmark = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
 def prose(page: Path) -> str:
@@ -39,13 +44,51 @@ def is_runnable(module: str) -> bool:
     return any(p.with_suffix(".py").exists() or (p / "__main__.py").exists() for p in paths)
 
 
+@each_page
 def test_relative_links_and_anchors_resolve(page: Path) -> None:
     assert [link for link in RELATIVE_LINK.findall(prose(page)) if not resolves(page, link)] == []
 
 
+@each_page
 def test_cited_paths_exist(page: Path) -> None:
     assert [path for path in REPO_PATH.findall(prose(page)) if not (ROOT / path).exists()] == []
 
 
+@each_page
 def test_modules_in_commands_exist(page: Path) -> None:
     assert [name for name in MODULE.findall(page.read_text("utf-8")) if not is_runnable(name)] == []
+
+
+def test_pages_that_the_source_cites_exist() -> None:
+    files = (path for folder in SOURCE_FOLDERS for path in (ROOT / folder).rglob("*"))
+    cited = {
+        (link, str(path.relative_to(ROOT)))
+        for path in files
+        if path.suffix in SOURCE_SUFFIXES
+        for link in CITED_PAGE.findall(path.read_text("utf-8"))
+    }
+    assert cited
+    assert sorted(each for each in cited if not resolves(ROOT / "README.md", each[0])) == []
+
+
+def test_the_readme_links_to_every_page_of_the_manual() -> None:
+    linked = {link.partition("#")[0] for link in RELATIVE_LINK.findall(prose(ROOT / "README.md"))}
+    assert {str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")} - linked == set()
+
+
+@pytest.mark.parametrize("name", generate.PAGES)
+def test_a_generated_page_is_current_on_any_terminal_and_account(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "37")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    stored = (generate.REFERENCE / name).read_text("utf-8")
+    assert stored == generate.page_text(name), "run `make docs`"
+
+
+def test_every_declared_metric_is_in_the_reference() -> None:
+    source = "".join(path.read_text("utf-8") for path in (ROOT / "daemon").rglob("*.py"))
+    declared = set(re.findall(r'\bMetric\(\s*"(\w+)"', source))
+    metrics = (generate.REFERENCE / "status.md").read_text("utf-8").partition("## Metrics")[2]
+    assert declared
+    assert declared - set(re.findall(r"^\| `(\w+)`", metrics, re.MULTILINE)) == set()

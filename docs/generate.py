@@ -1,0 +1,235 @@
+"""Generates the references of commands, spec keys, status and metrics.
+
+`make docs` runs it. A page's text above `MARKER` is written by hand, and is kept.
+"""
+
+import argparse
+import ast
+import contextlib
+import dataclasses
+import inspect
+import io
+import json
+import re
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from itertools import pairwise
+from pathlib import Path
+from types import UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+
+import tomlkit
+from prometheus_client.parser import text_string_to_metric_families
+
+from p2pdiloco import RunSpec, parse_spec
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.status.figures import Metric
+from p2pdiloco_daemon.status.metrics import metrics_text
+from p2pdiloco_daemon.status.view import Status
+
+REFERENCE = Path(__file__).parent / "reference"
+MARKER = "<!-- `make docs` generates the rest of this page from the source. -->\n"
+
+NEW_OPTIONS = {
+    "New model": "",
+    "Gossip": "",
+    "LoRA": "--model model --data data.txt --adapter lora",
+    "Full": "--model model --data data.txt",
+    "Vision": "--task vision --data data.txt",
+    "RL": "--task rl --model model --adapter lora --code rewards.py",
+}
+"""The options of `new` for each kind of run."""
+INPUT_KEYS = ("name", "defaults", "task", "data.source", "data.paths", "rl.code", "model.")
+"""Prefixes of the keys that only repeat those options."""
+SIGNED_KEYS = ("genesis", "protocol_version")
+"""`bootstrap` adds them."""
+
+
+def page_text(name: str) -> str:
+    """Returns the page of that name as it should be."""
+    head, _ = (REFERENCE / name).read_text("utf-8").split(MARKER)
+    return head + MARKER + "\n" + "\n\n".join(filter(None, PAGES[name]())) + "\n"
+
+
+def commands(parser: argparse.ArgumentParser | None = None, summary: str = "") -> Iterator[str]:
+    """Yields a section for each command. argparse's own formatting would vary with the terminal."""
+    parser = parser or build_parser()
+    actions = [a for a in parser._actions if a.help != argparse.SUPPRESS and a.dest != "help"]
+    groups = [a for a in actions if isinstance(a, argparse._SubParsersAction)]
+    if name := parser.prog.removeprefix("p2pdiloco").strip():
+        yield f"## {name}"
+        yield parser.description or f"{summary[:1].upper()}{summary[1:]}."
+        yield _table(["Argument", "Meaning"], [_argument(a) for a in actions if a not in groups])
+    for group in groups:
+        summaries = {each.dest: each.help or "" for each in group._choices_actions}
+        if not name:
+            rows = [[f"[`{command}`](#{command})", text] for command, text in summaries.items()]
+            yield _table(["Command", "Purpose"], rows)
+        for command, subparser in group.choices.items():
+            yield from commands(subparser, summaries[command])
+
+
+def _argument(action: argparse.Action) -> list[str]:
+    value = str(action.metavar or "|".join(action.choices or ()) or action.dest.upper())
+    forms: dict[object, str] = {0: "", "?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
+    usage = " ".join([*action.option_strings, forms.get(action.nargs, "{}").format(value)])
+    return [f"`{usage.strip()}`", (action.help or "") % vars(action)]
+
+
+def spec_keys() -> Iterator[str]:
+    """Yields the values that each kind of new run gets, and then a section for each table."""
+    runs = {kind: _flat(_new_run(kind)) for kind in NEW_OPTIONS}
+    schema = RunSpec.model_json_schema()
+    tables = {"": schema} | {
+        f"{name}.": schema["$defs"][reference.rpartition("/")[2]]
+        for name, key in schema["properties"].items()
+        if (reference := key.get("anyOf", [key])[0].get("$ref")) and name not in SIGNED_KEYS
+    }
+    chosen, sections = [], []
+    for prefix, table in tables.items():
+        rows = []
+        for name, key in table["properties"].items():
+            if f"{name}." in tables or name in SIGNED_KEYS:
+                continue
+            path, default = prefix + name, _literal(key.get("default"))
+            values = [_literal(run[path]) if path in run else None for run in runs.values()]
+            if set(values) - {None, default} and not path.startswith(INPUT_KEYS):
+                chosen.append([f"`{path}`", *(each or "" for each in values), default])
+                default = "[by kind](#what-a-new-run-gets)"
+            rows.append([f"`{name}`", default, _allowed(key), key.get("description", "")])
+        sections += [f"## [{prefix[:-1]}]", _line(table["description"])] if prefix else ["## Keys"]
+        sections.append(_table(["Key", "Default", "Values", "Meaning"], rows))
+    yield _table(["Key", *NEW_OPTIONS, "Wire default"], chosen)
+    yield from sections
+
+
+def _new_run(kind: str) -> RunSpec:
+    """Runs `p2pdiloco new`, and fills in the file's defaults as `bootstrap` does."""
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+        Path("model").mkdir()
+        Path("model/config.json").write_text('{"hidden_size": 576}')
+        Path("data.txt").touch()
+        Path("rewards.py").touch()
+        arguments = build_parser().parse_args(["new", "run.toml", *NEW_OPTIONS[kind].split()])
+        with contextlib.redirect_stdout(io.StringIO()):
+            arguments.run(arguments)
+        document = tomlkit.parse(Path("run.toml").read_text("utf-8"))
+    if kind == "Gossip":
+        document.setdefault("sync", {})["strategy"] = "gossip"
+    return with_defaults(parse_spec(document.as_string(), kind))
+
+
+def _flat(spec: RunSpec) -> dict[str, object]:
+    tables = {name: table for name, table in spec if hasattr(table, "model_fields_set")}
+    return dict(spec) | {f"{name}.{k}": v for name, table in tables.items() for k, v in table}
+
+
+def _literal(value: object) -> str:
+    return "" if value in (None, (), []) else f"`{json.dumps(value)}`"
+
+
+def _allowed(key: Mapping[str, Any]) -> str:
+    """Describes the values that a JSON schema allows."""
+    key = key.get("anyOf", [key])[0]
+    if choices := key.get("enum", [key["const"]] if "const" in key else []):
+        return ", ".join(f"`{choice}`" for choice in choices)
+    signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
+    bounds = [f"{sign} {key[name]:.10g}" for name, sign in signs.items() if name in key]
+    return " ".join([key["type"], ", ".join(bounds)])
+
+
+def status_fields() -> Iterator[str]:
+    """Yields the fields of the JSON and the metrics, from statuses in which all have a value."""
+    first_peer = dataclasses.replace(_sample(Status), counters={})
+    member = dataclasses.replace(first_peer, overview=None)
+    document = member.to_json() | {"overview": first_peer.to_json()["overview"]}
+    yield "## JSON"
+    yield from _sections("", first_peer, document)
+    metrics = {
+        sample.name.removeprefix("p2pdiloco_"): [", ".join(sample.labels), family.documentation]
+        for status in (member, first_peer)
+        for family in text_string_to_metric_families(metrics_text(status))
+        for sample in family.samples
+    }
+    yield "## Metrics"
+    yield _table(["Name", "Labels", "Meaning"], [[f"`{n}`", *metrics[n]] for n in sorted(metrics)])
+
+
+def _sections(path: str, section: Any, document: Mapping[str, Any]) -> Iterator[str]:
+    """Yields a list of the section's fields, and then those of the sections within it."""
+    described = _docstrings(type(section))
+    hints = get_type_hints(type(section), include_extras=True)
+    rows, plain = [], []
+    children: list[str] = []
+    for name, entry in document.items():
+        value: Any = getattr(section, name, None)
+        key = name
+        if isinstance(entry, list) and entry:
+            value, entry, key = value[0], entry[0], f"{name}[]"
+        if dataclasses.is_dataclass(value):
+            children += _sections(f"{path}.{key}".lstrip("."), value, entry)
+        meaning = [a.help for a in get_args(hints.get(name)) if isinstance(a, Metric)][-1:]
+        meaning += [described[name]] if name in described else []
+        if isinstance(value, Enum) and name != "cause":
+            meaning.append(f"One of {', '.join(f'`{each.value}`' for each in type(value))}.")
+        if meaning:
+            rows.append(f"- `{key}`: {' '.join(meaning)}")
+        else:
+            plain.append(f"`{key}`")
+    yield f"### {path}" if path else ""
+    yield described.get("", "")
+    yield "\n".join([f"- {', '.join(plain)}", *rows] if plain else rows)
+    yield from children
+
+
+def _docstrings(kind: type) -> dict[str, str]:
+    """Returns the docstrings of a class's fields by name, and its own under the empty name."""
+    (definition,) = ast.parse(inspect.getsource(kind)).body
+    assert isinstance(definition, ast.ClassDef)
+    found = {"": _line(ast.get_docstring(definition) or "")}
+    for pair in pairwise(definition.body):
+        match pair:
+            case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                found[name] = _line(text)
+    return {name: re.sub(r"\bNone\b", "`null`", text) for name, text in found.items()}
+
+
+def _sample(kind: Any) -> Any:
+    """Returns a value of that type in which nothing is None or empty."""
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin in (Annotated, Union, UnionType):
+        return _sample(arguments[0])
+    if origin is Literal:
+        return arguments[0]
+    if origin is Mapping:
+        return {"key": _sample(arguments[1])}
+    if origin in (Sequence, tuple):
+        return tuple(map(_sample, arguments))
+    if dataclasses.is_dataclass(kind) and isinstance(kind, type):
+        return kind(**{name: _sample(hint) for name, hint in get_type_hints(kind).items()})
+    return next(iter(kind)) if issubclass(kind, Enum) else kind(1)
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [
+        "| " + " | ".join(_line(cell).replace("|", r"\|") for cell in row) + " |"
+        for row in (head, ["---"] * len(head), *rows)
+    ]
+    return "\n".join(lines) if lines[2:] else ""
+
+
+def _line(text: str) -> str:
+    return " ".join(text.split())
+
+
+PAGES: dict[str, Callable[[], Iterator[str]]] = {
+    "cli.md": commands,
+    "spec.md": spec_keys,
+    "status.md": status_fields,
+}
+
+if __name__ == "__main__":
+    for page in PAGES:
+        (REFERENCE / page).write_text(page_text(page), "utf-8")
