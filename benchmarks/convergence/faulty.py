@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from benchmarks.convergence.small_links_runs import MODELS
 from benchmarks.harness.faulty_member import FAULTS, Fault
 from benchmarks.harness.reporting import RESULTS, read_json, table, write_json
 from benchmarks.harness.unsigned_run import made_up_spec
@@ -31,8 +30,20 @@ from p2pdiloco.learn.text import ByteTokenizer, Text, TextStream, open_text, spl
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DataSpec, RunSpec, SecuritySpec
+from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SecuritySpec
 
+MODEL = ModelSpec(
+    config={
+        "model_type": "llama",
+        "vocab_size": 256,
+        "hidden_size": 64,
+        "num_hidden_layers": 3,
+        "num_attention_heads": 2,
+        "intermediate_size": 192,
+        "tie_word_embeddings": True,
+    }
+)
+"""A Llama of 0.18 M parameters."""
 LENGTH = 64
 WINDOWS = 64
 """Held-out windows on which the final model is scored."""
@@ -92,7 +103,7 @@ def cases() -> Iterator[tuple[str, str, Case]]:
 
 def spec_of(case: Case, seed: int) -> RunSpec:
     data = DataSpec(source="own" if case.is_own_data else "kjv", sequence_length=LENGTH)
-    draft = with_defaults(RunSpec(name="faulty", seed=seed, model=MODELS["0.18M"], data=data))
+    draft = with_defaults(RunSpec(name="faulty", seed=seed, model=MODEL, data=data))
     return made_up_spec(draft.model_copy(update={"security": SecuritySpec(robust=case.is_robust)}))
 
 

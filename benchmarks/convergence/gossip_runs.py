@@ -51,7 +51,7 @@ ROUNDS = 12
 EVALUATE_EVERY = 4
 """Rounds."""
 LEARNING_RATE, MOMENTUM = 0.7, 0.3
-"""Of the outer step; the best of benchmarks.convergence.quality for merging by mean."""
+"""Of the outer step; the best that a sweep found for merging by mean."""
 MODEL = ModelSpec(
     config={
         "model_type": "llama",

@@ -13,7 +13,7 @@ import sys
 import time
 from typing import Any
 
-from benchmarks.convergence.small_links_runs import MODELS
+from benchmarks.convergence.faulty import MODEL
 from benchmarks.harness.faulty_member import FAULTS
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import merged, running_swarm
@@ -27,7 +27,7 @@ MERGES_AFTERWARDS = 30
 
 async def measure(fault: str) -> dict[str, Any]:
     data, security = DataSpec(sequence_length=64), SecuritySpec(robust=True)
-    spec = RunSpec(name="faulty", model=MODELS["0.18M"], data=data, security=security)
+    spec = RunSpec(name="faulty", model=MODEL, data=data, security=security)
     prefix = (sys.executable, "-m", "benchmarks.harness.faulty_member", fault)
     async with running_swarm(with_defaults(spec)) as swarm:
         honest = [await swarm.join(f"h{m}") for m in (1, 2, 3)]

@@ -203,7 +203,7 @@ def _mixed(mixed: Sequence[Mixed]) -> str:
     ]
     return (
         "## Two kinds of accelerator\n\n4 learners and 4 whose steps take 18 % longer, each step "
-        "varying by 10 %. What it does to the model is in `quality.md`.\n\n"
+        "varying by 10 %.\n\n"
         + table(["", "published goodput", "goodput", "contributors per merge"], rows)
     )
 

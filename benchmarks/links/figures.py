@@ -79,16 +79,6 @@ def longest_interval(times: Sequence[float], seconds: float) -> float:
     return round(max(b - a for a, b in pairwise(sorted([0.0, *times, seconds]))), 1)
 
 
-def time_to_loss(curve: Curve, loss: float) -> float | None:
-    """When the curve, interpolated linearly, falls to the loss for good; None if it ends above."""
-    if curve[-1][1] > loss:
-        return None
-    for (before, above), (after, below) in reversed(list(pairwise(curve))):
-        if above > loss:
-            return before + (after - before) * (above - loss) / (above - below)
-    return curve[0][0]
-
-
 def _member(probe: Probe, status: JsonObject, seconds: float) -> JsonObject:
     return {
         "name": probe.name,

@@ -24,12 +24,10 @@ from hivemind.dht import DHT
 from hivemind.p2p import P2P
 
 from benchmarks.lab import Host
-from benchmarks.links import figures
 from benchmarks.links.peers import Finish, paced_step, run_peers
 from benchmarks.links.probe import Probe, publish, wait_for
 from benchmarks.links.training import Workload, weights_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco_daemon.status.view import JsonObject
 
 CODECS = {8: BlockwiseQuantization(), 16: Float16Compression()}
 """The blockwise codec has a third of the error of the uniform one."""
@@ -49,26 +47,6 @@ class Schedule:
     """Whether the inner rates fall towards the last step."""
     bits: Literal[8, 16] = 16
     """For each value that is sent."""
-
-
-def train_on_hivemind(
-    workload: Workload, hosts: Sequence[Host], schedule: Schedule, directory: Path
-) -> JsonObject:
-    """Trains with a peer on each host. The curve has the first peer's outer steps."""
-    finish = run_on_hivemind(workload, hosts, schedule, directory)
-    probes, started = finish.probes, finish.started
-    times = [0.0, *(event["at"] for event in probes[0].events("outer", started))]
-    return {
-        "spec": workload.draft.model_dump(mode="json", include={"inner"}),
-        "inner_steps": schedule.inner_steps,
-        "cpu_share": finish.cpu_share,
-        **figures.pace(probes, times[-1]),
-        **figures.agreement(probes),
-        "merged_share": 1.0,
-        "contribution_bytes": schedule.bits / 8,
-        "replica_distance": finish.replica_distance(),
-        "curve": workload.recorded_curve(probes[0], started, times),
-    }
 
 
 def run_on_hivemind(

@@ -11,11 +11,17 @@ import argparse
 
 from benchmarks.lab import Rate, open_lab
 from benchmarks.links.options import common_parser, new_run, working_directory
-from benchmarks.links.race import CELLS
 from benchmarks.links.report import store
 from benchmarks.links.training import Workload, train_alone, train_together
+from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
+DRAFT = RunSpec(
+    name="links",
+    model=ModelSpec(preset="tiny"),
+    data=DataSpec(sequence_length=256),
+    inner=InnerSpec(batch_size=1),
+)
 STEPS_S = (3.0, 3.0, 1.0, 0.3)
 UPLINKS_MBIT_S = {"p2pdiloco": (1, 5, 20, 100), "reversed": (100, 20, 5, 1)}
 ROUND_TRIP_S = 0.08
@@ -23,7 +29,7 @@ LOSS = 0.01
 
 
 def measure(arm: str, options: argparse.Namespace) -> JsonObject:
-    workload = Workload(new_run(CELLS["1m"].draft, options.set))
+    workload = Workload(new_run(DRAFT, options.set))
     if arm == "alone":
         return train_alone(workload, min(STEPS_S), options.seconds)
     with working_directory(f"mixed_{arm}", options.keep) as directory, open_lab() as lab:

@@ -1,4 +1,4 @@
-"""Writes the tables and the plot from the stored results, as every measurement does at its end.
+"""Writes `links.md` from the stored results, as each measurement does.
 
 python -m benchmarks.links.report
 """
@@ -8,8 +8,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write_json
-from benchmarks.links.figures import time_to_loss
-from benchmarks.links.plot import ARMS, MODELS, arms_of, draw
 from p2pdiloco_daemon.status.view import JsonObject
 
 Rows = Mapping[str, JsonObject]
@@ -17,17 +15,13 @@ Rows = Mapping[str, JsonObject]
 INTRODUCTION = """\
 # Slow links, unlike machines and crowds
 
-Real daemons run in network namespaces on one machine, with the defaults of a new run unless a
-table says otherwise. Each arm is one run. Steps are paced: a learner sleeps for the rest of a fixed
-step time. Nobody steps before the clock starts, and nobody evaluates until it has stopped.
-
-Batches of one sequence are noisy. With other orders of the data, the algorithm of the 1 M baseline
-ended at 2.22 and 2.37 in one process, so times to its loss are rough.
+Real daemons run in network namespaces on one machine, with the settings that each result in
+`links/` names. Each arm is one run. Steps are paced: a learner sleeps for the rest of a fixed step
+time. Nobody steps before the clock starts, and nobody evaluates until it has stopped.
 
 | Figure | Meaning |
 | --- | --- |
 | loss | Held-out nats per byte of the merged model, as the first member held it. |
-| time to a loss | When the interpolated curve falls to it for good, over the baseline's time. |
 | tokens merged | Of the tokens whose fate was decided. The others were *pending* at the end. |
 | utilization | Steps times the pace, as a share of the time. |
 | overruns | Steps that took longer than the pace, because the cores were busy. |
@@ -38,8 +32,6 @@ ended at 2.22 and 2.37 in one process, so times to its loss are rough.
 _FIGURES = {
     "inner": ("inner optimizer", ""),
     "loss": ("final loss", ""),
-    "hivemind": ("time to hivemind's loss", ""),
-    "hivemind-our-inner": ("time to the loss of hivemind with our inner settings", ""),
     "step_s": ("step, s", "g"),
     "seconds": ("run, s", ".0f"),
     "contributing": ("members merged", ""),
@@ -51,7 +43,6 @@ _FIGURES = {
     "utilization": ("utilization", ".0%"),
     "overrun_share": ("overruns", ".1%"),
     "identical": ("identical", ""),
-    "replica_distance": ("relative distance of replicas", ".0e"),
     "merges": ("merges of each fragment", ""),
     "group_merges": ("merges of groups", ""),
     "longest_intervals_s": ("longest interval, s", ""),
@@ -105,33 +96,9 @@ def store(name: str, result: JsonObject, options: argparse.Namespace) -> None:
 def write_report(output: Path) -> dict[str, str]:
     """Returns the sections, by the prefix of their results' names."""
     results = {path.stem: read_json(path) for path in output.glob("links/*.json")}
-    parts = {f"race_{cell}": _race(cell, arms_of(results, cell)) for cell in MODELS}
-    parts |= {module: _swarm(module, results) for module in _SWARMS}
-    sections = {prefix: "\n\n".join(each) for prefix, each in parts.items()}
+    sections = {module: "\n\n".join(_swarm(module, results)) for module in _SWARMS}
     (output / "links.md").write_text("\n\n".join([INTRODUCTION, *sections.values()]) + "\n")
-    draw(results, output / "links.svg")
     return sections
-
-
-def _race(cell: str, arms: Rows) -> Iterator[str]:
-    yield f"## Race with {MODELS[cell]}"
-    yield f"Four machines with uplinks of 5 Mbit/s. `python -m benchmarks.links.race {cell}`"
-    yield (
-        "The hivemind peers average in float16, and send no progress reports, which favours them. "
-        "The machine alone has our inner settings, and its clock is steps times the pace."
-    )
-    ends = {arm: each["curve"][-1] for arm, each in arms.items() if arm.startswith("hivemind")}
-    yield _comparison(
-        {
-            ARMS[arm]: each | {name: _time_share(each, *end) for name, end in ends.items()}
-            for arm, each in arms.items()
-        }
-    )
-
-
-def _time_share(result: JsonObject, seconds: float, loss: float) -> str:
-    reached = time_to_loss(result["curve"], loss)
-    return "not reached" if reached is None else f"{reached / seconds:.2f}"
 
 
 def _swarm(module: str, results: Rows) -> Iterator[str]:

@@ -1,12 +1,11 @@
-"""What share of the tokens a simulated swarm of up to 1,000 merges, and what a node uploads.
+"""Merged tokens and traffic in simulated swarms of up to 1,000 members.
 
     python -m benchmarks.network.large_swarm [NODES ...]
 
-The volunteers are those of `benchmarks.network.scale`: home links, half behind NAT, steps of 1.4 to
-2.6 s, and 20 % crash each hour. The baseline is that benchmark's fixed, one-stage setting. The
-defaults get a model whose sparse contribution is as large as the baseline's dense one. The merged
-share is that of the tokens which the nodes' ledgers settle within the window, so it hides a
-fragment that stalls; the column of the fewest merges shows that.
+The members are those of `volunteers.py`, and 20 % of them crash each hour. The baseline has fixed
+rounds in one stage. The defaults get a model whose sparse contribution is as large as the
+baseline's dense one. The merged share is that of the tokens which the nodes' ledgers settle within
+the window, so it hides a fragment that stalls; the column of the fewest merges shows that.
 """
 
 import argparse
@@ -16,7 +15,7 @@ from dataclasses import replace
 from statistics import mean
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from benchmarks.network.scale import CHURN, START_S, Counted, volunteers
+from benchmarks.network.volunteers import CHURN, START_S, Counted, volunteers
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco_daemon.status.view import JsonObject
 

@@ -1,9 +1,8 @@
-"""Policies on many seeds, in a replay of what live runs measured.
+"""Plays a load against a pacing policy on a modelled server.
 
-Service times, what the link adds to an answer, the duration of a sync and the pace of the learner
-are drawn from a live trace (with and without a sync in flight apart); arrivals come at the rate of
-a schedule, and the server's queue is simulated: first come, first served. The policies are the
-product's, and the model learns online from what the replay serves, from nothing.
+Service times, the duration of a sync and the learner's pace are drawn from a `Trace`. Requests
+arrive at the rate of a schedule, and are served in order. The policies are the product's, and their
+calibration starts from nothing.
 """
 
 import heapq
@@ -11,8 +10,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from statistics import fmean, stdev
-from typing import Any
+from statistics import fmean
 
 from benchmarks.pacing.loads import BURST_RATE, SLACK_STEPS, STEPS_PER_PERIOD, Oracle, Schedule
 from p2pdiloco.pacing.calibration import LatencySample
@@ -49,28 +47,12 @@ TIMES = SyncTimes(
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """Measured live. Of answers: (service_s, what link and client add to the latency)."""
+    """An answer is a pair: its service time, and what link and client add to its latency."""
 
     quiet: Sequence[tuple[float, float]]
     syncing: Sequence[tuple[float, float]]
     sync_s: Sequence[float]
     step_s: float
-
-    @classmethod
-    def of(cls, runs: Sequence[tuple[Any, Any, Any]]) -> "Trace":
-        """`runs` are (node, load, setting) of live runs, as `parts.py` wrote them."""
-        quiet: list[tuple[float, float]] = []
-        syncing: list[tuple[float, float]] = []
-        sync_s, steps, seconds = [], 0, 0.0
-        for node, answers, setting in runs:
-            spans = [(sync["start"], sync["end"]) for sync in node["syncs"]]
-            sync_s += [end - start for start, end in spans]
-            steps, seconds = steps + node["steps"], seconds + setting["seconds"]
-            for sent, latency_s, service_s, server_s, _ in answers:
-                done = sent + latency_s
-                during = any(start < done and sent < end for start, end in spans)
-                (syncing if during else quiet).append((service_s, max(0.0, latency_s - server_s)))
-        return cls(quiet, syncing, sync_s, seconds / steps)
 
 
 @dataclass(slots=True)
@@ -85,13 +67,8 @@ class _Request:
 class Outcome:
     late: int = 0
     answers: int = 0
-    late_syncing: int = 0
-    answers_syncing: int = 0
     syncs: int = 0
     periods: list[int] = field(default_factory=list)
-    staleness_s: list[float] = field(default_factory=list)
-    coverage: dict[bool, float | None] = field(default_factory=dict)
-    relearned: int = 0
 
     @property
     def percent(self) -> float:
@@ -122,7 +99,7 @@ class Replay:
         self._num_came = 0
 
     def run(self, make: Callable[["Replay"], Policy]) -> Outcome:
-        policy = self.pacer.policy = make(self)
+        self.pacer.policy = make(self)
         began_s, offset, version, ticks, then = 0.0, 0, 1, 0, 0.0
         while self.now < self.schedule.length_s:
             self.now += TICK_S
@@ -132,22 +109,17 @@ class Replay:
                 self._tell()
             steps = int((self.now - began_s) / self.trace.step_s)
             opens, closes = window(TIMES, 0, version, offset)
-            if self.now < self.sync_until or steps < opens or isinstance(policy, Never):
+            if self.now < self.sync_until or steps < opens:
                 continue
             moment = self._moment(version, steps, opens, closes, self.now - then)
             if self.pacer.decide(moment).sync:
                 offset = next_offset(TIMES, 0, version + 1, offset, steps)
                 began_s += steps * self.trace.step_s
-                self.outcome.staleness_s.append(self.now - then)
                 self.sync_began, then = self.now, self.now
                 self.sync_until = self.now + self.sync_rng.choice(self.trace.sync_s)
                 self.outcome.syncs += 1
                 self.outcome.periods.append(steps)
                 version += 1
-        assert policy is self.pacer.policy
-        model = self.pacer.model
-        self.outcome.coverage = {key: kept.share for key, kept in model.coverage.items()}
-        self.outcome.relearned = model.relearned
         return self.outcome
 
     def _moment(
@@ -207,8 +179,6 @@ class Replay:
         late = latency_s > self.target_s
         self.outcome.answers += 1
         self.outcome.late += late
-        self.outcome.answers_syncing += syncing
-        self.outcome.late_syncing += late and syncing
         heapq.heappush(self._leaving, (done, latency_s, request.load, syncing))
 
     def _tell(self) -> None:
@@ -248,21 +218,11 @@ class NoOutlook(LoadForecast):
         pass
 
 
-class Never:
-    """What is late anyway. Keeps no window: for comparison alone."""
-
-    def judge(self, moment: Moment) -> tuple[bool, str]:
-        return False, "never"
-
-
 POLICIES: dict[str, Callable[[Replay], Policy]] = {
-    "no sync": lambda replay: Never(),
     "fixed H": lambda replay: Fixed(),
     "load": lambda replay: Load(),
     "pressure gate": lambda replay: PressureGate(),
     "workload-aware": lambda replay: WorkloadAware(),
-    "workload-aware, staleness as published": lambda replay: WorkloadAware(staleness=-0.25),
-    "workload-aware, with cost": lambda replay: WorkloadAware(cost=1.0),
     "random": lambda replay: RandomMoment(replay.sync_rng),
     "calibrated, no outlook": lambda replay: Calibrated(outlook=NoOutlook()),
     "calibrated": lambda replay: Calibrated(),
@@ -270,9 +230,3 @@ POLICIES: dict[str, Callable[[Replay], Policy]] = {
         replay.schedule, lambda: replay.now, lambda: fmean(replay.trace.sync_s)
     ),
 }
-
-
-def mean_and_half_width(values: Sequence[float]) -> tuple[float, float]:
-    """With 95 % confidence; normal, for some tens of values."""
-    half = 1.96 * stdev(values) / len(values) ** 0.5 if len(values) > 1 else float("nan")
-    return fmean(values), half

@@ -3,8 +3,6 @@
     python -m benchmarks.rl.swarm calm                 eight minutes
     python -m benchmarks.rl.swarm kills --minutes 4
     python -m benchmarks.rl.swarm cheat
-    python -m benchmarks.rl.swarm calm --environment sums
-    python -m benchmarks.rl.swarm calm --environment calculator --checkpoint DIRECTORY
 
 Real daemons on this machine, as `p2pdiloco demo` starts them; each call measures one of
 the three and keeps the others' figures.
@@ -14,8 +12,7 @@ the three and keeps the others' figures.
     cheat    three honest nodes, and one that gives the best answer to every task and says that the
              policy chose it (`cheat.py`)
 
-The environment is the guessing game unless another is named, with the settings of `settings.py`;
-where a checkpoint is named (`warm_start.py` makes one), it is what the run begins with.
+The run is the demo's guessing game, from random weights.
 
 Reward over time is the mean of all shares of a step, as the learners' nodes tell it; forged
 episodes that nobody saw through count with their rewards. What was learnt is therefore measured
@@ -37,8 +34,8 @@ import aiohttp
 
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import Swarm, running_swarm
-from benchmarks.rl.settings import spec_of
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.cli.demo import GUESSING
 from p2pdiloco_daemon.demo.evaluation import Findings, Request, evaluate
 from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.status.view import JsonObject
@@ -46,7 +43,7 @@ from p2pdiloco_daemon.status.view import JsonObject
 OUTPUT = RESULTS / "rl_swarm"
 
 WHAT = (
-    "Three nodes on one machine guess a number below ten, or do what the arm names"
+    "Three nodes on one machine guess a number below ten"
     " (`benchmarks/rl/swarm.py` says how). `before` and `after` are the mean reward of 128 tasks"
     " that no step had, with the first weights and with those at the end."
 )
@@ -254,17 +251,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("arm", choices=ARMS)
     parser.add_argument("--minutes", type=float, default=8.0)
-    parser.add_argument("--environment", default="guess", help="as in the spec")
-    parser.add_argument("--checkpoint", type=Path, help="what the run begins with")
     parser.add_argument("--results", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
-    environment = arguments.environment
-    if arguments.arm == "cheat" and environment != "guess":
-        parser.error("the cheat knows the guessing game only")
-    spec = spec_of(environment, arguments.checkpoint)
     results: dict[str, JsonObject] = read_json(arguments.results)
-    name = arguments.arm if environment == "guess" else f"{arguments.arm}, {environment}"
-    results[name] = asyncio.run(measure(arguments.arm, arguments.minutes, spec))
+    results[arguments.arm] = asyncio.run(measure(arguments.arm, arguments.minutes, GUESSING))
     write(arguments.results, results, report(results))
 
 

@@ -17,7 +17,7 @@ from transformers.generation.continuous_batching.continuous_api import Continuou
 
 from benchmarks.rollouts.workload import SEQUENCE_LENGTH, Dialogue, Policy, dialogues_of
 from p2pdiloco.rollout.engine import Engine, Limits
-from p2pdiloco.rollout.suffix import Draft, Drafter, SuffixDrafter
+from p2pdiloco.rollout.suffix import Drafter, SuffixDrafter
 
 PAGE_TOKENS = 32
 """Of the paged cache of continuous batching; its default of 256 would share no prefix here."""
@@ -41,17 +41,6 @@ class Outcome:
 
 
 Variant = Callable[[Policy, int], Outcome]
-
-
-class Capped(SuffixDrafter):
-    """Drafts of at most so many tokens."""
-
-    def __init__(self, num_tokens_max: int) -> None:
-        super().__init__()
-        self._num_tokens_max = num_tokens_max
-
-    def draft(self, request: str, num_tokens_max: int) -> Draft:
-        return super().draft(request, min(num_tokens_max, self._num_tokens_max))
 
 
 def with_engine(

@@ -65,8 +65,8 @@ class OuterStep:
         its formulas we have not seen. These are ours.)
 
         For long periods the same formulas enlarge the step itself, and an outer gradient does not
-        grow as its period does. On real training (`benchmarks.pacing.progress`, three seeds) they
-        cost up to 0.11 nats per byte at a momentum of 0.8, and gained nothing at 0.3.
+        grow as its period does. In training with three seeds, they cost up to 0.11 nats per byte
+        at a momentum of 0.8, and gained nothing at 0.3.
         """
         parts = max(1, (2 * PARTS * period_steps + inner_steps) // (2 * inner_steps))
         if parts >= PARTS or momentum == 0.0:

@@ -14,12 +14,6 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 
 
-def test_a_loss_is_reached_only_when_the_curve_stays_below_it() -> None:
-    curve = [(0.0, 5.0), (10.0, 1.0), (20.0, 4.0), (30.0, 2.0)]
-    assert figures.time_to_loss(curve, 3.0) == 25.0
-    assert figures.time_to_loss(curve, 1.5) is None
-
-
 def test_merges_that_stop_or_never_begin_make_a_long_interval() -> None:
     assert figures.longest_interval([20.0, 10.0], 100.0) == 80.0
     assert figures.longest_interval([], 100.0) == 100.0

@@ -22,7 +22,7 @@ def replayed(policy: str) -> Outcome:
     return Replay(TRACE, schedule, 0.3, BURST_RATE, schedule.seed).run(POLICIES[policy])
 
 
-@pytest.mark.parametrize("policy", sorted(POLICIES.keys() - {"no sync", "fixed H"}))
+@pytest.mark.parametrize("policy", sorted(POLICIES.keys() - {"fixed H"}))
 def test_every_policy_but_fixed_puts_some_sync_off(policy: str) -> None:
     assert replayed(policy).periods != replayed("fixed H").periods
 
