@@ -88,10 +88,10 @@ def main() -> None:
             with tempfile.TemporaryDirectory(prefix="p2pdiloco-install-") as scratch:
                 cases[case.name] = measure(case, Path(scratch), arguments)
             print(case.name, cases[case.name], flush=True)
-            write_json(RESULT, result)
+            write_json(RESULT, result, {"case": case, "cpu_torch": CPU_TORCH}, case.name)
     result["downloads"] = {name: download(platform) for name, platform in PLATFORMS.items()}
     result["tools"] = {tool: run(tool, "--version").split("(")[0] for tool in ("uv", "pipx")}
-    write(RESULT, result, report(result))
+    write(RESULT, result, report(result), {"platforms": PLATFORMS}, "downloads")
 
 
 def measure(case: Case, scratch: Path, arguments: argparse.Namespace) -> dict[str, Any]:

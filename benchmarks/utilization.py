@@ -28,7 +28,15 @@ import aiohttp
 
 from benchmarks.harness.paced_learner import STEP_S
 from benchmarks.harness.pinned import pinned
-from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.reporting import (
+    RESULTS,
+    machine,
+    read_json,
+    table,
+    write_json,
+    write_report,
+)
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.lab import Host, Lab, open_lab
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_daemon.cli.new import write_draft
@@ -82,7 +90,7 @@ def free_of(home: Home) -> Home:
 
 async def measure(
     strategy: str, links_mbit_s: Sequence[float], window_s: float
-) -> list[JsonObject]:
+) -> tuple[list[JsonObject], RunSpec]:
     spec = RunSpec(
         name="utilization", sync=SyncSpec(inner_steps=INNER_STEPS, **STRATEGIES[strategy])
     )
@@ -102,9 +110,10 @@ async def measure(
                     at = free_of(Home(host.address, host.prefix))
                     nodes.append(await start_node(directory / f"n{i}", 8100 + i, invite, at))
                 await _until_merged(hosts)
-                return [
+                rows = [
                     await _window(strategy, lab, hosts, mbit_s, window_s) for mbit_s in links_mbit_s
                 ]
+                return rows, signed_spec(directory / "bootstrap")
             finally:
                 await end(nodes)
 
@@ -239,12 +248,13 @@ def main() -> None:
     what = options.what
     kept: JsonObject = read_json(OUTPUT) or {"rows": []}
     for strategy in [] if what == ["report"] else what:
-        rows = asyncio.run(measure(strategy, options.links, options.window))
+        rows, spec = asyncio.run(measure(strategy, options.links, options.window))
         measured = [(strategy, mbit_s) for mbit_s in options.links]
         others = [r for r in kept["rows"] if (r["strategy"], r["mbit_s"]) not in measured]
         kept = {**machine(), "rows": others + rows}
-        write(OUTPUT, kept, report(kept))
-    write(OUTPUT, kept, report(kept))
+        part = f"{strategy} at {', '.join(map(str, options.links))} Mbit/s"
+        write_json(OUTPUT, kept, {"spec": spec, "window_s": options.window}, part)
+    write_report(OUTPUT, report(kept))
 
 
 if __name__ == "__main__":

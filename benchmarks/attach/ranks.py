@@ -25,6 +25,7 @@ import psutil
 
 import p2pdiloco
 from benchmarks.harness.reporting import REPOSITORY, RESULTS, machine, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import POLL_S, START_TIMEOUT_S, free_port
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon
@@ -162,7 +163,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
         p2pdiloco.new_run(names["Model"](), Path(folder, "run.toml"))
         result = {"machine": machine(), **asyncio.run(measure(Path(folder)))}
-    write(OUTPUT, result, report(result))
+        spec = signed_spec(Path(folder, "first-peer"))
+    write(OUTPUT, result, report(result), {"spec": spec, "window_s": WINDOW_S})
 
 
 if __name__ == "__main__":

@@ -30,6 +30,7 @@ from torch import Tensor, nn
 
 import p2pdiloco
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.signed_run import signed_spec
 from p2pdiloco.spec import ModelSpec
 
 OUTPUT = RESULTS / "attach_step_time"
@@ -162,7 +163,9 @@ def main() -> None:
         workload = WORKLOADS[name]
         with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
             results[name] = measure(workload, arguments.pairs or workload.num_pairs, Path(folder))
-    write(arguments.output, {"machine": load, "models": results}, report(results))
+            settings = {"spec": signed_spec(Path(folder, "first-peer")), "options": arguments}
+        figures = {"machine": load, "models": results}
+        write(arguments.output, figures, report(results), settings, name)
 
 
 if __name__ == "__main__":

@@ -51,7 +51,7 @@ WINDOWS = 64
 _INTRODUCTION = """# Faulty members
 
 Made by `python -m benchmarks.convergence.faulty`: the daemon's core, handlers and storage on a
-virtual clock, a Llama of 0.18 M parameters, and the settings of a new run (Muon, sparse, adaptive).
+virtual clock, a Llama of 0.18 M parameters, and Muon with sparse, adaptive rounds.
 Unless the group says otherwise, a step takes 1 s, and a run 150 s, or 100 s with 8 members.
 
 Loss is in held-out nats per byte of the King James Bible, and is compared with the first row of its
@@ -198,7 +198,9 @@ def main() -> None:
             if name not in arms and (not arms or name in (arguments.runs or [name])):
                 arms[name] = measure(case, arguments.seed)
                 print(group, name, arms[name], flush=True)
-                write_json(RESULTS / "faulty", stored)
+                settings = {"spec": spec_of(case, arguments.seed), "case": case}
+                part = f"{group}, {name}, seed {arguments.seed}"
+                write_json(RESULTS / "faulty", stored, settings, part)
     (RESULTS / "faulty.md").write_text(report(stored))
 
 

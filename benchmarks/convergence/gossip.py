@@ -91,7 +91,7 @@ def main() -> None:
     store = Store(args.results)
     torch.set_num_threads(1)
     if args.study == "noise":
-        store.write({**store.read(), "noise": noise_limits()})
+        store.put_noise(noise_limits())
     elif args.study == "report":
         write_report(args.results)
     else:

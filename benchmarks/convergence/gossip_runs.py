@@ -1,8 +1,6 @@
 """The runs of the gossip study, on real training and on noise, and the file that stores them."""
 
 import itertools
-import json
-import os
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -14,6 +12,7 @@ import numpy.typing as npt
 import torch
 
 from benchmarks.convergence.joint_stream import JointStream
+from benchmarks.harness.reporting import read_json, write_json
 from p2pdiloco.learn.disagreement import (
     output_disagreement,
     output_distributions,
@@ -353,19 +352,10 @@ class Store:
         self.path = path
 
     def read(self) -> dict[str, Any]:
-        if not self.path.exists():
-            return {"noise": [], "runs": []}
-        content: dict[str, Any] = json.loads(self.path.read_text())
-        return content
+        return read_json(self.path) or {"noise": [], "runs": []}
 
-    def write(self, content: dict[str, Any]) -> None:
-        self.path.parent.mkdir(exist_ok=True)
-        unfinished = self.path.with_suffix(".tmp")
-        runs = ",\n".join(json.dumps(run) for run in content["runs"])
-        unfinished.write_text(
-            f'{{"noise": {json.dumps(content["noise"])},\n"runs": [\n{runs}\n]}}\n'
-        )
-        os.replace(unfinished, self.path)
+    def put_noise(self, rows: object) -> None:
+        write_json(self.path, self.read() | {"noise": rows}, {"nesterov": NESTEROV}, "noise")
 
     def runs(self) -> dict[Setting, Outcome]:
         return {Setting(**run["setting"]): Outcome(**run["outcome"]) for run in self.read()["runs"]}
@@ -373,4 +363,12 @@ class Store:
     def put(self, setting: Setting, outcome: Outcome) -> None:
         content = self.read()
         content["runs"].append({"setting": asdict(setting), "outcome": asdict(outcome)})
-        self.write(content)
+        settings = {
+            "model": MODEL,
+            "data": DATA,
+            "workers": WORKERS,
+            "inner_steps": INNER_STEPS,
+            "rounds": ROUNDS,
+            "outer": PLAIN if setting.plain else (LEARNING_RATE, MOMENTUM),
+        }
+        write_json(self.path, content, settings, str(setting))

@@ -57,10 +57,11 @@ class Cell:
             if key.items() <= run.items() and run.get("steps", STEPS) == steps:
                 return dict(run)
         run = key | measure(self.workload, arm, factor, seed, steps, changes or {})
+        settings = {"spec": run.pop("spec"), "steps": steps}
         print(self.name, run, flush=True)
         stored = read_json(self.output)
         stored.setdefault(self.name, []).append(run)
-        write_json(self.output, stored)
+        write_json(self.output, stored, settings, f"{self.name}: {key}")
         return run
 
 

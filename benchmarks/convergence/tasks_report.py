@@ -17,8 +17,8 @@ Rows = Callable[[Sequence[Run]], Iterator[Sequence[object]]]
 _INTRODUCTION = f"""# Text and vision, dense and with experts
 
 Made by `python -m benchmarks.convergence.tasks`. The swarm is four of the daemon's cores, with
-handlers and storage, on a virtual clock, and has the settings of a new run: sparse, adaptive and
-robust. It plans for uplinks of 20 Mbit/s, on which models this small are sent at a density of 1/4.
+handlers and storage, on a virtual clock, with sparse, adaptive and robust merges. It plans for
+uplinks of 20 Mbit/s, on which models this small are sent at a density of 1/4.
 With `link.mbit_s=0` it measures none, and the density stays at 1/32. Those rows were measured
 with rounds that opened one step later than they do now.
 

@@ -41,7 +41,7 @@ def measure(
     workload: Workload, arm: Arm, factor: float, seed: int, steps: int, changes: Mapping[str, Any]
 ) -> dict[str, Any]:
     """`factor` scales the default rates of AdamW and Muon. `changes` has keys like "sync.wire",
-    and `UPLINK_KEY`, where 0 keeps the density of the spec."""
+    and `UPLINK_KEY`, where 0 keeps the density of the spec. The result includes the "spec"."""
     changes = dict(changes)
     uplink = changes.pop(UPLINK_KEY, UPLINK_MBIT_S)
     begun, spec = time.process_time(), with_defaults(workload.draft(seed))
@@ -71,7 +71,7 @@ def measure(
         for _ in range(steps):
             trainer.step()
     score = {name: round(value, 4) for name, value in workload.score(model).items()}
-    return score | facts | {"cpu_s": round(time.process_time() - begun)}
+    return score | facts | {"cpu_s": round(time.process_time() - begun), "spec": spec}
 
 
 def _changed(spec: RunSpec, changes: Mapping[str, Any]) -> RunSpec:

@@ -16,6 +16,7 @@ from typing import Any
 from benchmarks.convergence.faulty import MODEL
 from benchmarks.harness.faulty_member import FAULTS
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import merged, running_swarm
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec, SecuritySpec
@@ -42,7 +43,9 @@ async def measure(fault: str) -> dict[str, Any]:
         for node in honest:
             await node.settle()
         settled = [await node.until(lambda each: each["state"] == "settled") for node in honest]
+        spec = signed_spec(swarm.directory / "bootstrap")
     return {
+        "spec": spec,
         "is_named_by_all": all(list(_named(each)) == [culprit] for each in told),
         "named_after_s": round(seconds),
         "words": _named(told[0]).get(culprit),
@@ -89,7 +92,8 @@ def main() -> int:
     faults, stored = parser.parse_args().faults, read_json(RESULTS / "faulty_daemons")
     for fault in faults:
         stored[fault] = asyncio.run(measure(fault))
-        write(RESULTS / "faulty_daemons", stored, report(stored))
+        settings = {"spec": stored[fault].pop("spec")}
+        write(RESULTS / "faulty_daemons", stored, report(stored), settings, fault)
     return not all(stored[f]["is_named_by_all"] and stored[f]["are_identical"] for f in faults)
 
 

@@ -11,6 +11,7 @@ shortest input of each kind of failure in hex, for `TARGETS[name].check`. Any fa
 import argparse
 import importlib
 import importlib.util
+import json
 import multiprocessing
 import os
 import sys
@@ -72,7 +73,7 @@ def _fuzz(target: "Target", seconds: float, seed: int, folder: Path) -> None:
     def run(data: bytes) -> None:
         tally.run(target, data)
         if time.process_time() >= until:
-            reporting.write_json(folder / "tally", asdict(tally))
+            (folder / "tally.json").write_text(json.dumps(asdict(tally)))
             os._exit(0)  # libFuzzer never returns
 
     if atheris:
@@ -137,7 +138,9 @@ def main() -> int:
         parser.error(f"the targets are {', '.join(TARGETS)}")
     new = {name: measure(TARGETS[name], options.seconds, options.seed) for name in names}
     results = reporting.read_json(path).get("targets", {}) | new
-    reporting.write(path, {"machine": reporting.machine(), "targets": results}, report(results))
+    figures = {"machine": reporting.machine(), "targets": results}
+    part = ", ".join(options.targets) or reporting.WHOLE
+    reporting.write(path, figures, report(results), {"options": options}, part)
     return int(any(result["failures"] for result in new.values()))
 
 

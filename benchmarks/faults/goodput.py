@@ -7,14 +7,13 @@ What `p2pdiloco simulate` does, with its defaults, then the two kinds of acceler
 home. Each part is stored when it is done; remove the file to begin anew.
 """
 
-import json
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.reporting import RESULTS, table
+from benchmarks.harness.reporting import RESULTS, Settings, read_json, table, write_json
 from p2pdiloco.simulation.goodput import CHIPS, LEARNERS, Cell, Question, run_table
 from p2pdiloco.simulation.goodput_decoupled import Merging
 from p2pdiloco.simulation.goodput_failures import Cluster
@@ -32,11 +31,7 @@ class Store:
 
     def __init__(self, path: Path):
         self.path = path
-        self.content: dict[str, Any] = (
-            json.loads(path.read_text())
-            if path.exists()
-            else {"cells": [], "mixed": [], "volunteers": []}
-        )
+        self.content = read_json(path) or {"cells": [], "mixed": [], "volunteers": []}
 
     def cells(self) -> list[Cell]:
         return [_cell(fields) for fields in self.content["cells"]]
@@ -47,9 +42,9 @@ class Store:
     def volunteers(self) -> list[Volunteers]:
         return [Volunteers(**fields) for fields in self.content["volunteers"]]
 
-    def put(self, part: str, fields: dict[str, Any]) -> None:
+    def put(self, part: str, fields: dict[str, Any], settings: Settings) -> None:
         self.content[part].append(fields)
-        self.path.write_text(json.dumps(self.content, indent=1) + "\n")
+        write_json(self.path, self.content, settings, part)
         print(fields, flush=True)
 
 
@@ -67,12 +62,13 @@ def measure(store: Store) -> None:
         if any((row, chips) not in done for row in rows for chips in question.chips):
             for cell in run_table(question):
                 if cell.row in rows and (cell.row, cell.chips) not in done:
-                    store.put("cells", cell.to_json())
+                    store.put("cells", cell.to_json(), {"question": Question()})
     if not store.mixed():
         for policy in run_mixed(seed=0):
-            store.put("mixed", asdict(policy))
+            store.put("mixed", asdict(policy), {"seed": 0})
     for people, hours in VOLUNTEERS[len(store.volunteers()) :]:
-        store.put("volunteers", asdict(run_volunteers(people, hours, seed=0)))
+        found = asdict(run_volunteers(people, hours, seed=0))
+        store.put("volunteers", found, {"people_and_hours": VOLUNTEERS, "seed": 0})
 
 
 # ---------------------------------------------------------------- the report

@@ -7,14 +7,13 @@ their stored results. A broken promise ends the run and names its seed. All time
 """
 
 import argparse
-import json
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from operator import sub
 from statistics import median
 
-from benchmarks.harness.reporting import RESULTS, table
+from benchmarks.harness.reporting import RESULTS, read_json, table, write_json
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Finish, Revocation
@@ -160,14 +159,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", default=list(PARTS))
     parser.add_argument("--seeds", type=int, default=8, help="scales the number of trials")
-    arguments, path = parser.parse_args(), OUTPUT.with_suffix(".json")
+    arguments = parser.parse_args()
     if unknown := set(arguments.parts) - set(PARTS):
         parser.error(f"no part is called {min(unknown)}; choose from {', '.join(PARTS)}")
-    results: dict[str, Rows] = json.loads(path.read_text()) if path.exists() else {}
+    results: dict[str, Rows] = read_json(OUTPUT)
     for part in arguments.parts:
         results[part] = heads, *rows = PARTS[part](max(2, arguments.seeds))
         print(table(heads, rows), end="\n\n", flush=True)
-        path.write_text(json.dumps(results, indent=1) + "\n")
+        settings = {"seeds": arguments.seeds, "parameters": NUM_PARAMETERS, "swarms": SWARMS}
+        write_json(OUTPUT, results, settings, part)
     tables = (table(results[part][0], results[part][1:]) for part in PARTS if part in results)
     intro = "# Orders, audits and the end in simulation\n\n`python -m benchmarks.faults.orders`"
     OUTPUT.with_suffix(".md").write_text("\n\n".join([intro, *tables]) + "\n")

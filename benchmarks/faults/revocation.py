@@ -26,6 +26,7 @@ import aiohttp
 
 from benchmarks.faults.chaos_swarm import ADAPTIVE_SPEC
 from benchmarks.harness import reporting
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.lab import Lab, open_lab, why_not
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
@@ -241,7 +242,8 @@ def main() -> None:
         for name in ("first", *NODES):
             lab.public(name)
         results = lab.public("askers").call(lambda: asyncio.run(measure(lab, Path(root))))
-    reporting.write(options.output / "revocation", results, report(results))
+        settings = {"spec": signed_spec(Path(root, "first")), "partition_s": PARTITION_S}
+    reporting.write(options.output / "revocation", results, report(results), settings)
 
 
 if __name__ == "__main__":

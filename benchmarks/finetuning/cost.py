@@ -19,6 +19,7 @@ import aiohttp
 from transformers import TrainerCallback
 
 from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import Node, free_port
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.spec import AdapterSpec
@@ -115,9 +116,10 @@ def main() -> None:
     with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
         write_draft(Path(work) / "run.toml", draft)
         found = asyncio.run(measure(Path(work)))
+        settings = {"spec": signed_spec(Path(work, "first")), "fits": FITS, "steps": STEPS}
     rows = [[name, *_row(**costs)] for name, costs in found.items()]
     columns = ["setting", "answer tokens/s, node / SFTTrainer", "peak MB, learner / SFTTrainer"]
-    write(OUTPUT, found | {"machine": machine()}, table(columns, rows))
+    write(OUTPUT, found | {"machine": machine()}, table(columns, rows), settings)
 
 
 if __name__ == "__main__":

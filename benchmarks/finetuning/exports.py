@@ -28,6 +28,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.harness.model_servers import OLLAMA_OPTIONS, llama_cpp, llama_cpp_version, ollama
 from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.signed_run import signed_spec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.main import main as p2pdiloco
 from p2pdiloco_daemon.demo.processes import bootstrap_peer, end, start_node
@@ -156,7 +157,8 @@ def compare(work: Path, old: Path) -> int:
     answers_by_name = {f"{program}, {kind}": answers for program, kind, _, answers in found}
     result = {"machine": machine(), "columns": columns, "rows": rows, "chats": CHATS}
     result |= {"answers": {"p2pdiloco sample": ours} | answers_by_name}
-    write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}")
+    settings = {"spec": signed_spec(work / "first"), "answer_tokens": ANSWER_TOKENS}
+    write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}", settings)
     return any(each > NEAR_TIE for _, _, gaps, _ in found for each in gaps)
 
 

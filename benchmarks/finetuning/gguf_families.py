@@ -139,7 +139,7 @@ def main() -> int:
         "The difference from transformers in the log probability of an answer's first token."
     )
     result = {"machine": machine(), "columns": columns, "rows": rows}
-    write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}")
+    write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}", {"sizes": SIZES, "cases": CASES})
     return any(error > TOLERANCE for row in rows for error in row[-2:])
 
 

@@ -24,11 +24,11 @@ from transformers import AutoModelForCausalLM, TrainerCallback, TrainerState
 
 from benchmarks.finetuning.sft_baseline import held_out_loss, sft_trainer
 from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.lab import Host, Lab, Rate, open_lab
 from p2pdiloco.models.fit import Fit
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "finetune"
@@ -91,9 +91,8 @@ def _status() -> JsonObject:
 
 def baseline(first: Path, marks: tuple[int, int]) -> list[float]:
     """SFTTrainer's held-out loss after each of these numbers of steps."""
-    signed, losses = read_signed_spec(first), []
-    assert signed
-    trainer = sft_trainer(signed.spec, first, "baseline", marks[-1], Fit("float32", 1))
+    losses = []
+    trainer = sft_trainer(signed_spec(first), first, "baseline", marks[-1], Fit("float32", 1))
 
     class Scoring(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, _a: object, state: TrainerState, _c: object, **_: object) -> None:
@@ -151,7 +150,8 @@ def main() -> None:
         work = (arguments.keep or Path(scratch) / "run").absolute()
         work.mkdir()
         found = measure(work, arguments.model, arguments.data, arguments.steps)
-    write(OUTPUT, found, report(found))
+        settings = {"spec": signed_spec(work / "first"), "options": arguments}
+    write(OUTPUT, found, report(found), settings)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ import torch
 from benchmarks.convergence.worth_cells import FIRST_PEER_MBIT_S
 from benchmarks.convergence.worth_runs import FIRST_PEER, until_the_end
 from benchmarks.finetuning.sft_baseline import held_out_loss, sft_trainer
-from benchmarks.harness.reporting import RESULTS, commit, table, write
+from benchmarks.harness.reporting import RESULTS, table, write
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from benchmarks.worth import worth_of
 from p2pdiloco.data.shards import Shard
@@ -94,14 +94,14 @@ def main() -> None:
     torch.set_num_threads(1)
     data = DataSpec(source="files", paths=(str(arguments.data),))
     draft = with_defaults(fine_tuning("worth", CHAT_MODEL, data, AdapterSpec()))
-    found = {"commit": commit(), "steps": arguments.steps, "tokens_per_s": arguments.tokens_per_s}
+    found = {"steps": arguments.steps, "tokens_per_s": arguments.tokens_per_s}
     with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
         (first := Path(scratch) / "first").mkdir()
         spec = build_run(Inputs(draft, Path()), first, is_kept=False).spec
         found["swarm"] = swarm(spec, first, arguments.steps, arguments.tokens_per_s)
         print(found, flush=True)
         found["ladder"] = {k: rung(spec, first, k * arguments.steps) for k in (1, len(MEMBERS))}
-    write(RESULTS / "finetune_worth", found, report(found))
+    write(RESULTS / "finetune_worth", found, report(found), {"spec": spec, "options": arguments})
 
 
 if __name__ == "__main__":

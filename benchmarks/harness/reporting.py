@@ -1,14 +1,28 @@
-"""Stores and formats the results of benchmarks. It imports only the standard library."""
+"""Stores the results of benchmarks, each with its commit and settings.
 
+A result is a JSON object. Its key "provenance" has the commit and the resolved settings of each
+part that was measured on its own. The part "all" covers whatever no other part does.
+
+Importing it loads only the standard library.
+"""
+
+import argparse
+import dataclasses
 import json
 import os
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 REPOSITORY = Path(__file__).parents[2]
 RESULTS = REPOSITORY / "benchmarks" / "results"
+PROVENANCE, WHOLE = "provenance", "all"
+_EXPANDED_LEVELS = 2
+"""Deeper values stay on one line, so that a run takes one line of a diff."""
+
+Settings: TypeAlias = Mapping[str, object]
+"""Values may be specs, dataclasses and parsed options, besides plain JSON."""
 
 
 def machine() -> dict[str, Any]:
@@ -18,8 +32,7 @@ def machine() -> dict[str, Any]:
 
 def commit() -> str:
     """Returns the repository's commit; an empty string outside a checkout."""
-    git = ["git", "-C", str(REPOSITORY), "rev-parse", "--short", "HEAD"]
-    return subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
+    return _git("rev-parse", "--short", "HEAD")
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
@@ -30,17 +43,83 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 
 def read_json(path: Path) -> dict[str, Any]:
     """Returns the figures stored in `path`.json, or an empty dict before the first run."""
+    return {key: value for key, value in _load(path).items() if key != PROVENANCE}
+
+
+def provenance(path: Path) -> dict[str, dict[str, Any]]:
+    """Returns the commit and the settings of each part of `path`.json."""
+    return dict(_load(path).get(PROVENANCE, {}))
+
+
+def write_json(
+    path: Path, result: Mapping[str, Any], settings: Settings | None = None, part: str = WHOLE
+) -> None:
+    """Stores the figures as `path`.json, and records this commit and `settings` for `part`.
+
+    Other parts keep their provenance. Without `settings`, they are recorded as null."""
+    stamp = {"commit": commit(), "settings": settings}
+    if _git("status", "--porcelain", "--untracked-files=no", ".", ":!benchmarks/results"):
+        stamp["note"] = "The working tree had uncommitted changes."
+    text = _format({PROVENANCE: provenance(path) | {part: stamp}, **result})
+    path.parent.mkdir(parents=True, exist_ok=True)
+    unfinished = path.with_suffix(".tmp")
+    unfinished.write_text(text + "\n")
+    unfinished.replace(path.with_suffix(".json"))
+
+
+def write(
+    path: Path,
+    result: Mapping[str, Any],
+    report: str,
+    settings: Settings | None = None,
+    part: str = WHOLE,
+) -> None:
+    """Stores the figures as `write_json` does, and the report as `write_report` does."""
+    write_json(path, result, settings, part)
+    write_report(path, report)
+
+
+def write_report(path: Path, report: str) -> None:
+    """Stores the report as `path`.md, and prints it."""
+    path.with_suffix(".md").write_text(report + "\n")
+    print(report)
+
+
+def _git(*arguments: str) -> str:
+    git = ["git", "-C", str(REPOSITORY), *arguments]
+    return subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
+
+
+def _load(path: Path) -> dict[str, Any]:
     path = path.with_suffix(".json")
     return json.loads(path.read_text()) if path.exists() else {}
 
 
-def write_json(path: Path, result: dict[str, Any]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.with_suffix(".json").write_text(json.dumps(result, indent=1) + "\n")
+def _format(value: object, level: int = 0) -> str:
+    if level < _EXPANDED_LEVELS and isinstance(value, dict) and value:
+        lines = [f"{json.dumps(str(k))}: {_format(v, level + 1)}" for k, v in value.items()]
+        opening, closing = "{}"
+    elif level < _EXPANDED_LEVELS and isinstance(value, list) and _has_rows(value):
+        lines = [_format(each, level + 1) for each in value]
+        opening, closing = "[]"
+    else:
+        return json.dumps(value, default=_plain)
+    indent = "\n" + " " * level
+    return f"{opening}{indent} {f',{indent} '.join(lines)}{indent}{closing}"
 
 
-def write(path: Path, result: dict[str, Any], report: str) -> None:
-    """Stores the figures as `path`.json and the report as `path`.md, and prints the report."""
-    write_json(path, result)
-    path.with_suffix(".md").write_text(report + "\n")
-    print(report)
+def _has_rows(values: Sequence[object]) -> bool:
+    return any(isinstance(each, dict | list | tuple) for each in values)
+
+
+def _plain(value: object) -> object:
+    """Converts a setting to JSON. Paths lose their folders, and specs their genesis."""
+    if isinstance(value, Path):
+        return value.name
+    if isinstance(value, argparse.Namespace):
+        return vars(value)
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if dump := getattr(value, "model_dump", None):
+        return dump(mode="json", exclude={"genesis"})
+    raise TypeError(f"a {type(value).__name__} cannot be stored with a result")

@@ -131,7 +131,9 @@ def main() -> None:
     draft = noise_run(RunSpec(name="capped", model=ModelSpec(preset="small")), options.set)
     with working_directory("capped", options.keep) as directory, open_lab() as lab:
         result = measure(draft, lab, directory, options.seconds)
-    write(options.output / "upload_cap", result, report(result))
+    write(
+        options.output / "upload_cap", result, report(result), {"spec": draft, "options": options}
+    )
 
 
 if __name__ == "__main__":

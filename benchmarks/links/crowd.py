@@ -49,7 +49,7 @@ def main() -> None:
     with working_directory(name, options.keep) as directory, open_lab() as lab:
         hosts = [_host(lab, i) for i in range(options.nodes)]
         _, result = run_swarm(draft, lab.public("first", PUBLIC_LINK), directory, script)
-    store(name, result, options)
+    store(name, result, draft, options)
 
 
 def _host(lab: Lab, index: int) -> Host:

@@ -118,7 +118,7 @@ def main() -> None:
         with working_directory(f"household{mbit:g}", options.keep) as directory, open_lab() as lab:
             links.append(measure(draft, lab, directory, mbit, options.seconds))
     result = {"seconds": options.seconds, "links": links, "machine": machine()}
-    write(options.output / "household", result, report(result))
+    write(options.output / "household", result, report(result), {"spec": draft, "options": options})
 
 
 if __name__ == "__main__":

@@ -58,7 +58,7 @@ def main() -> None:
     with working_directory("joiner", options.keep) as directory, open_lab() as lab:
         hosts = [lab.public(f"node{i}", LINK) for i in range(NUM_NODES)]
         _, result = run_swarm(draft, lab.public("first", LINK), directory, script)
-    store("joiner", result, options)
+    store("joiner", result, draft, options)
 
 
 if __name__ == "__main__":

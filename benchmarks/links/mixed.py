@@ -28,8 +28,8 @@ ROUND_TRIP_S = 0.08
 LOSS = 0.01
 
 
-def measure(arm: str, options: argparse.Namespace) -> JsonObject:
-    workload = Workload(new_run(DRAFT, options.set))
+def measure(arm: str, draft: RunSpec, options: argparse.Namespace) -> JsonObject:
+    workload = Workload(draft)
     if arm == "alone":
         return train_alone(workload, min(STEPS_S), options.seconds)
     with working_directory(f"mixed_{arm}", options.keep) as directory, open_lab() as lab:
@@ -44,8 +44,9 @@ def main() -> None:
     arms = [*UPLINKS_MBIT_S, "alone"]
     parser.add_argument("--arms", nargs="+", choices=arms, default=["p2pdiloco", "alone"])
     options = parser.parse_args()
+    draft = new_run(DRAFT, options.set)
     for arm in options.arms:
-        store(f"mixed_{arm}", measure(arm, options), options)
+        store(f"mixed_{arm}", measure(arm, draft, options), draft, options)
 
 
 if __name__ == "__main__":

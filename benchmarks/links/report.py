@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write_json
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
 Rows = Mapping[str, JsonObject]
@@ -85,9 +86,10 @@ _SWARMS = {
 """The title, conditions and results of each module."""
 
 
-def store(name: str, result: JsonObject, options: argparse.Namespace) -> None:
+def store(name: str, result: JsonObject, spec: RunSpec, options: argparse.Namespace) -> None:
     """Stores one arm, rewrites the report, and prints the section that has changed."""
-    write_json(options.output / "links" / name, {**machine(), "settings": options.set, **result})
+    figures = {**machine(), "settings": options.set, **result}
+    write_json(options.output / "links" / name, figures, {"spec": spec, "options": options})
     for prefix, section in write_report(options.output).items():
         if name.startswith(prefix):
             print(section, flush=True)

@@ -128,7 +128,7 @@ def _train_opponent(
         "cpu_share": finish.cpu_share,
         "library": f"{arm} {version(arm)}",
         "outer": outer,
-        "spec": workload.draft.model_dump(mode="json", include={"inner"}),
+        "spec": workload.draft,
     }
 
 
@@ -164,7 +164,7 @@ def _train_daemons(
         "pace_kept": figures.pace_kept(probes),
         "merges": last["version"],
         **result,
-        "spec": draft.model_dump(mode="json", include={"inner", "outer", "sync", "end"}),
+        "spec": draft,
     }
 
 
@@ -194,10 +194,13 @@ def main() -> None:
                 raise SystemExit(f"{path}.json lacks an opponent; measure both, or give --seconds")
             training_s = TRAINING_SHARE * GOAL_TIME_SHARE * better["seconds"]
         result = {"commit": commit()} | measure(arm, training_s, options) | machine()
+        settings = {"spec": result.pop("spec"), "options": options}
         stored = read_json(path)
         stored.setdefault(options.cell, {})[arm] = result
         ladder = ladder_of(read_json(RESULTS / "worth"), "text")
-        write(path, stored, scarce_report.report(stored, ladder))
+        write(
+            path, stored, scarce_report.report(stored, ladder), settings, f"{options.cell}, {arm}"
+        )
 
 
 if __name__ == "__main__":

@@ -47,7 +47,8 @@ def main() -> None:
     )
     stored = read_json(OUTPUT)
     stored[preset] = {"parameters": gradient.size, "cpus": os.cpu_count(), "formats": rows}
-    write_json(OUTPUT, stored)
+    settings = {"inner_steps": INNER_STEPS, "repeats": REPEATS, "density": DENSITY_DEFAULT}
+    write_json(OUTPUT, stored, settings, preset)
     print(report(gradient.size, rows))
 
 

@@ -88,12 +88,14 @@ def main() -> None:
     gc.disable()  # millions of objects live, and only a finished world is garbage
     for num in arguments.nodes:
         for name in arguments.settings:
-            row = {"nodes": num, "settings": name} | measure(SETTINGS[name](num))
-            rows = dict(sorted((read_json(OUTPUT) | {f"{num:04} {name}": row}).items()))
+            swarm, part = SETTINGS[name](num), f"{num:04} {name}"
+            row = {"nodes": num, "settings": name} | measure(swarm)
+            rows = dict(sorted((read_json(OUTPUT) | {part: row}).items()))
             cells = [
                 [form.format(r[key]) for key, (_, form) in COLUMNS.items()] for r in rows.values()
             ]
-            write(OUTPUT, rows, table([title for title, _ in COLUMNS.values()], cells))
+            report = table([title for title, _ in COLUMNS.values()], cells)
+            write(OUTPUT, rows, report, {"swarm": swarm, "window_s": WINDOW_S}, part)
             gc.collect()
 
 

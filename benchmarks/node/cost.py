@@ -14,6 +14,7 @@ from statistics import median
 import psutil
 
 from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import Node, merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
@@ -45,7 +46,8 @@ async def measure() -> JsonObject:
                 nodes, before, after, strict=True
             )
         ]
-    return {**machine(), "seconds": seconds, "nodes": rows}
+        spec = signed_spec(swarm.directory / "bootstrap")
+    return {**machine(), "seconds": seconds, "nodes": rows, "spec": spec}
 
 
 def _processes(node: Node) -> dict[str, psutil.Process]:
@@ -130,7 +132,8 @@ def report(result: JsonObject) -> str:
 
 def main() -> None:
     result = asyncio.run(measure())
-    write(OUTPUT, result, report(result))
+    settings = {"spec": result.pop("spec")}
+    write(OUTPUT, result, report(result), settings)
 
 
 if __name__ == "__main__":

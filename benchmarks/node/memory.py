@@ -20,12 +20,12 @@ import aiohttp
 import psutil
 
 from benchmarks.harness.reporting import REPOSITORY, RESULTS, machine, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import Node, Swarm
 from p2pdiloco.models.fit import Fit
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.demo.processes import Home, bootstrap_peer
 from p2pdiloco_daemon.limits.estimates import node_bytes
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "node_memory"
@@ -78,12 +78,13 @@ async def measure(checkout: Path, model: str) -> JsonObject:
                     watches = [tasks.create_task(_watch(node, model != "tiny")) for node in nodes]
             finally:
                 await swarm.end()
-        signed = read_signed_spec(root / "boot")
-    assert signed and signed.spec.genesis
+        spec = signed_spec(root / "boot")
+    assert spec.genesis
     found = [watch.result() for watch in watches]
     return {key: max(each[key] for each in found) for key in found[0]} | {
-        "num_parameters": signed.spec.genesis.num_parameters,
-        "estimated_bytes": node_bytes(signed.spec, Fit("float32", 1)),
+        "spec": spec,
+        "num_parameters": spec.genesis.num_parameters,
+        "estimated_bytes": node_bytes(spec, Fit("float32", 1)),
     }
 
 
@@ -192,7 +193,12 @@ def main() -> None:
         for name, checkout in checkouts.items()
     }
     result = {**machine(), "versions": versions}
-    write(OUTPUT, result, report(result))
+    specs = {
+        f"{name}, {key}": run.pop("spec")
+        for name, runs in versions.items()
+        for key, run in runs.items()
+    }
+    write(OUTPUT, result, report(result), specs)
 
 
 if __name__ == "__main__":

@@ -23,6 +23,7 @@ import aiohttp
 import psutil
 
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import Node, Swarm
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
@@ -51,7 +52,8 @@ async def measure(kind: str) -> JsonObject:
             try:
                 async with asyncio.timeout(TIMEOUT_S):
                     await swarm.join("steady")
-                    return await _pause_and_restart(swarm, await swarm.join("guest"))
+                    found = await _pause_and_restart(swarm, await swarm.join("guest"))
+                    return found | {"spec": signed_spec(root / "first")}
             finally:
                 await swarm.end()
 
@@ -162,7 +164,8 @@ def main() -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     for kind in kinds:
         result = read_json(OUTPUT) | {kind: asyncio.run(measure(kind))}
-        write(OUTPUT, result, report(result))
+        settings = {"spec": result[kind].pop("spec")}
+        write(OUTPUT, result, report(result), settings, kind)
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import Node, Swarm, merged, merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
@@ -78,7 +79,7 @@ class Pair:
         return tested / alone
 
 
-async def measure() -> dict[str, list[Pair]]:
+async def measure() -> tuple[dict[str, list[Pair]], RunSpec]:
     spec = RunSpec(name="step-time")
     async with running_swarm(spec) as lonely, running_swarm(spec) as pair:
         alone = await lonely.join("alone")
@@ -93,7 +94,7 @@ async def measure() -> dict[str, list[Pair]]:
             pairs["black-holed"].append(await _window(tested, alone))
             pair.thaw()
             await _merge_again(pair, tested, other)
-        return pairs
+        return pairs, signed_spec(pair.directory / "bootstrap")
 
 
 async def _window(tested: Node, alone: Node) -> Pair:
@@ -169,11 +170,11 @@ def _plain(pair: Pair) -> dict[str, Any]:
 
 
 def main() -> None:
-    pairs = asyncio.run(measure())
+    pairs, spec = asyncio.run(measure())
     result = {"window_s": WINDOW_S, **machine()}
     text = report({**result, "pairs": pairs})
     plain = {name: [_plain(pair) for pair in told] for name, told in pairs.items()}
-    write(OUTPUT, {**result, "windows": plain}, text)
+    write(OUTPUT, {**result, "windows": plain}, text, {"spec": spec, "rounds": ROUNDS})
 
 
 if __name__ == "__main__":

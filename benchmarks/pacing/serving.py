@@ -1,4 +1,4 @@
-"""How many of a node's own completions do merges make late, under each policy?
+"""Late completions of a node that serves while it merges, by policy.
 
     python -m benchmarks.pacing.serving             runs what is not stored yet, then reports
     python -m benchmarks.pacing.serving --seeds 0   only reports
@@ -7,8 +7,8 @@ Two real daemons merge a model of 10.7 M parameters over shaped links. One of th
 itself and its children, and answers completions for a client on its machine. The learners add noise
 in place of training. For one seed, all arms get the same requests and the same windows.
 
-It needs root and an otherwise idle core. Each run is stored on its own, so it can be stopped at any
-time. The gate is measured only if `--arms` names it.
+It needs root and an otherwise idle core. A seed is stored when all its arms have run. The gate is
+measured only if `--gate` is given.
 """
 
 import argparse
@@ -19,16 +19,15 @@ import random
 import time
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
 
 import aiohttp
 import psutil
 
-from benchmarks.harness.reporting import machine, read_json, write_json
+from benchmarks.harness.reporting import machine, read_json, write_json, write_report
 from benchmarks.lab import Rate, open_lab, why_not
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, STATUS_PORT, Member, Swarm, run_swarm
@@ -106,10 +105,9 @@ async def _ask(session: aiohttp.ClientSession, question: Question, due: float) -
     return round(float((time.monotonic() - due) / tokens), 5)
 
 
-def measure(arm: str, seed: int, options: argparse.Namespace) -> JsonObject:
+def measure(arm: str, seed: int, draft: RunSpec, options: argparse.Namespace) -> JsonObject:
+    print(f"seed {seed}, {arm}", flush=True)
     schedule = Schedule.drawn(options.load, seed, options.warm_up + options.seconds)
-    model = ModelSpec(preset=options.preset)
-    draft = noise_run(RunSpec(name="serving", model=model, inner=INNER, sync=SYNC), options.set)
 
     async def script(swarm: Swarm) -> JsonObject:
         swarm.give_weights(hosts)
@@ -130,7 +128,6 @@ def measure(arm: str, seed: int, options: argparse.Namespace) -> JsonObject:
             "token_s": [token_s for at, token_s in answers if at >= options.warm_up],
             "asked_at": [at for at, _ in answers if at >= options.warm_up],
             "merged_at": [at for at in merged_at if options.warm_up <= at < schedule.length_s],
-            "pacing": (await swarm.statuses())[0]["pacing"],
             "machine": machine(),
         }
 
@@ -189,31 +186,38 @@ def _per_span(times: Sequence[float], starts: Sequence[float]) -> list[int]:
     return [counts[1 + index] for index in range(len(starts))]
 
 
-def report(directory: Path) -> str:
-    """Compares the seeds for which all arms are stored, span by span."""
-    setting = read_json(directory / "setting")
-    if not setting:
-        return "Nothing is stored yet."
-    names = [path.stem.partition("-") for path in directory.glob("*-*.json")]
-    arms = [arm for arm in ARMS if arm in {*NEEDED_ARMS, *(name for _, _, name in names)}]
+def spans_of(runs: Mapping[str, JsonObject], setting: JsonObject) -> JsonObject:
+    """Reduces the arms of one seed to their late answers and merges in each span."""
     starts = [setting["warm_up"] + SPAN_S * n for n in range(int(setting["seconds"] // SPAN_S))]
-    late: dict[str, list[float]] = {arm: [] for arm in arms}
-    late_by_random: dict[str, list[float]] = {arm: [] for arm in arms}
-    merges: dict[str, list[float]] = {arm: [] for arm in arms}
-    for seed in sorted({seed for seed, _, _ in names}):
-        runs = {arm: read_json(directory / f"{seed}-{arm}") for arm in arms}
-        if all(runs.values()):
-            for arm, run in runs.items():
-                late[arm] += late_percent(run, starts)
-                late_by_random[arm] += late_percent(run, starts, _median(runs["random"]["token_s"]))
-                merges[arm] += _per_span(run["merged_at"], starts)
+    usual_s = _median(runs["random"]["token_s"])
+    return {
+        arm: {
+            "late": late_percent(run, starts),
+            "late_by_random": late_percent(run, starts, usual_s),
+            "merges": _per_span(run["merged_at"], starts),
+            "requests": len(run["token_s"]),
+            "median_token_s": _median(run["token_s"]),
+            "machine": run["machine"],
+        }
+        for arm, run in runs.items()
+    }
+
+
+def report(stored: JsonObject) -> str:
+    """Compares the arms that all seeds have, span by span."""
+    seeds = list(stored["seeds"].values())
+    arms = [arm for arm in ARMS if all(arm in seed for seed in seeds)]
+    late, late_by_random, merges = (
+        {arm: [span for seed in seeds for span in seed[arm][key]] for arm in arms}
+        for key in ("late", "late_by_random", "merges")
+    )
     return (
         f"# Pacing a node's own completions, live\n\n{len(late['random'])} spans of {SPAN_S} s from"
-        f" runs of `{json.dumps(setting)}`. Merges are per span. In brackets: 95 % confidence, by a"
-        f" bootstrap over paired spans.\n\n## Late at {TARGET_FACTOR:g} times the median of its own"
-        f" span\n\n{comparison(late, merges)}\n\n## Late at {TARGET_FACTOR:g} times the median of"
-        " the random arm\n\nThe arms run one after the other, so this also counts changes in the"
-        f" machine's speed.\n\n{comparison(late_by_random, merges)}\n"
+        f" runs of `{json.dumps(stored['setting'])}`. Merges are per span. In brackets: 95 %"
+        f" confidence, by a bootstrap over paired spans.\n\n## Late at {TARGET_FACTOR:g} times the"
+        f" median of its own span\n\n{comparison(late, merges)}\n\n## Late at {TARGET_FACTOR:g}"
+        " times the median of the random arm\n\nThe arms run one after the other, so this also"
+        f" counts changes in the machine's speed.\n\n{comparison(late_by_random, merges)}"
     )
 
 
@@ -221,7 +225,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = common_parser(__doc__, seconds=840)
     parser.add_argument("--warm-up", type=float, default=120, help="seconds that do not count")
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=NEEDED_ARMS)
+    parser.add_argument("--gate", action="store_true", help="also measure the pressure gate")
     parser.add_argument("--load", choices=KINDS, default="wave")
     parser.add_argument("--mbit", type=float, default=50, help="of each link, each way")
     parser.add_argument("--preset", default="small", help="the model")
@@ -230,18 +234,24 @@ def _parser() -> argparse.ArgumentParser:
 
 def main() -> None:
     options = _parser().parse_args()
-    directory = options.output / "pacing" / f"serving_{options.load}"
-    if options.seeds:
-        _require_lab()
-        _keep_setting(directory, {key: getattr(options, key) for key in _SETTING})
+    path = options.output / "pacing" / f"serving_{options.load}"
+    setting = {key: getattr(options, key) for key in _SETTING}
+    stored = read_json(path) or {"setting": setting, "seeds": {}}
+    arms = ARMS if options.gate else NEEDED_ARMS
     for seed in range(FIRST_SEED, FIRST_SEED + options.seeds):
-        for arm in random.Random(seed).sample(options.arms, len(options.arms)):
-            if not read_json(path := directory / f"{seed}-{arm}"):
-                print(f"seed {seed}, {arm}", flush=True)
-                write_json(path, measure(arm, seed, options))
-    print(text := report(directory))
-    if directory.exists():
-        directory.with_suffix(".md").write_text(text)
+        if stored["setting"] != setting:
+            raise SystemExit(f"{path}.json has {stored['setting']}; repeat that, or give --output")
+        if str(seed) not in stored["seeds"]:
+            _require_lab()
+            model = ModelSpec(preset=options.preset)
+            draft = RunSpec(name="serving", model=model, inner=INNER, sync=SYNC)
+            spec, order = noise_run(draft, options.set), random.Random(seed).sample(arms, len(arms))
+            runs = {arm: measure(arm, seed, spec, options) for arm in order}
+            stored["seeds"][str(seed)] = spans_of(runs, setting)
+            write_json(path, stored, {"spec": spec, "options": options}, f"seed {seed}")
+    if not stored["seeds"]:
+        raise SystemExit(f"{path}.json has no run yet; give --seeds 1")
+    write_report(path, report(stored))
 
 
 def _require_lab() -> None:
@@ -249,12 +259,6 @@ def _require_lab() -> None:
         raise SystemExit(reason)
     if len(os.sched_getaffinity(0)) < 2:
         raise SystemExit("the serving node needs a core of its own; use a machine with two")
-
-
-def _keep_setting(directory: Path, setting: JsonObject) -> None:
-    if (stored := read_json(directory / "setting")) and stored != setting:
-        raise SystemExit(f"{directory} holds runs of {stored}; repeat that, or change --output")
-    write_json(directory / "setting", setting)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks.harness.reporting import RESULTS, write
 from benchmarks.pacing.comparison import comparison
 from benchmarks.pacing.loads import BURST_RATE, KINDS, QUIET_RATE, Schedule
-from benchmarks.pacing.replay import POLICIES, Replay, Trace
+from benchmarks.pacing.replay import POLICIES, TIMES, Replay, Trace
 
 ARMS = ("random", "pressure gate", "calibrated, no outlook", "calibrated", "oracle")
 FIRST_SEED = 1000
@@ -59,7 +59,9 @@ def main() -> None:
         ),
         *(f"## {kind}\n\n{comparison(**each)}" for kind, each in found.items()),
     ]
-    write(options.output / "pacing" / "simulated", found, "\n\n".join(parts))
+    server = {"service_s": SERVICE_S, "slowdown": SLOWDOWN, "merge_s": MERGE_S, "step_s": STEP_S}
+    settings = {"options": options, "seconds": SECONDS, "target_s": TARGET_S, "sync": TIMES}
+    write(options.output / "pacing" / "simulated", found, "\n\n".join(parts), settings | server)
 
 
 if __name__ == "__main__":

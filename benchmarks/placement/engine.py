@@ -120,7 +120,7 @@ class _Steps:
 
 
 class SimulatedEngine:
-    """A `placement_world.Replica`: `next_s` is when a turn, or a chunk of a prompt, is done."""
+    """A `world.Replica`: `next_s` is when a turn, or a chunk of a prompt, is done."""
 
     def __init__(self, machine: Machine) -> None:
         self.rtt_s = machine.rtt_s

@@ -15,7 +15,7 @@ from statistics import geometric_mean
 
 import torch
 
-from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, table, write_json, write_report
 from benchmarks.placement.real import Run, Runs, Setting
 from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine
 from benchmarks.placement.world import BASELINE, POLICIES, REPORT_S, Turn, Workload, World
@@ -119,8 +119,11 @@ def main() -> None:
         theirs, ours = (Setting(given.model, given.load, p, False, seed) for p in (BASELINE, OURS))
         for setting in itertools.filterfalse(runs.has, (theirs, ours)):
             runs.add(setting, run(setting))
+            sizes = {"replicas": NUM_REPLICAS, "cached_trajectories": CACHED_TRAJECTORIES}
+            figures = {"machine": machine(), "runs": runs.json()}
+            write_json(OUTPUT, figures, {"run": setting, **sizes}, setting.key)
         pairs.append((theirs, ours))
-        write(OUTPUT, {"machine": machine(), "runs": runs.json()}, report(runs, pairs))
+        write_report(OUTPUT, report(runs, pairs))
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ is stored in results/placement_real.json and not repeated; the tables are placem
 import argparse
 import copy
 import itertools
-import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -22,7 +21,7 @@ from statistics import fmean, geometric_mean
 
 import torch
 
-from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine, scaled
 from benchmarks.placement.world import (
     BASELINE,
@@ -105,14 +104,10 @@ class Runs:
     """Finished ones, in a file."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._runs: dict[str, Run] = {}
-        if path.exists():
-            told = json.loads(path.read_text())["runs"]
-            self._runs = {
-                key: Run(**{**fields, "outcome": Outcome(**fields["outcome"])})
-                for key, fields in told.items()
-            }
+        self._runs = {
+            key: Run(**{**fields, "outcome": Outcome(**fields["outcome"])})
+            for key, fields in read_json(path).get("runs", {}).items()
+        }
 
     def has(self, setting: Setting) -> bool:
         return setting.key in self._runs
@@ -242,12 +237,14 @@ def main() -> None:
         for setting in measure(settings, runs):
             done = runs.of(setting)
             print(f"{setting.key}: {done.outcome}, {done.cpu_s:.0f} CPU s", flush=True)
-            _keep(runs, arguments.model, loads, arguments.seeds)
+            _keep(runs, setting, loads, arguments.seeds)
 
 
-def _keep(runs: Runs, model: str, loads: Sequence[int], seeds: int) -> None:
+def _keep(runs: Runs, newest: Setting, loads: Sequence[int], seeds: int) -> None:
     result = {"machine": machine(), "runs": runs.json()}
-    write(OUTPUT, result, "\n\n".join(report(runs, [model], loads, seeds)))
+    text = "\n\n".join(report(runs, [newest.model], loads, seeds))
+    settings = {"run": newest, "replicas": NUM_REPLICAS, "cache_tokens": CACHE_TOKENS}
+    write(OUTPUT, result, text, settings, newest.key)
 
 
 if __name__ == "__main__":

@@ -106,7 +106,7 @@ def calibrated_engine(
 
 
 class RealReplica:
-    """A `placement_world.Replica`. `next_s` is when the engine's next step begins."""
+    """A `world.Replica`. `next_s` is when the engine's next step begins."""
 
     def __init__(
         self,

@@ -11,13 +11,12 @@ in results/placement.json and not repeated; the tables are placement.md. With re
 
 import argparse
 import itertools
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean, geometric_mean
 
-from benchmarks.harness.reporting import RESULTS
+from benchmarks.harness.reporting import RESULTS, read_json, write_json
 from benchmarks.placement.engine import Machine, SimulatedEngine
 from benchmarks.placement.world import (
     BASELINE,
@@ -68,15 +67,13 @@ class Store:
         self._path = path
 
     def read(self) -> dict[str, Outcome]:
-        if not self._path.exists():
-            return {}
-        table = json.loads(self._path.read_text())
-        return {key: Outcome(**outcome) for key, outcome in table.items()}
+        return {key: Outcome(**outcome) for key, outcome in read_json(self._path).items()}
 
-    def add(self, key: str, outcome: Outcome) -> None:
-        runs = {**self.read(), key: outcome}
+    def add(self, setting: Setting, outcome: Outcome) -> None:
+        runs = {**self.read(), setting.key: outcome}
         table = {name: asdict(runs[name]) for name in sorted(runs)}
-        self._path.write_text(json.dumps(table, indent=1) + "\n")
+        settings = {"run": setting, "replicas": REPLICAS[setting.replicas]}
+        write_json(self._path, table, settings, setting.key)
 
 
 _INTRODUCTION = f"""# Placement of turns, simulated
@@ -130,7 +127,7 @@ def main() -> None:
         setting = Setting(replicas, load, policy, seed)
         if setting.key not in store.read():
             outcome = setting.run()
-            store.add(setting.key, outcome)
+            store.add(setting, outcome)
             print(
                 f"{setting.key}: {outcome.seconds:.0f} s, hits {outcome.hit_rate:.2f}", flush=True
             )

@@ -22,6 +22,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import Swarm, running_swarm
 from benchmarks.rl import grpo_baseline
 from p2pdiloco.models.run_model import set_weights
@@ -55,9 +56,10 @@ async def swarm_arm(spec: RunSpec, num_steps: int) -> Result:
             cpu_s, rewards = await _watch(swarm, num_steps)
         await swarm.end()
         model, version = _model_of(swarm.directory)
+        signed = signed_spec(swarm.directory / "bootstrap")
     first, last = min(cpu_s), max(cpu_s)
     step_cpu_s = (cpu_s[last] - cpu_s[first]) / (last - first)
-    return _result(spec, model, version, step_cpu_s, rewards)
+    return _result(spec, model, version, step_cpu_s, rewards) | {"spec": signed}
 
 
 def trl_arm(spec: RunSpec, num_steps: int) -> Result:
@@ -167,12 +169,14 @@ def main() -> None:
         "trl": lambda: trl_arm(spec, arguments.steps),
     }
     for arm in arguments.arms:
-        found = {f"{arm}, seed {arguments.seed}": measures[arm]()}
+        part = f"{arm}, seed {arguments.seed}"
+        found = {part: measures[arm]()}
+        settings = {"spec": found[part].pop("spec", spec), "steps": arguments.steps}
         if "start" not in read_json(arguments.output):
             model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
             found["start"] = {"unseen": _unseen_reward(spec, model)}
         results = read_json(arguments.output) | found
-        write(arguments.output, results, report(results))
+        write(arguments.output, results, report(results), settings, part)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,7 @@ from statistics import fmean
 import aiohttp
 
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.swarm import Swarm, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.demo import GUESSING
@@ -127,8 +128,8 @@ async def measure(arm: str, minutes: float, spec: RunSpec) -> JsonObject:
         curve = await _watched(swarm, arm, 60 * minutes)
         request = _request(swarm)
         await _settle_and_leave(swarm)
-        findings = await evaluate(request)
-    return _document(arm, minutes, curve, findings)
+        findings, signed = await evaluate(request), signed_spec(request.bootstrap)
+    return _document(arm, minutes, curve, findings) | {"spec": signed}
 
 
 async def _watched(swarm: Swarm, arm: str, seconds: float) -> Curve:
@@ -255,7 +256,8 @@ def main() -> None:
     arguments = parser.parse_args()
     results: dict[str, JsonObject] = read_json(arguments.results)
     results[arguments.arm] = asyncio.run(measure(arguments.arm, arguments.minutes, GUESSING))
-    write(arguments.results, results, report(results))
+    settings = {"spec": results[arguments.arm].pop("spec"), "minutes": arguments.minutes}
+    write(arguments.results, results, report(results), settings, arguments.arm)
 
 
 if __name__ == "__main__":

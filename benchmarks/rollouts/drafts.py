@@ -183,7 +183,8 @@ def main() -> None:
             for seed in range(given.seeds):
                 if str(seed) not in runs:
                     runs[str(seed)] = _run(given, workload, seed, adapter)
-                    write(OUTPUT, result, report(result))
+                    part = f"{workload}: {setting}, seed {seed}"
+                    write(OUTPUT, result, report(result), {"options": given}, part)
 
 
 if __name__ == "__main__":

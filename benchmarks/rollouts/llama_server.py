@@ -149,7 +149,8 @@ def main(program: str, source: str = MODEL) -> None:
         f" greedy answers of {ANSWER_TOKENS} tokens, without drafts; one run. llama.cpp {version}."
     )
     result = {"machine": machine(), "columns": columns, "rows": rows}
-    write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}")
+    settings = {"model": source, "engine": Limits(), "answer_tokens": ANSWER_TOKENS}
+    write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}", settings)
 
 
 if __name__ == "__main__":

@@ -88,7 +88,7 @@ def keep(policy: Policy, load: int, outcomes: dict[str, list[Outcome]]) -> None:
             for name, runs in outcomes.items()
         },
     }
-    write(OUTPUT, result, report(result))
+    write(OUTPUT, result, report(result), {"workload": policy.workload}, f"{policy.name}, {load}")
 
 
 def report(result: JsonObject) -> str:

@@ -1,0 +1,14 @@
+"""Reads the resolved spec of a run that real processes have made."""
+
+from pathlib import Path
+
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
+
+
+def signed_spec(first_peer: Path) -> RunSpec:
+    """Returns the spec that the first peer with this directory has signed."""
+    signed = read_signed_spec(first_peer)
+    if signed is None:
+        raise FileNotFoundError(f"{first_peer} holds no run")
+    return signed.spec
