@@ -24,14 +24,15 @@ import aiohttp
 import psutil
 
 import p2pdiloco
+from benchmarks.harness.daemons import PATIENCE_S, free_port
 from benchmarks.harness.reporting import REPOSITORY, RESULTS, machine, table, write
-from benchmarks.harness.swarm import POLL_S, START_TIMEOUT_S, free_port
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.demo.processes import bootstrap_peer
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "attach_ranks"
+POLL_S = 0.1
 EXAMPLE = REPOSITORY / "examples" / "sharded.py"
 WINDOW_S = 15.0
 TORCHRUN = (
@@ -63,12 +64,12 @@ class Member:
             stderr=subprocess.DEVNULL,
             text=True,
         )
-        async with asyncio.timeout(START_TIMEOUT_S):
+        async with asyncio.timeout(PATIENCE_S):
             while (await self.status())["tokens"]["merged"] <= before:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
 
     async def status(self) -> JsonObject:
-        async with asyncio.timeout(START_TIMEOUT_S):
+        async with asyncio.timeout(PATIENCE_S):
             while True:
                 with suppress(aiohttp.ClientError):
                     async with self._session.get(
@@ -95,7 +96,7 @@ class Member:
 
     async def checksums(self) -> list[str]:
         assert self.script
-        output, _ = await asyncio.to_thread(self.script.communicate, timeout=START_TIMEOUT_S)
+        output, _ = await asyncio.to_thread(self.script.communicate, timeout=PATIENCE_S)
         return re.findall(r"final checksum (-?[\d.]+)", output)
 
     def end(self) -> None:

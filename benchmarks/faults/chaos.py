@@ -1,10 +1,11 @@
-"""Real daemons under kills, stops, partitions, full disks: what must hold, and how soon again.
+"""Real daemons under kills, stops, partitions and full disks.
 
     python -m benchmarks.faults.chaos ARGUMENTS
 
     --seed 7        one episode on a new swarm of 4 nodes
     --seeds 0-99    as many, one after the other, on one living swarm
     --recovery 40   so many kills of each kind, one at a time
+    --settings 0.1.0  an earlier release's, instead of a new run's
 
 An episode draws its faults from its seed, waits until they are over, and then until all nodes train
 together again on one lineage. A promise that breaks ends the run with the seed and its faults.
@@ -22,23 +23,14 @@ from statistics import median, quantiles
 from typing import Any
 
 from benchmarks.faults.chaos_faults import Fault, Kind, draw
-from benchmarks.faults.chaos_swarm import (
-    ADAPTIVE_SPEC,
-    SPEC,
-    Broken,
-    ChaosSwarm,
-    Node,
-    kill_child,
-    running_chaos_swarm,
-    together,
-)
+from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, Node, running_chaos_swarm, together
 from benchmarks.faults.chaos_watch import LOOK_EVERY_S, Look, Watch
+from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.small_run import NUM_FRAGMENTS, SPECS
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.simulation import promises
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, Forkserver, running_forkserver
 
 OUTPUT = RESULTS / "chaos"
 NUM_NODES = 4
@@ -61,7 +53,7 @@ BESIDE_A_KILL_S = 20.0
 
 @dataclass(slots=True)
 class Episode:
-    """What came of a seed."""
+    """The outcome of a seed."""
 
     seed: int
     faults: Sequence[Fault]
@@ -142,29 +134,24 @@ async def settle_and_leave(swarm: ChaosSwarm, watch: Watch) -> JsonObject:
     if len({tuple(each) for each in digests.values()}) != 1:
         raise Broken(f"after settling the states on disk differ: {digests}")
     leftovers = [p for end in ("*.tmp", "*.sock", "*.part") for p in swarm.root.rglob(end)]
-    leftovers = [path for path in leftovers if "first" not in path.parts]
+    leftovers = [path for path in leftovers if swarm.first.directory not in path.parents]
     if leftovers:
         raise Broken(f"all have left, and there still are {leftovers}")
     return {"merged_by_ledgers": merged, "merged_by_lineage": in_lineage}
 
 
 def state_digests(swarm: ChaosSwarm, node: Node) -> list[str]:
-    """Of anchor and momentum of each fragment, from the values on the node's disk."""
+    """Returns the digest of each fragment's state, from the values on the node's disk."""
     from p2pdiloco_daemon.export.checkpoint import newest_states  # imports torch
 
-    signed = read_signed_spec(swarm.root / "first")
-    assert signed, "the bootstrap peer has run"
-    fragments = fragments_of(signed.spec)
-    return [state.digest for state in newest_states(signed.spec, fragments, node.directory)]
+    spec, directory = swarm.first.spec, node.current.directory
+    return [state.digest for state in newest_states(spec, fragments_of(spec), directory)]
 
 
-async def play_all(
-    seeds: Sequence[int], forkserver: Forkserver | None, adaptive: bool
-) -> JsonObject:
-    """Episodes on one swarm, with what it came to."""
+async def play_all(seeds: Sequence[int], spec: str) -> JsonObject:
+    """Plays the episodes on one swarm, and returns their figures."""
     episodes = []
-    spec = ADAPTIVE_SPEC if adaptive else SPEC
-    async with running_chaos_swarm(NUM_NODES, spec, forkserver=forkserver) as swarm:
+    with running_chaos_swarm(NUM_NODES, spec) as swarm:
         watch = Watch(swarm)
         await watch.heals({}, START_S)
         for seed in seeds:
@@ -179,10 +166,10 @@ async def play_all(
 # -------------------------------------------------------------------- how soon again
 
 
-async def recover(kills: int) -> JsonObject:
+async def recover(kills: int, spec: str) -> JsonObject:
     """Kills one thing at a time, and waits until its node has been merged again."""
     recoveries = Recoveries()
-    async with running_chaos_swarm(NUM_NODES) as swarm:
+    with running_chaos_swarm(NUM_NODES, spec, EXECUTED) as swarm:
         watch = Watch(swarm)
         await watch.heals({}, START_S)
         for number in range(kills):
@@ -213,7 +200,7 @@ async def _kill_and_wait(
     before = watch.looks[node.name]
     killed = time.monotonic()
     if kind in (Kind.KILL_LEARNER, Kind.KILL_P2PD):
-        await kill_child(node, kind)
+        await node.kill_child(kind)
     else:
         await swarm.inflict(Fault(kind, (node.name,), 0.0, 0.0))
     while not _is_back(before, now := watch.looks[node.name]):
@@ -282,7 +269,7 @@ def _keep(part: str, result: JsonObject) -> None:
 
 def _report(kept: JsonObject) -> str:
     lines = ["# Real processes under chaos", ""]
-    lines += [f"{NUM_NODES} nodes, {SPEC.sync.num_fragments} fragments, one machine.", ""]
+    lines += [f"{NUM_NODES} nodes, {NUM_FRAGMENTS} fragments, one machine.", ""]
     if seeds := kept.get("seeds"):
         lines += _report_of_seeds(seeds)
     if recovery := kept.get("recovery"):
@@ -337,11 +324,6 @@ def _seeds(text: str) -> list[int]:
     return list(range(int(first), int(last or first) + 1))
 
 
-def _play(seeds: Sequence[int], adaptive: bool) -> JsonObject:
-    with running_forkserver(COMMANDS) as forkserver:
-        return asyncio.run(play_all(seeds, forkserver, adaptive))
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.faults.chaos", description=(__doc__ or "").splitlines()[0]
@@ -351,23 +333,21 @@ def main() -> int:
     what.add_argument("--seeds", type=_seeds, metavar="A-B", help="episodes A to B")
     what.add_argument("--recovery", type=int, metavar="N", help="kills of each kind")
     parser.add_argument(
-        "--adaptive",
-        action="store_true",
-        help="episodes with a new run's settings; keeps no result",
+        "--settings", choices=SPECS, default="new", help="a release's keep no result"
     )
     arguments = parser.parse_args()
+    spec = SPECS[arguments.settings]
     try:
-        if arguments.seed is not None:
-            _play([arguments.seed], arguments.adaptive)
-        elif arguments.seeds and arguments.adaptive:
-            _play(arguments.seeds, adaptive=True)
-        elif arguments.seeds:
-            _keep("seeds", _play(arguments.seeds, adaptive=False))
+        if arguments.recovery:
+            part, result = "recovery", asyncio.run(recover(arguments.recovery, spec))
         else:
-            _keep("recovery", asyncio.run(recover(arguments.recovery)))
+            seeds = arguments.seeds or [arguments.seed]
+            part, result = "seeds", asyncio.run(play_all(seeds, spec))
     except Broken as broken:
         print(broken, file=sys.stderr)
         return 1
+    if arguments.seed is None and arguments.settings == "new":
+        _keep(part, result)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""What must hold while a swarm of real processes suffers, read from status pages and logs.
+"""Checks the promises of a swarm under faults, from status pages and logs.
 
 The promises themselves are those of the simulator (`p2pdiloco.simulation.promises`); here is how
 real nodes are looked at. Some hold at every look (equal records mean equal states, ledgers add up,
@@ -21,7 +21,7 @@ LOOK_EVERY_S = 0.25
 
 WAITING_S_MAX = 3.0
 WAITING_SHARE_MAX = 0.1
-"""What of a learner's time may be missing from what it accounts for: its messages are late on a
+"""The part of a learner's time that it need not account for, since its messages are late on a
 busy machine. One that waited for peers would wait at each merge, and for a dead one the seconds
 that it takes to suspect it."""
 
@@ -35,7 +35,7 @@ SPAN_S = 120.0
 SIGNS_OF_A_BUG = ("Traceback (most recent call last)", "was never retrieved", "Unclosed")
 
 Promise = str | None
-"""What is broken, if it is."""
+"""The reason why a promise is broken, or None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class Watch:
         self._read: dict[str, int] = {}
 
     async def look(self) -> Mapping[str, Look]:
-        """What the nodes say now; those that do not answer are left out. Broken if a promise is."""
+        """Returns the status of each node that answers, or raises Broken."""
         looks: dict[str, Look] = {}
 
         async def look_at(node: Node) -> None:
@@ -230,7 +230,7 @@ class Watch:
 
 
 def sight(name: str, look: Look) -> Sight:
-    """What the promises want to know of a node."""
+    """Returns a status in the form that the promises take."""
     tokens = look.status["tokens"]
     return Sight(
         name=name,

@@ -8,40 +8,39 @@ each honest node names exactly that one, and they go on to the same model.
 """
 
 import argparse
-import asyncio
 import sys
 import time
 from typing import Any
 
 from benchmarks.convergence.small_links_runs import MODELS
 from benchmarks.harness.faulty_member import FAULTS
+from benchmarks.harness.launchers import Executed
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import merged, running_swarm
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec, SecuritySpec
-from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.status.view import JsonObject
 
 MERGES_AFTERWARDS = 30
 
 
-async def measure(fault: str) -> dict[str, Any]:
+def measure(fault: str) -> dict[str, Any]:
     data, security = DataSpec(sequence_length=64), SecuritySpec(robust=True)
     spec = RunSpec(name="faulty", model=MODELS["0.18M"], data=data, security=security)
     prefix = (sys.executable, "-m", "benchmarks.harness.faulty_member", fault)
-    async with running_swarm(with_defaults(spec)) as swarm:
-        honest = [await swarm.join(f"h{m}") for m in (1, 2, 3)]
-        faulty = await swarm.join("f1", Home(prefix=prefix))
-        joined = await faulty.until(merged(1))
+    with running_swarm(with_defaults(spec)) as swarm:
+        honest = [swarm.join(f"h{m}") for m in (1, 2, 3)]
+        faulty = swarm.join("f1", launcher=Executed(prefix))
+        joined = faulty.until("merges", merged(1))
         begun, culprit = time.monotonic(), joined["peer_id"]
-        told = [await node.until(lambda each: bool(_named(each))) for node in honest]
+        told = [node.until("a named member", _named) for node in honest]
         seconds, merges = time.monotonic() - begun, told[-1]["merges_total"]
-        await honest[-1].until(merged(merges + MERGES_AFTERWARDS))
-        told = [await node.status() for node in honest]
-        await swarm.leave(faulty)
+        honest[-1].until("merges", merged(merges + MERGES_AFTERWARDS))
+        told = [node.get() for node in honest]
+        faulty.leave()
         for node in honest:
-            await node.settle()
-        settled = [await node.until(lambda each: each["state"] == "settled") for node in honest]
+            node.settle()
+        settled = [node.until("rest", lambda each: each["state"] == "settled") for node in honest]
     return {
         "is_named_by_all": all(list(_named(each)) == [culprit] for each in told),
         "named_after_s": round(seconds),
@@ -88,7 +87,7 @@ def main() -> int:
     parser.add_argument("faults", nargs="+", choices=list(FAULTS))
     faults, stored = parser.parse_args().faults, read_json(RESULTS / "faulty_daemons")
     for fault in faults:
-        stored[fault] = asyncio.run(measure(fault))
+        stored[fault] = measure(fault)
         write(RESULTS / "faulty_daemons", stored, report(stored))
     return not all(stored[f]["is_named_by_all"] and stored[f]["are_identical"] for f in faults)
 

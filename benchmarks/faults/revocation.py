@@ -24,8 +24,8 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.faults.chaos_swarm import ADAPTIVE_SPEC
 from benchmarks.harness import reporting
+from benchmarks.harness.small_run import SPEC
 from benchmarks.lab import Lab, open_lab, why_not
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
@@ -35,7 +35,6 @@ from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.storage.order_file import empty_log
 
@@ -198,7 +197,8 @@ async def relay_slot_s(swarm: Swarm) -> float:
 
 
 async def measure(lab: Lab, root: Path) -> dict[str, Any]:
-    write_draft(root / "run.toml", ADAPTIVE_SPEC)
+    (root / "run.toml").write_text(SPEC)
+    Identity.load_or_create(root / "run.key")
     cases, home = {}, Home("0.0.0.0", lab.hosts["first"].prefix)
     async with AsyncExitStack() as stack:
         first = bootstrap_peer(root / "run.toml", root / "first", root / "first.log", home)

@@ -1,4 +1,4 @@
-"""The demo's swarm for half an hour with a kill every 20 s: does anything grow, or stay behind?
+"""Looks for leaks in the demo's swarm, with a kill every 20 s.
 
     python -m benchmarks.faults.soak                 30 minutes
     python -m benchmarks.faults.soak --minutes 2     a try
@@ -27,8 +27,9 @@ from benchmarks.faults.chaos import HEAL_S, START_S, settle_and_leave
 from benchmarks.faults.chaos_faults import Fault, Kind
 from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, running_chaos_swarm
 from benchmarks.faults.chaos_watch import Watch
+from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from p2pdiloco.spec import RunSpec
+from benchmarks.harness.small_run import require_algorithm
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "soak"
@@ -60,8 +61,8 @@ class Sample:
 
 async def soak(minutes: float, seed: int) -> JsonObject:
     before = _traces()
-    spec = RunSpec(name="demo")
-    async with running_chaos_swarm(NUM_NODES, spec, DISK_BYTES) as swarm:
+    with running_chaos_swarm(NUM_NODES, 'name = "demo"', EXECUTED, DISK_BYTES) as swarm:
+        require_algorithm(swarm.first.spec)
         watch = Watch(swarm)
         await watch.heals({}, START_S)
         started = time.monotonic()
@@ -125,14 +126,12 @@ def _processes(swarm: ChaosSwarm) -> Iterable[tuple[str, psutil.Process]]:
     """All of the swarm, with what they are."""
     for node in swarm.nodes.values():
         for process in node.family():
-            is_daemon = process.pid == node.started.process.pid
+            is_daemon = process.pid == node.current.process.pid
             part = "daemon" if is_daemon else _part(process)
             yield f"{part} of {SPARED}" if node.name == SPARED else part, process
-    for process in psutil.Process().children():
-        if "bootstrap" in _command(process):
-            yield "bootstrap daemon", process
-            for child in process.children():
-                yield "bootstrap p2pd", child
+    yield "bootstrap daemon", swarm.first.daemon()
+    for child in swarm.first.orphans():
+        yield "bootstrap p2pd", child
 
 
 def _part(process: psutil.Process) -> str:
@@ -203,7 +202,7 @@ def _first_last_most(counts: Sequence[int]) -> list[int]:
 
 
 def _traces() -> set[str]:
-    """What processes that were killed may leave: files for all to see, and orphans."""
+    """Returns the shared files and the orphans that killed processes may leave."""
     places = [*Path("/tmp").glob("p2pdiloco-*"), *Path("/tmp").glob("hivemind*")]
     places += Path("/dev/shm").glob("*") if Path("/dev/shm").exists() else []
     orphans = {

@@ -7,7 +7,6 @@ clock runs from the end of the first step to the end of the last; the node merge
 """
 
 import argparse
-import asyncio
 import multiprocessing
 import os
 import time
@@ -15,17 +14,17 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import aiohttp
 from transformers import TrainerCallback
 
+from benchmarks.harness.daemons import NodeProcess, wait_until
+from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from benchmarks.harness.swarm import Node, free_port
+from benchmarks.harness.swarm import Swarm
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.cli.new import write_draft
-from p2pdiloco_daemon.demo.processes import bootstrap_peer, end, start_node
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -37,31 +36,28 @@ FITS = {
 }
 
 
-async def node_cost(directory: Path, invite: str, fit: Fit) -> JsonObject:
+def node_cost(swarm: Swarm, name: str, fit: Fit) -> JsonObject:
     checkpointing = "on" if fit.gradient_checkpointing else "off"
     options = [
         f"--precision={fit.precision}",
         f"--micro-batch={fit.micro_batch_size}",
         f"--gradient-checkpointing={checkpointing}",
     ]
-    process = await start_node(directory, free_port(), invite, options=options)
-    try:
-        async with aiohttp.ClientSession() as session:
-            node = Node(process, session)
-            first, *_, last = [await _after(node, step + 1) for step in range(STEPS)]
-            processed = last["tokens"]["processed"] - first["tokens"]["processed"]
-            return {
-                "peer_id": last["peer_id"],
-                "tokens": processed // len(last["fragments"]),
-                "seconds": last["uptime_s"] - first["uptime_s"],
-                "peak_mb": _peak_mb(node.learner.pid),
-            }
-    finally:
-        await end([process])
+    node = swarm.join(name, *options)
+    first, *_, last = [_after(node, step + 1) for step in range(STEPS)]
+    peak_mb = _peak_mb(wait_until("the learner", node.learner).pid)
+    node.leave()
+    processed = last["tokens"]["processed"] - first["tokens"]["processed"]
+    return {
+        "peer_id": last["peer_id"],
+        "tokens": processed // len(last["fragments"]),
+        "seconds": last["uptime_s"] - first["uptime_s"],
+        "peak_mb": peak_mb,
+    }
 
 
-async def _after(node: Node, step: int) -> JsonObject:
-    return await node.until(lambda told: (told["learner"] or {}).get("step", 0) >= step)
+def _after(node: NodeProcess, step: int) -> JsonObject:
+    return node.until(f"step {step}", lambda told: (told["learner"] or {}).get("step", 0) >= step)
 
 
 def baseline_cost(first: Path, node_key: str, fit: Fit) -> JsonObject:
@@ -85,14 +81,16 @@ def _peak_mb(pid: int) -> float:
     return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024e-6
 
 
-async def measure(work: Path) -> JsonObject:
-    found, first = {}, work / "first"
-    async with bootstrap_peer(work / "run.toml", first, work / "first.log") as invite:
+def measure(work: Path) -> JsonObject:
+    found = {}
+    with Swarm(work, spec=None, launcher=EXECUTED) as swarm:
         for index, (name, fit) in enumerate(FITS.items()):
-            ours = await node_cost(work / f"node-{index}", invite, fit)
+            ours = node_cost(swarm, f"node-{index}", fit)
             with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as fresh:
-                theirs = fresh.submit(baseline_cost, first, ours.pop("peer_id"), fit)
-                found[name] = {"node": ours, "sft": await asyncio.wrap_future(theirs)}
+                theirs = fresh.submit(
+                    baseline_cost, swarm.first.directory, ours.pop("peer_id"), fit
+                )
+                found[name] = {"node": ours, "sft": theirs.result()}
     return found
 
 
@@ -114,7 +112,7 @@ def main() -> None:
     draft = pretrained_draft("cost", arguments.model, data, AdapterSpec(), None)
     with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
         write_draft(Path(work) / "run.toml", draft)
-        found = asyncio.run(measure(Path(work)))
+        found = measure(Path(work))
     rows = [[name, *_row(**costs)] for name, costs in found.items()]
     columns = ["setting", "answer tokens/s, node / SFTTrainer", "peak MB, learner / SFTTrainer"]
     write(OUTPUT, found | {"machine": machine()}, table(columns, rows))

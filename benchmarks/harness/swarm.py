@@ -1,173 +1,153 @@
-"""Runs a swarm of real processes for a benchmark to measure.
+"""A swarm of real daemons, for tests and benchmarks alike."""
 
-Bootstrap peer and nodes are started as a person would start them, in a temporary directory, on
-loopback, and are all ended afterwards. Not here: what is measured.
-"""
-
-import asyncio
-import socket
 import tempfile
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from typing import Self
 
-import aiohttp
-import psutil
-
+from benchmarks.harness.daemons import (
+    LEAVE_S,
+    BootstrapProcess,
+    Daemon,
+    NodeProcess,
+    wait_until,
+)
+from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, Machine
 from benchmarks.harness.pinned import pinned
+from benchmarks.harness.small_run import SPEC
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.new import write_draft
-from p2pdiloco_daemon.demo.processes import (
-    HERE,
-    Home,
-    NodeProcess,
-    bootstrap_peer,
-    end,
-    start_node,
-)
-from p2pdiloco_daemon.status.app import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
-
-START_TIMEOUT_S = 120.0
-POLL_S = 0.1
-
-
-@dataclass(frozen=True, slots=True)
-class Node:
-    """A node's processes, and its status page."""
-
-    started: NodeProcess
-    session: aiohttp.ClientSession
-
-    async def status(self) -> JsonObject:
-        url = f"http://127.0.0.1:{self.started.port}/api/status"
-        async with self.session.get(url) as response:
-            told: JsonObject = await response.json()
-            return told
-
-    async def settle(self) -> None:
-        """Asks it to stop training and come to rest."""
-        url = f"http://127.0.0.1:{self.started.port}/api/settle"
-        async with self.session.post(url, headers={ACTION_HEADER: "1"}):
-            pass
-
-    async def until(self, condition: Callable[[JsonObject], bool]) -> JsonObject:
-        """The first status that meets the condition; TimeoutError with the last one told."""
-        told: JsonObject = {}
-        try:
-            async with asyncio.timeout(START_TIMEOUT_S):
-                while True:
-                    try:
-                        told = await self.status()
-                        if condition(told):
-                            return told
-                    except aiohttp.ClientError:
-                        pass  # still starting
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError as error:
-            what = told.get("sentence", "nothing")
-            raise TimeoutError(
-                f"{self.started.name} has not come so far; it says: {what}"
-            ) from error
-
-    @property
-    def daemon(self) -> psutil.Process:
-        return psutil.Process(self.started.process.pid)
-
-    @property
-    def p2pd(self) -> psutil.Process:
-        return self._child(lambda command: Path(command[0]).name == "p2pd")
-
-    @property
-    def learner(self) -> psutil.Process:
-        return self._child(lambda command: "p2pdiloco_daemon.learner.process" in " ".join(command))
-
-    @property
-    def forkserver(self) -> psutil.Process:
-        return self._child(lambda command: "forkserver" in command[0])
-
-    def _child(self, is_wanted: Callable[[list[str]], bool]) -> psutil.Process:
-        (child,) = (child for child in self.daemon.children() if is_wanted(child.cmdline()))
-        return child
 
 
 class Swarm:
-    """Nodes of one run; made by `running_swarm`."""
+    """A first peer and nodes by name, all under `root`. On exit it kills whatever is left.
 
-    def __init__(self, directory: Path, invite: str, session: aiohttp.ClientSession) -> None:
-        self.nodes: list[Node] = []
-        self.directory = directory
-        self._invite = invite
-        self._session = session
-        self._frozen: list[psutil.Process] = []
+    The arguments are those of `BootstrapProcess`; the launcher is also the nodes' default.
+    """
 
-    async def join(self, name: str, home: Home = HERE, options: Sequence[str] = ()) -> Node:
-        """Starts a node; again under the same name, it goes on where it ended."""
-        process = await start_node(self.directory / name, free_port(), self._invite, home, options)
-        node = Node(process, self._session)
-        self.nodes.append(node)
+    def __init__(
+        self,
+        root: Path,
+        spec: str | None = SPEC,
+        *,
+        machine: Machine = LOOPBACK,
+        port: int = 0,
+        launcher: Launcher = FORKED,
+        evaluates: bool = False,
+    ) -> None:
+        self.root = root
+        self.nodes: dict[str, NodeProcess] = {}
+        """The newest process of each name, living or not."""
+        self._launcher = launcher
+        self._started: list[Daemon] = []
+        self._bootstrap = partial(BootstrapProcess, root, machine, port, spec, launcher, evaluates)
+        self.start_first()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for daemon in self._started:
+            daemon.end()
+
+    def start_first(self) -> BootstrapProcess:
+        """Starts the first peer. It is always the same peer, and has the same `port` if named."""
+        self.first = self._bootstrap()
+        self._started.append(self.first)
+        return self.first
+
+    def join(
+        self,
+        name: str,
+        *options: str,
+        invite: str | None = None,
+        machine: Machine = LOOPBACK,
+        port: int = 0,
+        launcher: Launcher | None = None,
+    ) -> NodeProcess:
+        """Starts a node with an invite, by default the first peer's."""
+        invite, launcher = invite or self.first.invite, launcher or self._launcher
+        return self._add(NodeProcess(self.root / name, invite, port, machine, options, launcher))
+
+    def rejoin(self, name: str, *options: str) -> NodeProcess:
+        """Starts an ended node again, from its directory alone."""
+        machine = self.nodes[name].machine
+        return self._add(NodeProcess(self.root / name, None, 0, machine, options, self._launcher))
+
+    def living(self) -> list[NodeProcess]:
+        return [node for node in self.nodes.values() if node.is_alive]
+
+    def head(self) -> list[int]:
+        """Returns the newest version of each fragment that a living node holds."""
+        held = [versions for node in self.living() if (versions := node.versions())]
+        return [max(each) for each in zip(*held, strict=True)]
+
+    def wait_for_merges(self, count: int) -> None:
+        """Waits until each fragment has been merged `count` more times."""
+        wanted = [version + count for version in wait_until("versions", self.head)]
+        wait_until(f"each fragment at {wanted}", lambda: all_reached(self.head(), wanted))
+
+    def wait_until_together(self) -> None:
+        """Waits until the living nodes train, and each sees just them."""
+        nodes = self.living()
+        for node in nodes:
+            wait_until(f"{node.name} to train among {len(nodes)}", partial(node.sees, len(nodes)))
+
+    def leave(self) -> None:
+        """Sends SIGTERM to all nodes at once, and waits for them."""
+        nodes = self.living()
+        for node in nodes:
+            node.terminate()
+        for node in nodes:
+            node.process.wait(LEAVE_S)
+
+    def _add(self, node: NodeProcess) -> NodeProcess:
+        self._started.append(node)
+        self.nodes[node.name] = node
         return node
 
-    async def leave(self, node: Node) -> None:
-        self.nodes.remove(node)
-        await end([node.started])
 
-    async def kill(self, node: Node) -> None:
-        """`kill -9` of its daemon; what it started ends by itself."""
-        self.nodes.remove(node)
-        node.started.process.kill()
-        await node.started.process.wait()
-        await end([node.started])
-
-    def freeze(self, nodes: Sequence[Node]) -> None:
-        """SIGSTOP for what talks to the network: connections stay open, nothing answers."""
-        for node in nodes:
-            for process in (node.daemon, node.p2pd):
-                process.suspend()
-                self._frozen.append(process)
-
-    def thaw(self) -> None:
-        while self._frozen:
-            self._frozen.pop().resume()
-
-    async def end(self) -> None:
-        self.thaw()
-        await end([node.started for node in self.nodes])
-
-
-@asynccontextmanager
-async def running_swarm(
+@contextmanager
+def running_swarm(
     spec: RunSpec, write_files: Callable[[Path], None] = lambda folder: None
-) -> AsyncIterator[Swarm]:
-    """A bootstrap peer, no node yet; takes everything down. `write_files` adds the run's files."""
+) -> Iterator[Swarm]:
+    """Yields a swarm to measure, in a temporary directory. `write_files` adds the run's files."""
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
-        directory = Path(name)
-        write_draft(directory / "run.toml", pinned(spec))
-        write_files(directory)
-        first = bootstrap_peer(
-            directory / "run.toml", directory / "bootstrap", directory / "bootstrap.log"
-        )
-        async with first as invite, aiohttp.ClientSession() as session:
-            swarm = Swarm(directory, invite, session)
-            try:
-                yield swarm
-            finally:
-                await swarm.end()
+        root = Path(name)
+        write_draft(root / "run.toml", pinned(spec))
+        write_files(root)
+        with Swarm(root, spec=None, launcher=EXECUTED) as swarm:
+            yield swarm
+
+
+def all_reached(versions: Sequence[int], wanted: Sequence[int]) -> bool:
+    """Returns whether each fragment has its version or a later one; False for no versions."""
+    return bool(versions) and all(v >= w for v, w in zip(versions, wanted, strict=True))
+
+
+def settle_on_one_lineage(nodes: Sequence[NodeProcess]) -> None:
+    """Stops training, and waits until all nodes have come to rest at the same heads."""
+    for node in nodes:
+        node.settle()
+
+    def agreed() -> bool:
+        found = [status for node in nodes if (status := node.status())]
+        heads = [[(f["version"], f["digest"]) for f in status["fragments"]] for status in found]
+        settled = [status["state"] == "settled" for status in found]
+        one = len(found) == len(nodes) and all(settled) and all(h == heads[0] for h in heads)
+        return one and all(digest for _version, digest in heads[0])
+
+    wait_until("one lineage", agreed)
 
 
 def merged(num_merges: int) -> Callable[[JsonObject], bool]:
-    """A condition: that many merges."""
-    return lambda told: told["merges_total"] >= num_merges
+    """Returns the condition that a node has seen that many merges."""
+    return lambda status: status["merges_total"] >= num_merges
 
 
 def merged_together(num_merges: int) -> Callable[[JsonObject], bool]:
-    """A condition: that many merges, and another node at hand."""
-    return lambda told: told["state"] == "training" and told["merges_total"] >= num_merges
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
+    """Returns the condition of `merged`, for a node that is not isolated."""
+    return lambda status: status["state"] == "training" and status["merges_total"] >= num_merges

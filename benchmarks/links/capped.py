@@ -23,7 +23,6 @@ from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import Member, Swarm, run_swarm
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco.spec import ModelSpec, RunSpec
-from p2pdiloco_daemon.demo.processes import end
 from p2pdiloco_daemon.status.view import JsonObject
 
 CAP, CAP_FLAGS = 2e6 / 8, ("--upload", "2mbit")
@@ -56,7 +55,7 @@ async def measure_turn(
     await swarm.statuses()
     for member in swarm.members:
         member.require_running()
-    await end([swarm.members.pop().node])
+    swarm.members.pop().node.leave()
     merged, made = (after[key] - before[key] for key in ("merged", "processed"))
     return {
         "peak_of_cap": {

@@ -1,29 +1,26 @@
-"""Runs real daemons in a lab, with paced learners that all start when the clock does.
-
-The nodes are forked from this process, so that torch is imported once.
-"""
+"""Runs real daemons in a lab, with paced learners that all start when the clock does."""
 
 import asyncio
 import json
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from http.client import HTTPConnection
 from pathlib import Path
 
 import psutil
 import torch
 
+from benchmarks.harness import swarm as processes
+from benchmarks.harness.daemons import NodeProcess
+from benchmarks.harness.launchers import Forked
 from benchmarks.lab import Host
 from benchmarks.links import figures
 from benchmarks.links.probe import Probe, start_clock
-from benchmarks.links.recording import recording
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.new import draft_text
-from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
@@ -32,13 +29,13 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replica import unpack_state
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, Forkserver, running_forkserver
 
 STATUS_PORT = 8100
 READY_S = 180.0
 ACQUAINTED_S = 30.0
 """The clock starts after this long even if some members have not heard of each other."""
 PROGRESS_S = 15
+RECORDED = Forked(("benchmarks.links.learner",), within="benchmarks.links.recording:recording")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,35 +45,28 @@ class Member:
     node: NodeProcess
 
     async def status(self) -> JsonObject:
-        return await asyncio.to_thread(self.host.call, _read_status)
+        return await asyncio.to_thread(self.node.get)
 
     def require_running(self) -> None:
-        if self.node.end:
-            raise RuntimeError(f"{self.host.name} has ended:\n{self._log[-4000:]}")
+        assert self.node.is_alive, f"{self.node.name} has ended:\n{self.node.words()[-4000:]}"
         self.require_sound()
 
     def require_sound(self) -> None:
-        """It runs, or has ended without an error."""
-        if self.node.process.returncode or "the learner stopped" in self._log:
-            raise RuntimeError(f"{self.host.name} has failed:\n{self._log[-4000:]}")
-
-    @property
-    def _log(self) -> str:
-        return self.node.directory.with_suffix(".log").read_text()
+        """Fails unless it runs, or has ended without an error."""
+        log = self.node.words()
+        has_failed = self.node.process.poll() or "the learner stopped" in log
+        assert not has_failed, f"{self.node.name} has failed:\n{log[-4000:]}"
 
 
 class Swarm:
     """The members of one run; made by `run_swarm`."""
 
-    def __init__(
-        self, spec: RunSpec, directory: Path, invite: str, forkserver: Forkserver | None
-    ) -> None:
-        self.spec = spec
+    def __init__(self, daemons: processes.Swarm) -> None:
+        self.spec = daemons.first.spec
         self.members: list[Member] = []
         self.started = time.monotonic()
-        self._directory = directory
-        self._invite = invite
-        self._forkserver = forkserver
+        self._daemons = daemons
+        self._directory = daemons.root
 
     @property
     def seconds(self) -> float:
@@ -86,9 +76,10 @@ class Swarm:
         """Puts the initial weights on the hosts' disks, so that links are slow from the outset."""
         assert self.spec.genesis
         fragments, digests = fragments_of(self.spec), self.spec.genesis.state_digests
-        directories = [open_directory(self._directory / h.name, self._invite) for h in hosts]
+        first = self._daemons.first
+        directories = [open_directory(self._directory / h.name, first.invite) for h in hosts]
         for p, fragment in enumerate(fragments):
-            packed = genesis_path(self._directory / "first", p).read_bytes()
+            packed = genesis_path(first.directory, p).read_bytes()
             state = unpack_state(packed, p, fragment.size, digests[p])
             for each in directories:
                 with Store(each.directory, len(fragments)) as store:
@@ -113,10 +104,8 @@ class Swarm:
             saves_weights=trains and not self.members,
         )
         probe.export()
-        home = Home("0.0.0.0", host.prefix, self._forkserver, host.network)
         options = ("--device", "cpu", "--precision", "float32", *flags)
-        directory = self._directory / host.name
-        node = await start_node(directory, STATUS_PORT, self._invite, home, options)
+        node = self._daemons.join(host.name, *options, machine=host, port=STATUS_PORT)
         self.members.append(Member(host, probe, node))
         return self.members[-1]
 
@@ -161,7 +150,7 @@ class Swarm:
     async def run_to_its_end(self, seconds_max: float) -> None:
         """Waits until the nodes of a run with an end have left."""
         while True:
-            have_left = all(member.node.end for member in self.members)
+            have_left = not any(member.node.is_alive for member in self.members)
             for member in self.members:
                 member.require_sound()
             if have_left:
@@ -204,41 +193,26 @@ class Swarm:
 
 
 def run_swarm(
-    draft: RunSpec, first: Host, directory: Path, script: Callable[[Swarm], Awaitable[JsonObject]]
+    draft: RunSpec,
+    first: Host,
+    directory: Path,
+    script: Callable[[Swarm], Coroutine[None, None, JsonObject]],
 ) -> tuple[Swarm, JsonObject]:
     """Starts the first peer and runs the script. Returns the ended swarm and the result."""
-
-    async def run(spec: RunSpec, forkserver: Forkserver | None) -> tuple[Swarm, JsonObject]:
-        home = Home(first.address, first.prefix, forkserver, first.network)
-        paths = directory / "run.toml", directory / "first", directory / "first.log"
-        Probe(directory=directory, name="first", step_s=0.0).export()  # it holds states, too
-        async with bootstrap_peer(*paths, home) as invite:
-            swarm = Swarm(spec, directory, invite, forkserver)
-            try:
-                return swarm, await script(swarm)
-            finally:
-                await end([member.node for member in swarm.members])
-
     torch.set_num_threads(1)
-    with recording(), running_forkserver((*COMMANDS, "benchmarks.links.learner")) as forkserver:
-        return asyncio.run(run(_sign(draft, directory), forkserver))
+    _sign(draft, directory)
+    Probe(directory=directory, name="first", step_s=0.0).export()  # it holds states, too
+    with processes.Swarm(directory, spec=None, machine=first, launcher=RECORDED) as daemons:
+        swarm = Swarm(daemons)
+        result = asyncio.run(script(swarm))
+        daemons.leave()
+    return swarm, result
 
 
-def _sign(draft: RunSpec, directory: Path) -> RunSpec:
+def _sign(draft: RunSpec, directory: Path) -> None:
     """Makes the run as `p2pdiloco bootstrap` does, but without the trial step."""
     (directory / "run.toml").write_text(draft_text(draft))
-    spec = build_run(Inputs(draft, directory), directory / "first", is_kept=True).spec
+    spec = build_run(Inputs(draft, directory), directory / "boot", is_kept=True).spec
     owner, packed = Identity.load_or_create(directory / "run.key"), canonical_bytes(spec)
     signed = SignedSpec(packed, owner.public_key, owner.sign(bytes_to_sign(packed)))
-    (directory / "first" / SIGNED_SPEC_FILE).write_bytes(signed.pack())
-    return spec
-
-
-def _read_status() -> JsonObject:
-    connection = HTTPConnection("127.0.0.1", STATUS_PORT, timeout=30)
-    try:
-        connection.request("GET", "/api/status")
-        status: JsonObject = json.load(connection.getresponse())
-        return status
-    finally:
-        connection.close()
+    (directory / "boot" / SIGNED_SPEC_FILE).write_bytes(signed.pack())

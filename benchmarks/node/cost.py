@@ -8,13 +8,14 @@ above all, are divided among them, so that they add up. A machine that runs one 
 more of them: the resident size is the upper bound.
 """
 
-import asyncio
+import time
 from statistics import median
 
 import psutil
 
+from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from benchmarks.harness.swarm import Node, merged_together, running_swarm
+from benchmarks.harness.swarm import merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -29,16 +30,16 @@ PROCESSES = {
 }
 
 
-async def measure() -> JsonObject:
-    async with running_swarm(RunSpec(name="node-cost")) as swarm:
-        nodes = [await swarm.join(f"node-{number}") for number in range(1, NODES + 1)]
+def measure() -> JsonObject:
+    with running_swarm(RunSpec(name="node-cost")) as swarm:
+        nodes = [swarm.join(f"node-{number}") for number in range(1, NODES + 1)]
         for node in nodes:
-            await node.until(merged_together(6))
-        before = [(await node.status(), _used(node)) for node in nodes]
-        started = asyncio.get_running_loop().time()
-        await asyncio.sleep(WINDOW_S)
-        after = [(_used(node), await node.status()) for node in nodes]
-        seconds = asyncio.get_running_loop().time() - started
+            node.until("merges", merged_together(6))
+        before = [(node.get(), _used(node)) for node in nodes]
+        started = time.monotonic()
+        time.sleep(WINDOW_S)
+        after = [(_used(node), node.get()) for node in nodes]
+        seconds = time.monotonic() - started
         rows = [
             _row(told_before, used_before, used_after, told_after, seconds) | _memory(node)
             for node, (told_before, used_before), (used_after, told_after) in zip(
@@ -48,11 +49,12 @@ async def measure() -> JsonObject:
     return {**machine(), "seconds": seconds, "nodes": rows}
 
 
-def _processes(node: Node) -> dict[str, psutil.Process]:
-    return {name: getattr(node, name) for name in PROCESSES}
+def _processes(node: NodeProcess) -> dict[str, psutil.Process]:
+    found = node.daemon(), node.network_process(), node.learner(), node.forkserver()
+    return dict(zip(PROCESSES, filter(None, found), strict=True))
 
 
-def _used(node: Node) -> dict[str, tuple[float, int]]:
+def _used(node: NodeProcess) -> dict[str, tuple[float, int]]:
     """Processor seconds and voluntary switches, each of which ends in a wakeup."""
     used = {}
     for name, process in _processes(node).items():
@@ -81,7 +83,7 @@ def _row(
     return row
 
 
-def _memory(node: Node) -> JsonObject:
+def _memory(node: NodeProcess) -> JsonObject:
     memory: JsonObject = {}
     for name, process in _processes(node).items():
         full = process.memory_full_info()
@@ -129,7 +131,7 @@ def report(result: JsonObject) -> str:
 
 
 def main() -> None:
-    result = asyncio.run(measure())
+    result = measure()
     write(OUTPUT, result, report(result))
 
 

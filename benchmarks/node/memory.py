@@ -9,23 +9,23 @@ process maps is not counted: the kernel reclaims it. Linux only.
 """
 
 import argparse
-import asyncio
 import os
 import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from statistics import median
 
-import aiohttp
 import psutil
 
+from benchmarks.harness.daemons import NodeProcess
+from benchmarks.harness.launchers import Executed
 from benchmarks.harness.reporting import REPOSITORY, RESULTS, machine, table, write
-from benchmarks.harness.swarm import Node, Swarm
+from benchmarks.harness.swarm import Swarm
 from p2pdiloco.models.fit import Fit
-from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.demo.processes import Home, bootstrap_peer
 from p2pdiloco_daemon.limits.estimates import node_bytes
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "node_memory"
@@ -62,55 +62,46 @@ wire = "int8"
 """
 
 
-async def measure(checkout: Path, model: str) -> JsonObject:
+def measure(checkout: Path, model: str) -> JsonObject:
     """The larger of two nodes that run the code in `checkout`."""
     packages = os.pathsep.join(str(checkout / each) for each in (".", "daemon", "bootstrap"))
-    home = Home(prefix=("env", "-C", str(checkout), f"PYTHONPATH={packages}"))
+    launcher = Executed(("env", "-C", str(checkout), f"PYTHONPATH={packages}"))
     # /tmp is often a tmpfs, whose files are memory.
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir="/var/tmp") as name:
         root = Path(name)
-        first = bootstrap_peer(_write_spec(root, model), root / "boot", root / "boot.log", home)
-        async with first as invite, aiohttp.ClientSession() as session:
-            swarm = Swarm(root, invite, session)
-            try:
-                async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
-                    nodes = [await swarm.join(each, home) for each in ("a", "b")]
-                    watches = [tasks.create_task(_watch(node, model != "tiny")) for node in nodes]
-            finally:
-                await swarm.end()
-        signed = read_signed_spec(root / "boot")
-    assert signed and signed.spec.genesis
-    found = [watch.result() for watch in watches]
+        _write_spec(root, model)
+        with ThreadPoolExecutor() as threads, Swarm(root, spec=None, launcher=launcher) as swarm:
+            watch = partial(_watch, until_checkpoint=model != "tiny")
+            found = list(threads.map(watch, map(swarm.join, "ab"), timeout=TIMEOUT_S))
+            spec = swarm.first.spec
+    assert spec.genesis
     return {key: max(each[key] for each in found) for key in found[0]} | {
-        "num_parameters": signed.spec.genesis.num_parameters,
-        "estimated_bytes": node_bytes(signed.spec, Fit("float32", 1)),
+        "num_parameters": spec.genesis.num_parameters,
+        "estimated_bytes": node_bytes(spec, Fit("float32", 1)),
     }
 
 
-def _write_spec(root: Path, model: str) -> Path:
+def _write_spec(root: Path, model: str) -> None:
     vocabulary, width, layers = SHAPES[model]
     heads, text = max(3, width // 64), root / "text.txt"
     text.write_text("".join(f"{n} times {n} is {n * n}.\n" for n in range(8000)))
     shape = {"inner": width * 8 // 3, "heads": heads, "groups": heads // 3}
     spec = SPEC.format(vocabulary=vocabulary, width=width, layers=layers, text=text, **shape)
     (root / "run.toml").write_text(spec)
-    Identity.load_or_create(root / "run.key")
-    return root / "run.toml"
 
 
-async def _watch(node: Node, until_checkpoint: bool) -> JsonObject:
-    checkpoint = node.started.directory / "inner.safetensors"
+def _watch(node: NodeProcess, until_checkpoint: bool) -> JsonObject:
+    checkpoint = node.directory / "inner.safetensors"
     samples: list[tuple[int, int]] = []
     steady: list[tuple[int, int]] = []
     status: JsonObject = {"merges_total": 0}
     while status["merges_total"] < NUM_MERGES or (until_checkpoint and not checkpoint.exists()):
-        await asyncio.sleep(SAMPLE_S)
-        with suppress(aiohttp.ClientError):  # it is still starting
-            status = await node.status()
-        log = node.started.directory.with_suffix(".log").read_text()
-        if node.started.end or "the learner stopped" in log:
+        time.sleep(SAMPLE_S)
+        status = node.status() or status
+        log = node.words()
+        if not node.is_alive or "the learner stopped" in log:
             raise RuntimeError(f"a node has failed:\n{log}")
-        samples.append(_sample(node.daemon))
+        samples.append(_sample(node.daemon()))
         if status["merges_total"] >= NUM_MERGES // 2:
             steady.append(samples[-1])
     return {
@@ -121,7 +112,7 @@ async def _watch(node: Node, until_checkpoint: bool) -> JsonObject:
         "learner_peak_bytes": max(learner for learner, _ in samples),
         "rest_peak_bytes": max(rest for _, rest in samples),
         "num_merges": status["merges_total"],
-        "daemon_cpu_s": round(sum(node.daemon.cpu_times()[:2]), 1),
+        "daemon_cpu_s": round(sum(node.daemon().cpu_times()[:2]), 1),
     }
 
 
@@ -188,7 +179,7 @@ def main() -> None:
         checkouts[arguments.baseline.resolve().name] = arguments.baseline.resolve()
     models = {"tiny": "tiny", "model": arguments.model}
     versions = {
-        name: {key: asyncio.run(measure(checkout, model)) for key, model in models.items()}
+        name: {key: measure(checkout, model) for key, model in models.items()}
         for name, checkout in checkouts.items()
     }
     result = {**machine(), "versions": versions}

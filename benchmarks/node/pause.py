@@ -9,26 +9,25 @@ proportional set size of the process tree. Linux only.
 """
 
 import argparse
-import asyncio
 import os
+import subprocess
 import sys
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-import aiohttp
 import psutil
 
+from benchmarks.harness.daemons import NodeProcess
+from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
-from benchmarks.harness.swarm import Node, Swarm
+from benchmarks.harness.swarm import Swarm
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.new import write_draft
-from p2pdiloco_daemon.demo.processes import bootstrap_peer
 from p2pdiloco_daemon.limits.sensors import tree_bytes
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -41,22 +40,17 @@ TIMEOUT_S = 1800.0
 NUM_SAMPLES = 5
 
 
-async def measure(kind: str) -> JsonObject:
+def measure(kind: str) -> JsonObject:
     # /tmp is often a tmpfs, whose files are memory.
     with TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir="/var/tmp") as name:
         root = Path(name)
-        first = bootstrap_peer(_write_spec(root, kind), root / "first", root / "first.log")
-        async with first as invite, aiohttp.ClientSession() as session:
-            swarm = Swarm(root, invite, session)
-            try:
-                async with asyncio.timeout(TIMEOUT_S):
-                    await swarm.join("steady")
-                    return await _pause_and_restart(swarm, await swarm.join("guest"))
-            finally:
-                await swarm.end()
+        _write_spec(root, kind)
+        with Swarm(root, spec=None, launcher=EXECUTED) as swarm:
+            swarm.join("steady")
+            return _pause_and_restart(swarm, swarm.join("guest"))
 
 
-def _write_spec(root: Path, kind: str) -> Path:
+def _write_spec(root: Path, kind: str) -> None:
     text = root / "text.txt"
     text.write_text("".join(f"{n} times {n} is {n * n}.\n" for n in range(4000)))
     data, adapter = DataSpec(source="files", paths=(str(text),)), AdapterSpec()
@@ -64,36 +58,33 @@ def _write_spec(root: Path, kind: str) -> Path:
     inner = draft.inner.model_copy(update={"batch_size": 1})
     sync = draft.sync.model_copy(update={"inner_steps": INNER_STEPS, "overlap_steps": 2})
     write_draft(root / "run.toml", draft.model_copy(update={"inner": inner, "sync": sync}))
-    return root / "run.toml"
 
 
-async def _pause_and_restart(swarm: Swarm, node: Node) -> JsonObject:
-    await _contribution(node)
-    running = await _memory(node)
+def _pause_and_restart(swarm: Swarm, node: NodeProcess) -> JsonObject:
+    _contribution(node)
+    running = _memory(node)
     started = time.monotonic()
-    await _command("pause", node)
-    await _until(node, lambda told: told["state"] == "paused" and not told["fragments"])
+    _command("pause", node)
+    node.until("the pause", lambda told: told["state"] == "paused" and not told["fragments"])
     freed_s = time.monotonic() - started
-    paused, resident = await _memory(node), node.daemon.memory_info().rss
+    paused, resident = _memory(node), node.daemon().memory_info().rss
     started, cpu_s = time.monotonic(), _cpu_s(node)
-    await _command("resume", node)
-    resumed = await _timed_contribution(node, started, cpu_s)
-    await swarm.leave(node)
+    _command("resume", node)
+    resumed = _timed_contribution(node, started, cpu_s)
+    node.leave()
     started = time.monotonic()
-    joined = await _timed_contribution(await swarm.join("guest"), started, 0.0)
+    joined = _timed_contribution(swarm.join("guest"), started, 0.0)
     sizes = {"running_bytes": running, "paused_bytes": paused, "paused_resident_bytes": resident}
     return {**sizes, "freed_s": freed_s, "resume": resumed, "join": joined, **machine()}
 
 
-async def _command(name: str, node: Node) -> None:
-    words = ["-m", "p2pdiloco_daemon.cli.main", name, "--dir", str(node.started.directory)]
-    process = await asyncio.create_subprocess_exec(sys.executable, *words)
-    if await process.wait():
-        raise RuntimeError(f"{name} has failed")
+def _command(name: str, node: NodeProcess) -> None:
+    words = ["-m", "p2pdiloco_daemon.cli.main", name, "--dir", str(node.directory)]
+    subprocess.run([sys.executable, *words], check=True, timeout=TIMEOUT_S)
 
 
-async def _timed_contribution(node: Node, started: float, cpu_s: float) -> JsonObject:
-    stepped_at = await _contribution(node)
+def _timed_contribution(node: NodeProcess, started: float, cpu_s: float) -> JsonObject:
+    stepped_at = _contribution(node)
     return {
         "first_step_s": stepped_at - started,
         "merged_s": time.monotonic() - started,
@@ -101,34 +92,25 @@ async def _timed_contribution(node: Node, started: float, cpu_s: float) -> JsonO
     }
 
 
-async def _contribution(node: Node) -> float:
+def _contribution(node: NodeProcess) -> float:
     """Waits until new tokens of the node are merged, and returns when it took its first step."""
-    stepped = await _until(node, lambda told: bool(told["learner"]["step_s"]))
+    stepped = node.until("a step", lambda told: told["learner"]["step_s"], TIMEOUT_S)
     stepped_at, merged = time.monotonic(), stepped["tokens"]["merged"]
-    await _until(node, lambda told: told["tokens"]["merged"] > merged)
+    node.until("merged tokens", lambda told: told["tokens"]["merged"] > merged, TIMEOUT_S)
     return stepped_at
 
 
-async def _until(node: Node, holds: Callable[[JsonObject], bool]) -> JsonObject:
-    while not node.started.end:
-        with suppress(aiohttp.ClientError):  # it is starting
-            if holds(told := await node.status()):
-                return told
-        await asyncio.sleep(POLL_S)
-    raise RuntimeError(node.started.directory.with_suffix(".log").read_text())
-
-
-async def _memory(node: Node) -> int:
+def _memory(node: NodeProcess) -> int:
     samples = []
     for _ in range(NUM_SAMPLES):
-        await asyncio.sleep(POLL_S)
-        samples.append(tree_bytes(node.daemon.pid))
+        time.sleep(POLL_S)
+        samples.append(tree_bytes(node.daemon().pid))
     return int(median(samples))
 
 
-def _cpu_s(node: Node) -> float:
+def _cpu_s(node: NodeProcess) -> float:
     total = 0.0
-    for process in (node.daemon, *node.daemon.children(recursive=True)):
+    for process in (node.daemon(), *node.daemon().children(recursive=True)):
         with suppress(psutil.NoSuchProcess):
             total += sum(process.cpu_times()[:2])
     return total
@@ -161,7 +143,7 @@ def main() -> None:
         parser.error("expected lora or full")
     os.environ["OMP_NUM_THREADS"] = "1"
     for kind in kinds:
-        result = read_json(OUTPUT) | {kind: asyncio.run(measure(kind))}
+        result = read_json(OUTPUT) | {kind: measure(kind)}
         write(OUTPUT, result, report(result))
 
 

@@ -12,14 +12,15 @@ machine does hits both. "On a core" is the time of a step without what it waited
 tells); with more learners than cores the wall time says how the kernel shared them out.
 """
 
-import asyncio
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
+from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from benchmarks.harness.swarm import Node, Swarm, merged, merged_together, running_swarm
+from benchmarks.harness.swarm import merged, merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -78,37 +79,40 @@ class Pair:
         return tested / alone
 
 
-async def measure() -> dict[str, list[Pair]]:
+def measure() -> dict[str, list[Pair]]:
     spec = RunSpec(name="step-time")
-    async with running_swarm(spec) as lonely, running_swarm(spec) as pair:
-        alone = await lonely.join("alone")
-        tested, other = await pair.join("tested"), await pair.join("other")
-        await alone.until(merged(4))
+    with running_swarm(spec) as lonely, running_swarm(spec) as pair:
+        alone = lonely.join("alone")
+        tested, other = pair.join("tested"), pair.join("other")
+        alone.until("merges", merged(4))
         for node in (tested, other):
-            await node.until(merged_together(4))
+            node.until("merges", merged_together(4))
         pairs: dict[str, list[Pair]] = {"busy": [], "black-holed": []}
         for _ in range(ROUNDS):
-            pairs["busy"].append(await _window(tested, alone))
-            pair.freeze([other])
-            pairs["black-holed"].append(await _window(tested, alone))
-            pair.thaw()
-            await _merge_again(pair, tested, other)
+            pairs["busy"].append(_window(tested, alone))
+            frozen = [each for each in (other.daemon(), other.network_process()) if each]
+            for process in frozen:  # its connections stay open, and nothing answers
+                process.suspend()
+            pairs["black-holed"].append(_window(tested, alone))
+            for process in frozen:
+                process.resume()
+            _merge_again(tested, other)
         return pairs
 
 
-async def _window(tested: Node, alone: Node) -> Pair:
-    before = [await node.status() for node in (tested, alone)]
-    await asyncio.sleep(WINDOW_S)
-    after = [await node.status() for node in (tested, alone)]
+def _window(tested: NodeProcess, alone: NodeProcess) -> Pair:
+    before = [node.get() for node in (tested, alone)]
+    time.sleep(WINDOW_S)
+    after = [node.get() for node in (tested, alone)]
     windows = [Window.between(*told) for told in zip(before, after, strict=True)]
     return Pair(windows[0], windows[1], machine()["load_average"])
 
 
-async def _merge_again(pair: Swarm, tested: Node, other: Node) -> None:
+def _merge_again(tested: NodeProcess, other: NodeProcess) -> None:
     """Until both have merged with each other again."""
     for node in (tested, other):
-        told = await node.status()
-        await node.until(merged_together(told["merges_total"] + 4))
+        told = node.get()
+        node.until("merges", merged_together(told["merges_total"] + 4))
 
 
 def report(result: JsonObject) -> str:
@@ -169,7 +173,7 @@ def _plain(pair: Pair) -> dict[str, Any]:
 
 
 def main() -> None:
-    pairs = asyncio.run(measure())
+    pairs = measure()
     result = {"window_s": WINDOW_S, **machine()}
     text = report({**result, "pairs": pairs})
     plain = {name: [_plain(pair) for pair in told] for name, told in pairs.items()}

@@ -9,8 +9,8 @@ Both final models answer the same new questions with `transformers` generate, at
 """
 
 import argparse
-import asyncio
 import tempfile
+import time
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -46,15 +46,14 @@ STEP_TIMEOUT_S = 600.0
 Result = dict[str, Any]
 
 
-async def swarm_arm(spec: RunSpec, num_steps: int) -> Result:
-    async with running_swarm(spec, reading.write_reading_task) as swarm:
-        consent = ("--allow-code", sha256_of(swarm.directory / reading.CODE_FILE))
+def swarm_arm(spec: RunSpec, num_steps: int) -> Result:
+    with running_swarm(spec, reading.write_reading_task) as swarm:
+        consent = ("--allow-code", sha256_of(swarm.root / reading.CODE_FILE))
         for name in NODES:
-            await swarm.join(name, options=consent)
-        async with asyncio.timeout(num_steps * STEP_TIMEOUT_S):
-            cpu_s, rewards = await _watch(swarm, num_steps)
-        await swarm.end()
-        model, version = _model_of(swarm.directory)
+            swarm.join(name, *consent)
+        cpu_s, rewards = _watch(swarm, num_steps)
+        swarm.leave()
+        model, version = _model_of(swarm.root)
     first, last = min(cpu_s), max(cpu_s)
     step_cpu_s = (cpu_s[last] - cpu_s[first]) / (last - first)
     return _result(spec, model, version, step_cpu_s, rewards)
@@ -68,18 +67,19 @@ def trl_arm(spec: RunSpec, num_steps: int) -> Result:
     return _result(spec, model, num_steps, step_cpu_s, seen.rewards)
 
 
-async def _watch(swarm: Swarm, num_steps: int) -> tuple[dict[int, float], list[float]]:
+def _watch(swarm: Swarm, num_steps: int) -> tuple[dict[int, float], list[float]]:
     """The CPU time at which each version appeared, and the mean reward of each step."""
     cpu_s: dict[int, float] = {}
     rewards: dict[int, dict[str, float]] = defaultdict(dict)
+    deadline = time.monotonic() + num_steps * STEP_TIMEOUT_S
     while max(cpu_s, default=0) < num_steps:
-        await asyncio.sleep(POLL_S)
-        for node in swarm.nodes:
-            assert node.started.end is None, f"{node.started.name} has {node.started.end}"
-            with suppress(OSError):  # it is starting
-                status = await node.status()
+        assert time.monotonic() < deadline, f"not within {STEP_TIMEOUT_S:.0f} s a step"
+        time.sleep(POLL_S)
+        for node in swarm.nodes.values():
+            assert node.is_alive, node.words()
+            if status := node.status():
                 for step, reward in status["reward_curve"]:
-                    rewards[step][node.started.name] = reward
+                    rewards[step][node.name] = reward
                 version = max((each["version"] for each in status["fragments"]), default=0)
                 if version > max(cpu_s, default=0):
                     cpu_s[version] = _children_cpu_s()
@@ -96,12 +96,12 @@ def _children_cpu_s() -> float:
 
 
 def _model_of(directory: Path) -> tuple[Any, int]:
-    signed = read_signed_spec(directory / "bootstrap")
+    signed = read_signed_spec(directory / "boot")
     assert signed
     spec = signed.spec
     states = (newest_states(spec, fragments_of(spec), directory / name)[0] for name in NODES)
     state = max(states, key=lambda each: each.version)
-    model = open_task(spec, RunFiles.in_directory(directory / "bootstrap")).model()
+    model = open_task(spec, RunFiles.in_directory(directory / "boot")).model()
     set_weights(model, spec, [state.anchor])
     return model, state.version
 
@@ -163,7 +163,7 @@ def main() -> None:
     torch.set_num_threads(1)
     spec = reading.reading_draft(MODEL).model_copy(update={"seed": arguments.seed})
     measures = {
-        "swarm": lambda: asyncio.run(swarm_arm(spec, arguments.steps)),
+        "swarm": lambda: swarm_arm(spec, arguments.steps),
         "trl": lambda: trl_arm(spec, arguments.steps),
     }
     for arm in arguments.arms:

@@ -24,7 +24,6 @@ again at the end: tasks that no step had, played with the model that the nodes a
 
 import argparse
 import asyncio
-import contextlib
 import sys
 import time
 from collections import defaultdict
@@ -33,14 +32,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 
-import aiohttp
-
+from benchmarks.harness.launchers import Executed
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import Swarm, running_swarm
 from benchmarks.rl.settings import spec_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.demo.evaluation import Findings, Request, evaluate
-from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "rl_swarm"
@@ -118,61 +115,58 @@ def _mean(values: Sequence[float]) -> float | None:
     return fmean(values) if values else None
 
 
-async def measure(arm: str, minutes: float, spec: RunSpec) -> JsonObject:
-    async with running_swarm(spec) as swarm:
+def measure(arm: str, minutes: float, spec: RunSpec) -> JsonObject:
+    with running_swarm(spec) as swarm:
         for name in NAMES:
-            await swarm.join(name)
+            swarm.join(name)
         if arm == "cheat":
-            await swarm.join(CHEAT, Home(prefix=(sys.executable, "-m", "benchmarks.rl.cheat")))
-        honest = [node for node in swarm.nodes if node.started.name != CHEAT]
-        for node in honest:
-            await node.until(lambda told: told["state"] == "training")
-        curve = await _watched(swarm, arm, 60 * minutes)
+            swarm.join(CHEAT, launcher=Executed((sys.executable, "-m", "benchmarks.rl.cheat")))
+        for name in NAMES:
+            swarm.nodes[name].until("training", lambda told: told["state"] == "training")
+        curve = _watched(swarm, arm, 60 * minutes)
         request = _request(swarm)
-        await _settle_and_leave(swarm)
-        findings = await evaluate(request)
+        _settle_and_leave(swarm)
+        findings = asyncio.run(evaluate(request))
     return _document(arm, minutes, curve, findings)
 
 
-async def _watched(swarm: Swarm, arm: str, seconds: float) -> Curve:
+def _watched(swarm: Swarm, arm: str, seconds: float) -> Curve:
     curve, started, back_at = Curve(), time.monotonic(), float("inf")
     next_kill_s = KILL_EVERY_S if arm == "kills" else float("inf")
     while (now_s := time.monotonic() - started) < seconds:
-        for node in list(swarm.nodes):
-            with contextlib.suppress(aiohttp.ClientError, TimeoutError):  # it starts, or is dead
-                curve.look(now_s, node.started.name, await node.status())
+        for node in swarm.living():
+            if status := node.status():
+                curve.look(now_s, node.name, status)
         if now_s >= next_kill_s:
             name = NAMES[len(curve.kills) % len(NAMES)]
-            await swarm.kill(next(n for n in swarm.nodes if n.started.name == name))
+            swarm.nodes[name].kill()
             curve.kills.append((now_s, name))
             next_kill_s, back_at = now_s + KILL_EVERY_S, now_s + AWAY_S
         if now_s >= back_at:
-            await swarm.join(curve.kills[-1][1])
+            swarm.join(curve.kills[-1][1])
             back_at = float("inf")
-        await asyncio.sleep(LOOK_EVERY_S)
+        time.sleep(LOOK_EVERY_S)
     if back_at < float("inf"):
-        await swarm.join(curve.kills[-1][1])
+        swarm.join(curve.kills[-1][1])
     return curve
 
 
-async def _settle_and_leave(swarm: Swarm) -> None:
+def _settle_and_leave(swarm: Swarm) -> None:
     """So that all hold the same versions."""
-    for node in swarm.nodes:
-        await node.until(lambda told: told["state"] in ("training", "isolated"))
-    for node in swarm.nodes:
-        await node.settle()
-    for node in swarm.nodes:
-        await node.until(lambda told: told["state"] == "settled")
-    for node in list(swarm.nodes):
-        await swarm.leave(node)
+    for node in swarm.living():
+        node.until("training", lambda told: told["state"] in ("training", "isolated"))
+    for node in swarm.living():
+        node.settle()
+    for node in swarm.living():
+        node.until("rest", lambda told: told["state"] == "settled")
+    swarm.leave()
 
 
 def _request(swarm: Swarm) -> Request:
-    first = swarm.nodes[0].started.directory
     return Request(
-        bootstrap=first.parent / "bootstrap",
-        nodes={node.started.name: node.started.directory for node in swarm.nodes},
-        checkpoint=first.parent / "checkpoint",
+        bootstrap=swarm.first.directory,
+        nodes={name: node.directory for name, node in swarm.nodes.items()},
+        checkpoint=swarm.root / "checkpoint",
     )
 
 
@@ -264,7 +258,7 @@ def main() -> None:
     spec = spec_of(environment, arguments.checkpoint)
     results: dict[str, JsonObject] = read_json(arguments.results)
     name = arguments.arm if environment == "guess" else f"{arguments.arm}, {environment}"
-    results[name] = asyncio.run(measure(arguments.arm, arguments.minutes, spec))
+    results[name] = measure(arguments.arm, arguments.minutes, spec)
     write(arguments.results, results, report(results))
 
 

@@ -8,9 +8,8 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
-from swarm_processes import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
-
 import p2pdiloco
+from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
 from p2pdiloco_daemon.cli.main import main
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

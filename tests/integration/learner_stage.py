@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
-from forked import shared_forkserver
 
+from benchmarks.harness.launchers import shared_forkserver
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.learner import (

@@ -7,11 +7,11 @@ import pytest
 import torch
 from attached import attach, running, tokens_merged, train_until
 from safetensors.torch import load_file
-from swarm_processes import NodeProcess, wait_until
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pdiloco
+from benchmarks.harness.daemons import NodeProcess, wait_until
 from p2pdiloco_daemon.attach import link
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export.checkpoint import export_checkpoint

@@ -8,9 +8,9 @@ import pytest
 import torch
 from attached import attach, train_until
 from safetensors.torch import load_file
-from swarm_processes import wait_until
 from torch import nn
 
+from benchmarks.harness.daemons import wait_until
 from p2pdiloco_daemon.cli.main import main
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]

@@ -13,13 +13,13 @@ import pytest
 import torch
 from attached import EXAMPLES, attach, running, tokens_merged, train_until
 from safetensors.torch import load_file
-from swarm_processes import PATIENCE_S, wait_until
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from two_ranks import on_two_ranks
 
 import p2pdiloco
+from benchmarks.harness.daemons import PATIENCE_S, wait_until
 from p2pdiloco.models.fragment_tensors import whole
 from p2pdiloco.models.module_state import ModuleState
 from p2pdiloco_daemon.export.checkpoint import export_checkpoint

@@ -9,11 +9,11 @@ import torch
 from attached import ON_LOOPBACK, attach, run_example, running, tokens_merged
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
-from swarm_processes import wait_until
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import TrainerCallback
 
 import p2pdiloco
+from benchmarks.harness.daemons import wait_until
 from p2pdiloco_daemon.cli.main import main
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]

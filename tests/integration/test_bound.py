@@ -7,8 +7,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from swarm_processes import is_running, wait_until
 
+from benchmarks.harness.daemons import is_running, wait_until
 from p2pdiloco_daemon.system.processes.bound import bound_command
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]

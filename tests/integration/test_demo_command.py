@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from swarm_processes import PATIENCE_S, wait_until
 from tiny_checkpoint import write_checkpoint
 
+from benchmarks.harness.daemons import PATIENCE_S, wait_until
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]

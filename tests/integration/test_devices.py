@@ -7,14 +7,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from swarm_processes import (
-    LEAVE_S,
-    BootstrapProcess,
-    NodeProcess,
-    all_reached,
-    settle_on_one_lineage,
-    wait_until,
-)
+
+from benchmarks.harness.daemons import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
+from benchmarks.harness.swarm import all_reached, settle_on_one_lineage
 
 pytestmark = [
     pytest.mark.loopback,

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from swarm_processes import PATIENCE_S, SPEC, BootstrapProcess, Daemon, NodeProcess, wait_until
 
+from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.status.view import JsonObject
@@ -17,7 +17,6 @@ from p2pdiloco_daemon.status.view import JsonObject
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 Doctor = Callable[..., dict[str, JsonObject]]
-ADAPTIVE = f"{SPEC}adaptive = true\n"
 CHECKS = ["run", "python", "torch", "first peer", "clock", "reach", "upload", "memory", "disk"]
 
 
@@ -55,7 +54,7 @@ def levels(found: dict[str, JsonObject], *checks: str) -> set[str]:
 def test_an_invite_is_tested_without_joining_and_a_first_peer_that_is_down_is_named(
     tmp_path: Path, daemons: list[Daemon], doctor: Doctor
 ) -> None:
-    daemons.append(boot := BootstrapProcess(tmp_path, spec=ADAPTIVE))
+    daemons.append(boot := BootstrapProcess(tmp_path))
     found = doctor("p2pdiloco", "join", f"<{boot.invite[:70]}", f"{boot.invite[70:]}>.")
     assert levels(found, *CHECKS[3:]) == {"ok"}, found
     assert found["torch"]["text"].endswith("computes on cpu")
@@ -90,7 +89,7 @@ def test_with_no_run_no_home_and_a_broken_torch_it_still_reports(tmp_path: Path)
 def test_a_node_is_examined_while_it_trains_is_paused_is_stopped_and_is_revoked(
     tmp_path: Path, daemons: list[Daemon], doctor: Doctor
 ) -> None:
-    daemons.append(boot := BootstrapProcess(tmp_path, spec=ADAPTIVE))
+    daemons.append(boot := BootstrapProcess(tmp_path))
     daemons.append(node := NodeProcess(tmp_path / "node", boot.invite))
     where = ("--dir", str(node.directory))
     wait_until("steps", lambda: node.get()["learner"]["step_s"])

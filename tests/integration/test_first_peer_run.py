@@ -13,16 +13,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from swarm_processes import (
-    NUM_FRAGMENTS,
-    PATIENCE_S,
-    SPEC,
-    BootstrapProcess,
-    Daemon,
-    NodeProcess,
-    wait_until,
-)
 
+from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
+from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC, SPEC_0_1
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite
@@ -36,7 +29,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 ENDING = f"{SPEC}[end]\nepochs = 100\n"
 """The test brings the end forward once it has seen enough."""
 RL_SPEC = (
-    SPEC.replace("inner_steps = 8", "inner_steps = 3")
+    SPEC_0_1.replace("inner_steps = 8", "inner_steps = 3")
     .replace("num_fragments = 3", "num_fragments = 1")
     .replace("sequence_length = 32", "sequence_length = 64")
     + "[rl]\nnum_groups = 4\ngroup_size = 4\n"
@@ -198,7 +191,6 @@ def test_a_run_without_an_end_deals_its_shards_exports_an_average_and_cools_down
 ) -> None:
     (text := tmp_path / "text.txt").write_text(" ".join(map(str, range(700_000))))
     spec = SPEC.replace("[data]", f'[data]\npaths = ["{text}"]\ntokenizer = "bytes"')
-    spec = spec.replace("[inner]", '[inner]\nschedule = "linear"')
     with ExitStack() as stack:
         stack.callback((first := BootstrapProcess(tmp_path, spec=spec)).end)
         nodes = [NodeProcess(tmp_path / name, first.invite) for name in ("ann", "bob")]

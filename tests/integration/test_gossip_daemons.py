@@ -5,16 +5,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from swarm_processes import (
-    SPEC,
-    BootstrapProcess,
-    Daemon,
-    NodeProcess,
-    all_reached,
-    settle_on_one_lineage,
-    wait_until,
-)
 
+from benchmarks.harness.daemons import NodeProcess, wait_until
+from benchmarks.harness.small_run import SPEC, SPEC_0_1
+from benchmarks.harness.swarm import Swarm, all_reached, settle_on_one_lineage
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -25,44 +19,21 @@ pytestmark = [
     pytest.mark.timeout(1800),
 ]
 
-BELOW_QUORUM = SPEC + "quorum = 3\ngossip_below_quorum = true\n"
+BELOW_QUORUM = SPEC_0_1 + "quorum = 3\ngossip_below_quorum = true\n"
 SEVERAL_BYTES = 40_000
 """Of values: a fragment has 10,000 parameters, in int8."""
-FACTORED = SPEC + 'strategy = "factored"\nquorum = 2\n'
-ADAPTIVE = SPEC.replace("inner_steps = 8\n", "") + 'strategy = "gossip"\n'
-
-
-class Swarm:
-    """Nodes by name, in one directory."""
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self._all: list[Daemon] = []
-        self.invite = ""
-
-    def begin(self, spec: str, *names: str) -> list[NodeProcess]:
-        boot = BootstrapProcess(self.root, spec=spec)
-        self._all.append(boot)
-        self.invite = boot.invite
-        return [self.start(name) for name in names]
-
-    def start(self, name: str) -> NodeProcess:
-        node = NodeProcess(self.root / name, self.invite)
-        self._all.append(node)
-        return node
-
-    def end(self) -> None:
-        for daemon in self._all:
-            daemon.end()
+FACTORED = SPEC_0_1 + 'strategy = "factored"\nquorum = 2\n'
+ADAPTIVE = SPEC + 'strategy = "gossip"\nnum_fragments = 3\n'
 
 
 @pytest.fixture
-def swarm(tmp_path: Path) -> Iterator[Swarm]:
-    running = Swarm(tmp_path)
-    try:
+def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
+    with Swarm(tmp_path, request.param) as running:
         yield running
-    finally:
-        running.end()
+
+
+def with_spec(spec: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("swarm", [spec], ids=["swarm"], indirect=True)
 
 
 def says(node: NodeProcess, words: str) -> bool:
@@ -70,8 +41,9 @@ def says(node: NodeProcess, words: str) -> bool:
     return status is not None and words in status["sentence"]
 
 
+@with_spec(BELOW_QUORUM)
 def test_too_few_for_a_merge_mix_until_the_third_is_back_and_lose_nothing(swarm: Swarm) -> None:
-    anna, bert, cleo = swarm.begin(BELOW_QUORUM, "anna", "bert", "cleo")
+    anna, bert, cleo = [swarm.join(name) for name in ("anna", "bert", "cleo")]
     both = (anna, bert)
     wait_until("merges of three", lambda: all_reached(anna.versions(), [2, 2, 2]))
     cleo.kill()
@@ -82,7 +54,7 @@ def test_too_few_for_a_merge_mix_until_the_third_is_back_and_lose_nothing(swarm:
     wait_until("they train on", lambda: all(map(_has_stepped, both, steps)))
     alone = [node.get() for node in both]
     newest = [max(each) for each in zip(*map(_versions, alone), strict=True)]
-    cleo = swarm.start("cleo")
+    cleo = swarm.join("cleo")
     wanted = [version + 2 for version in newest]
     wait_until("merges again", lambda: all(all_reached(n.versions(), wanted) for n in both))
     for node, then in zip(both, alone, strict=True):
@@ -112,10 +84,11 @@ def _swapped(node: NodeProcess) -> int:
     return int(kinds["mix"]["received_bytes"]) if "mix" in kinds else 0
 
 
+@with_spec(FACTORED)
 def test_nodes_that_wait_for_a_quorum_tell_how_far_their_predictions_are_apart(
     swarm: Swarm,
 ) -> None:
-    nodes = swarm.begin(FACTORED, "anna", "bert")
+    nodes = [swarm.join(name) for name in ("anna", "bert")]
     wait_until("rounds", lambda: all(all_reached(n.versions(), [4, 4, 4]) for n in nodes))
     apart = [wait_until("they are near", partial(_apart, node)) for node in nodes]
     assert all(each["curve"][-1][1] == each["outputs"] for each in apart)
@@ -127,8 +100,9 @@ def test_nodes_that_wait_for_a_quorum_tell_how_far_their_predictions_are_apart(
     assert all(status["tokens"]["adds_up"] and status["tokens"]["merged"] for status in settled)
 
 
+@with_spec(ADAPTIVE)
 def test_a_new_run_measures_its_uplinks_and_ends_with_the_mean_of_its_members(swarm: Swarm) -> None:
-    nodes = swarm.begin(ADAPTIVE, "anna", "bert")
+    nodes = [swarm.join(name) for name in ("anna", "bert")]
     for node in nodes:
         wait_until("a plan for the measured uplink", partial(_has_measured_plan, node))
     assert main(["finish", "--dir", str(swarm.root / "boot")]) == 0

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
-from swarm_processes import Daemon, NodeProcess, settle_on_one_lineage, wait_until
-from tiny_checkpoint import write_chats, write_checkpoint
+from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 
+from benchmarks.harness.daemons import PATIENCE_S, NodeProcess
+from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.cli.status import summary
 
@@ -23,63 +23,32 @@ def run(*arguments: str | Path) -> None:
     assert parsed.run(parsed) == 0
 
 
-class Swarm:
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.started: list[Daemon] = []
-        self.model = write_checkpoint(root / "owner" / "model")
-
-    def begin(self, *flags: str) -> str:
-        """Returns the invite, after deleting the owner's checkpoint and data."""
-        spec, chats = self.root / "run.toml", write_chats(self.root / "owner" / "chats.jsonl")
-        flags += ("--end-tokens", "1000M")  # a few epochs would be over before the second join
-        run("new", spec, "--model", self.model, "--data", chats, "--adapter", "lora", *flags)
-        directory = self.root / "bootstrap"
-        where = ["--dir", str(directory), "--listen", "127.0.0.1", "--port", "0"]
-        boot = Daemon(directory, ["bootstrap", str(spec), *where])
-        self.started.append(boot)
-
-        def read_invite() -> str | None:
-            log = boot.log.read_text()
-            assert boot.process.poll() is None, log
-            return next((line for line in log.splitlines() if line.startswith(PREFIX)), None)
-
-        invite = wait_until("the invite", read_invite)
-        shutil.rmtree(self.root / "owner")
-        return invite
-
-    def join(self, name: str, invite: str | None, *options: str) -> NodeProcess:
-        """Returns once the node has taken a step."""
-        node = NodeProcess(self.root / name, invite, options=options)
-        self.started.append(node)
-
-        def has_stepped() -> bool:
-            status = node.status()
-            assert node.is_alive and not (status and status["learner"]["restarts"]), node.words()
-            return bool(status and status["loss_curve"])
-
-        wait_until(f"a step of {name}", has_stepped)
-        return node
-
-
 @pytest.fixture
-def swarm(tmp_path: Path) -> Iterator[Swarm]:
-    running = Swarm(tmp_path)
-    yield running
-    for daemon in running.started:
-        daemon.end()
+def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
+    """Runs `new` and `bootstrap`, and then deletes the owner's checkpoint and data."""
+    owner = tmp_path / "owner"
+    model, chats = write_checkpoint(owner / "model"), write_chats(owner / "chats.jsonl")
+    flags = ["--adapter", "lora", *getattr(request, "param", ())]
+    flags += ["--end-tokens", "1000M"]  # a few epochs would be over before the second join
+    run("new", tmp_path / "run.toml", "--model", model, "--data", chats, *flags)
+    with Swarm(tmp_path, spec=None, evaluates=True) as running:
+        shutil.rmtree(owner)
+        yield running
 
 
-@pytest.mark.exhaustive
+def stepped(node: NodeProcess) -> NodeProcess:
+    status = node.until("a step", lambda s: s["loss_curve"] or s["learner"]["restarts"])
+    assert not status["learner"]["restarts"], node.words()
+    return node
+
+
 def test_members_with_the_invite_alone_merge_and_export(swarm: Swarm) -> None:
-    before = load_file(swarm.model / "model.safetensors")
-    invite = swarm.begin()
-    anna = swarm.join("anna", invite)
-    shutil.rmtree(RunFiles.in_directory(swarm.root / "bootstrap").base)  # now only anna has it
-    bert = swarm.join("bert", invite, "--micro-batch", "2", "--gradient-checkpointing", "on")
-    wait_until(
-        "a merge of both", lambda: any(len(r["contributors"]) == 2 for r in bert.get()["rounds"])
-    )
+    assert swarm.first.spec.autoscales
+    before = tiny_model().state_dict()
+    anna = stepped(swarm.join("anna"))
+    shutil.rmtree(RunFiles.in_directory(swarm.first.directory).base)  # now only anna has it
+    bert = stepped(swarm.join("bert", "--micro-batch", "2", "--gradient-checkpointing", "on"))
+    bert.until("a merge of both", lambda s: any(len(r["contributors"]) == 2 for r in s["rounds"]))
     settle_on_one_lineage([anna, bert])
     assert anna.get()["held_out_per_token_curve"][0][0] == 0
     told = "\n".join(summary(bert.get()))
@@ -91,17 +60,17 @@ def test_members_with_the_invite_alone_merge_and_export(swarm: Swarm) -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("swarm", [["--own-data"]], ids=["own-data"], indirect=True)
 def test_own_data_is_remembered_and_tokenized_again_only_when_it_changes(swarm: Swarm) -> None:
     chats = write_chats(swarm.root / "private.jsonl")
-    node = swarm.join("anna", swarm.begin("--own-data"), "--data", str(chats))
+    node = stepped(swarm.join("anna", "--data", str(chats)))
     assert "private.jsonl" in node.get()["files"]["data_notes"][0]
     node.kill()
-    node = swarm.join("anna", None)
+    node = stepped(swarm.rejoin("anna"))
     assert "not tokenized again" in node.get()["files"]["data_notes"][-1]
     node.leave()
     (refused := swarm.root / "empty.txt").touch()
-    swarm.started.append(NodeProcess(node.directory, None, options=("--data", str(refused))))
-    assert wait_until("the refusal", swarm.started[-1].process.poll) == 2
+    assert swarm.rejoin("anna", "--data", str(refused)).process.wait(PATIENCE_S) == 2
     chats.write_text("".join(chats.read_text().splitlines(keepends=True)[:20]))
-    node = swarm.join("anna", None)
+    node = stepped(swarm.rejoin("anna"))
     assert "not tokenized again" not in node.get()["files"]["data_notes"][-1]

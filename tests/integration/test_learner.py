@@ -16,8 +16,8 @@ import numpy as np
 import psutil
 import pytest
 from learner_stage import START_S, Stage, open_stage
-from swarm_processes import is_running, wait_until
 
+from benchmarks.harness.daemons import is_running, wait_until
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.spans import unpacked

@@ -12,9 +12,11 @@ import psutil
 import pytest
 import torch
 from attached import attach, running, train_until
-from swarm_processes import LEAVE_S, LOOPBACK, PATIENCE_S, SPEC, NodeProcess, wait_until
 
 import p2pdiloco
+from benchmarks.harness.daemons import LEAVE_S, PATIENCE_S, NodeProcess, wait_until
+from benchmarks.harness.launchers import LOOPBACK
+from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.doctor import disk_check
 

@@ -9,15 +9,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from swarm_processes import (
-    BootstrapProcess,
-    Daemon,
-    NodeProcess,
-    all_reached,
-    settle_on_one_lineage,
-    wait_until,
-)
 
+from benchmarks.harness.daemons import NodeProcess, wait_until
+from benchmarks.harness.small_run import SPECS
+from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import open_directory
@@ -38,42 +33,23 @@ NUM_NODES = 3
 NEEDLE_BYTES = 256
 
 
-class Swarm:
-    def __init__(self, root: Path) -> None:
-        self.boot = BootstrapProcess(root)
-        self.nodes = [
-            NodeProcess(root / f"node-{number}", self.boot.invite) for number in range(NUM_NODES)
-        ]
-
-    @property
-    def all(self) -> list[Daemon]:
-        return [*self.nodes, self.boot]
-
-    def synchronizer(self) -> NodeProcess | None:
-        """Of the next round of fragment 0."""
-        for node in self.nodes:
-            status = node.status()
-            if status and status["synchronizer"] and status["synchronizer"]["is_self"]:
-                return node
-        return None
-
-    def wait_for_merges(self, count: int) -> None:
-        first = self.nodes[0]
-        wanted = [version + count for version in wait_until("versions", first.versions)]
-        wait_until(f"each fragment at {wanted}", lambda: all_reached(first.versions(), wanted))
-
-
-@pytest.fixture(scope="module")
-def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    running = Swarm(tmp_path_factory.mktemp("damage"))
-    try:
-        for node in running.nodes:
-            wait_until(f"{node.directory.name} to train among all", partial(node.sees, NUM_NODES))
+@pytest.fixture(params=SPECS)
+def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
+    with Swarm(tmp_path, SPECS[request.param]) as running:
+        for number in range(NUM_NODES):
+            running.join(f"node-{number}")
+        running.wait_until_together()
         running.wait_for_merges(2)
         yield running
-    finally:
-        for daemon in running.all:
-            daemon.end()
+
+
+def synchronizer(swarm: Swarm) -> NodeProcess | None:
+    """Returns the synchronizer of the next round of fragment 0."""
+    for node in swarm.living():
+        status = node.status()
+        if status and status["synchronizer"] and status["synchronizer"]["is_self"]:
+            return node
+    return None
 
 
 def newest_on_disk(directory: Path, fragment: int) -> FragmentState:
@@ -153,31 +129,27 @@ def damage(node: NodeProcess, fragment: int, which: str) -> JsonObject:
             return found
 
 
-def test_a_synchronizer_whose_anchor_is_damaged_tells_and_is_healed(swarm: Swarm) -> None:
-    victim = wait_until("a synchronizer", swarm.synchronizer)
+def test_damage_is_told_and_healed_and_nobody_builds_on_it(swarm: Swarm) -> None:
+    nodes = swarm.living()
+    victim = wait_until("a synchronizer", partial(synchronizer, swarm))
     damage(victim, 0, "anchor")
 
-    def is_mended() -> bool:
-        status = victim.get()
-        mended = status["fragments"][0]["mended_s_ago"] is not None
-        return mended and status["fragments"][0]["state"] != "diverged"
+    def is_mended(status: JsonObject) -> bool:
+        fragment = status["fragments"][0]
+        return fragment["mended_s_ago"] is not None and fragment["state"] != "diverged"
 
-    wait_until("the damage to be mended", is_mended)
-    assert any("was damaged in memory" in event["text"] for event in victim.get()["events"])
+    events = victim.until("the damage to be mended", is_mended)["events"]
+    assert any("was damaged in memory" in event["text"] for event in events)
     assert "was damaged in memory" in victim.words()
     swarm.wait_for_merges(2)
 
+    if swarm.first.spec.stores_momentum:
+        leader = wait_until("a synchronizer", partial(synchronizer, swarm))
+        damage(next(node for node in nodes if node is not leader), 1, "momentum")
+        swarm.wait_for_merges(2)
 
-def test_a_damaged_momentum_is_found_as_well(swarm: Swarm) -> None:
-    leader = wait_until("a synchronizer", swarm.synchronizer)
-    victim = next(node for node in swarm.nodes if node is not leader)
-    damage(victim, 1, "momentum")
-    swarm.wait_for_merges(2)
-
-
-def test_nobody_built_on_what_was_damaged_and_in_the_end_all_agree(swarm: Swarm) -> None:
-    settle_on_one_lineage(swarm.nodes)
-    for node in swarm.nodes:
+    settle_on_one_lineage(nodes)
+    for node in nodes:
         status = node.get()
         assert not [reason for reason in status["refusals"] if "diverged" in reason]
         assert status["tokens"]["adds_up"]

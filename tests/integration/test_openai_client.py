@@ -12,9 +12,9 @@ import openai
 import pytest
 import torch
 from anyio.from_thread import start_blocking_portal
-from forked import shared_forkserver
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 
+from benchmarks.harness.launchers import shared_forkserver
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning

@@ -4,9 +4,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from swarm_processes import BootstrapProcess, NodeProcess, wait_until
 
-from benchmarks.harness.swarm import free_port
+from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, free_port, wait_until
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.storage.ownership import MARKER, RESERVED_NAMES
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import tomlkit
 from own_tasks import write_sources
-from swarm_processes import BootstrapProcess, Daemon, NodeProcess, wait_until
 from tiny_checkpoint import write_checkpoint
 
+from benchmarks.harness.daemons import BootstrapProcess, Daemon, NodeProcess, wait_until
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.cli.main import main
 

@@ -5,8 +5,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from swarm_processes import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
+from releases import ALL
 
+from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
+from benchmarks.harness.swarm import Swarm
 from p2pdiloco_daemon.cli.main import main
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -14,12 +16,10 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(900)]
 Command = Callable[..., str]
 
 
-@pytest.fixture
-def daemons() -> Iterator[list[Daemon]]:
-    started: list[Daemon] = []
-    yield started
-    for daemon in started:
-        daemon.end()
+@pytest.fixture(params=ALL)
+def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
+    with Swarm(tmp_path, request.param) as running:
+        yield running
 
 
 @pytest.fixture
@@ -31,13 +31,7 @@ def owner(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Command:
     return command
 
 
-def test_the_owner_admits_revokes_amends_and_finishes(
-    tmp_path: Path, daemons: list[Daemon], owner: Command
-) -> None:
-    def join(name: str, invite: str | None, *options: str) -> NodeProcess:
-        daemons.append(node := NodeProcess(tmp_path / name, invite, options=options))
-        return node
-
+def test_the_owner_admits_revokes_amends_and_finishes(swarm: Swarm, owner: Command) -> None:
     def members() -> dict[str, dict[str, object]]:
         return {m["invite_name"]: m for m in json.loads(owner("members", "--json"))["members"]}
 
@@ -45,9 +39,8 @@ def test_the_owner_admits_revokes_amends_and_finishes(
         assert node.process.wait(PATIENCE_S) == 2
         assert why in node.words().splitlines()[-1]
 
-    daemons.append(boot := BootstrapProcess(tmp_path))
     invites = {name: owner("invite", "--name", name).strip() for name in ("ann", "bob")}
-    ann, bob = (join(name, invite) for name, invite in invites.items())
+    ann, bob = (swarm.join(name, invite=invite) for name, invite in invites.items())
     wait_until(
         "merged tokens", lambda: sum(m["tokens_merged"] > 0 for m in members().values()) == 2
     )
@@ -55,17 +48,18 @@ def test_the_owner_admits_revokes_amends_and_finishes(
 
     assert "invite bob" in owner("revoke", bob.get()["node_name"])
     assert_shut_out(bob, "the owner has revoked this node")
-    assert_shut_out(join("bob", None), "the owner has revoked this node")
+    assert_shut_out(swarm.rejoin("bob"), "the owner has revoked this node")
     assert [m["state"] for _, m in sorted(members().items())] == ["online", "revoked"]
 
     wait_until("the order at ann", lambda: ann.get()["orders"])
-    boot.leave()
+    swarm.first.leave()
     ann.kill()
-    ann = join("ann", None)
+    ann = swarm.rejoin("ann")
     [address] = wait_until("ann's address", lambda: (ann.get()["access"] or {}).get("addresses"))
-    assert_shut_out(join("bob-again", invites["bob"], "--via", address), "this node's invite")
-    assert not (tmp_path / "bob-again" / "run.spec").exists()
-    cid = join("cid", boot.invite, "--via", address)
+    again = swarm.join("bob-again", "--via", address, invite=invites["bob"])
+    assert_shut_out(again, "this node's invite")
+    assert not (again.directory / "run.spec").exists()
+    cid = swarm.join("cid", "--via", address)
     wait_until("a newcomer without the first peer", lambda: cid.sees(2))
 
     assert "it reached 2 members" in owner("amend", "--outer-lr", "0.25")

@@ -5,17 +5,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from swarm_processes import (
-    NUM_FRAGMENTS,
-    SPEC,
-    BootstrapProcess,
-    Daemon,
-    NodeProcess,
-    all_reached,
-    settle_on_one_lineage,
-    wait_until,
-)
 
+from benchmarks.harness.daemons import NodeProcess, wait_until
+from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC_0_1
+from benchmarks.harness.swarm import Swarm, all_reached, settle_on_one_lineage
 from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.store import Store
@@ -23,7 +16,7 @@ from p2pdiloco_daemon.storage.store import Store
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 H, SLACK = 8, 4
-PACED = SPEC + f'quorum = 2\npacing = "calibrated"\nslack_steps = {SLACK}\n'
+PACED = SPEC_0_1 + f'quorum = 2\npacing = "calibrated"\nslack_steps = {SLACK}\n'
 """Nobody merges alone, so that a period is one of both learners."""
 NUM_MERGES = 6
 ANSWERS = 20
@@ -32,16 +25,8 @@ ANSWERS = 20
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> Iterator[list[NodeProcess]]:
-    started: list[Daemon] = []
-    try:
-        boot = BootstrapProcess(tmp_path, spec=PACED)
-        started.append(boot)
-        nodes = [NodeProcess(tmp_path / name, boot.invite) for name in ("anna", "bert")]
-        started += nodes
-        yield nodes
-    finally:
-        for daemon in started:
-            daemon.end()
+    with Swarm(tmp_path, PACED) as running:
+        yield [running.join(name) for name in ("anna", "bert")]
 
 
 def tell(node: NodeProcess) -> JsonObject | None:

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 from browser import opened, required_browser
 from playwright.sync_api import expect
-from swarm_processes import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
+
+from benchmarks.harness.daemons import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 

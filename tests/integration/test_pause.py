@@ -7,13 +7,14 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
 import pytest
-from swarm_processes import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
+from releases import ALL
 
+from benchmarks.harness.daemons import LEAVE_S, NodeProcess, wait_until
+from benchmarks.harness.small_run import SPEC
+from benchmarks.harness.swarm import Swarm
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.files import load_kept
@@ -29,23 +30,18 @@ pytestmark = [
 Start = Callable[..., NodeProcess]
 
 
-@dataclass(frozen=True, slots=True)
-class Swarm:
-    first: BootstrapProcess
-    steady: NodeProcess
-
-    def counts_on(self, peer_id: str) -> bool:
-        members = self.steady.get()["members"]
-        return any(m["peer"] == peer_id and m["ready"] and m["alive"] for m in members)
-
-
 @pytest.fixture(scope="module")
-def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    root = tmp_path_factory.mktemp("swarm")
-    with ExitStack() as stack:
-        stack.callback((first := BootstrapProcess(root)).end)
-        stack.callback((steady := NodeProcess(root / "steady", first.invite)).end)
-        yield Swarm(first, steady)
+def swarm(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Swarm]:
+    with Swarm(tmp_path_factory.mktemp("swarm"), getattr(request, "param", SPEC)) as running:
+        running.join("steady")
+        yield running
+
+
+def counts_on(swarm: Swarm, peer_id: str) -> bool:
+    members = swarm.nodes["steady"].get()["members"]
+    return any(m["peer"] == peer_id and m["ready"] and m["alive"] for m in members)
 
 
 @pytest.fixture
@@ -66,54 +62,43 @@ def command(node: NodeProcess, *words: str) -> int:
     return main([*words, "--dir", str(node.directory)])
 
 
-def until(node: NodeProcess, what: str, holds: Callable[[JsonObject], object]) -> JsonObject:
-    def look() -> JsonObject | None:
-        assert node.is_alive, node.words()
-        return status if (status := node.status()) and holds(status) else None
-
-    return wait_until(what, look)
-
-
 def at_rest(node: NodeProcess, cause: str) -> JsonObject:
     """Waits for the pause, and checks that only a page without torch is left of the node."""
     maps = Path(f"/proc/{node.process.pid}/maps")
-    until(node, "a pause", lambda s: s["state"] == "paused" and "libtorch" not in maps.read_text())
-    status, process = node.get(), psutil.Process(node.process.pid)
+    node.until("a pause", lambda s: s["state"] == "paused" and "libtorch" not in maps.read_text())
+    status, process = node.get(), node.daemon()
     assert status["control"]["pause"]["cause"] == cause
     assert "libtorch" not in maps.read_text()
     assert not process.children() and node.left_nothing()
-    assert {each.laddr.port for each in process.net_connections()} == {port_of(node)}
+    assert {each.laddr.port for each in process.net_connections()} == {node.port}
     return status
 
 
-def port_of(node: NodeProcess) -> int:
-    return int(node.page.rpartition(":")[2])
-
-
 def contributes(node: NodeProcess) -> JsonObject:
-    before = until(node, "a core", lambda s: s["members"])["tokens"]["merged"]
+    before = node.until("a core", lambda s: s["members"])["tokens"]["merged"]
     wait_until("the other node", lambda: node.sees(2))
-    return until(node, "merged tokens", lambda s: s["tokens"]["merged"] > before)
+    return node.until("merged tokens", lambda s: s["tokens"]["merged"] > before)
 
 
+@pytest.mark.parametrize("swarm", ALL, indirect=True)
 def test_a_node_pauses_takes_a_limit_and_leaves(
     swarm: Swarm, start: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = start("--name", "kitchen")
     peer_id = contributes(node)["peer_id"]
-    assert "kitchen" in [member["name"] for member in swarm.steady.get()["members"]]
+    assert "kitchen" in [member["name"] for member in swarm.nodes["steady"].get()["members"]]
 
     node.children()
     assert command(node, "pause", "2h") == 0
     status = at_rest(node, "asked")
     assert status["sentence"] in capsys.readouterr().out
     assert (status["node_name"], status["run"]["name"]) == ("kitchen", "small")
-    wait_until("the goodbye", lambda: not swarm.counts_on(peer_id))
+    wait_until("the goodbye", lambda: not counts_on(swarm, peer_id))
     assert b'p2pdiloco_state{state="paused"} 1' in node.ask(f"{node.page}/metrics")
-    assert main(["status", "--port", str(port_of(node))]) == 0
+    assert main(["status", "--port", str(node.port)]) == 0
     assert capsys.readouterr().out.startswith("Paused until")
 
-    assert main(["limit", "--port", str(port_of(node)), "--upload", "50mbit"]) == 0
+    assert main(["limit", "--port", str(node.port), "--upload", "50mbit"]) == 0
     control = node.get()["control"]
     assert control["limits"]["upload"] == "50Mbit/s" and control["traffic_bytes"] > 0
 
@@ -161,7 +146,7 @@ def test_a_paused_node_is_killed_starts_paused_resumes_and_leaves(
     node.children()
     assert command(node, "leave") == 0
     assert node.process.wait(LEAVE_S) == 0 and node.left_nothing()
-    wait_until("the goodbye", lambda: not swarm.counts_on(peer_id))
+    wait_until("the goodbye", lambda: not counts_on(swarm, peer_id))
     assert "Traceback" not in node.words()
 
 
@@ -183,7 +168,7 @@ def test_each_limit_pauses_or_restarts_a_node(
     assert learner
     assert command(node, "limit", "--threads", "2") == 0
     wait_until("another learner", lambda: node.learner() not in (None, learner))
-    status = until(node, "traffic", lambda s: s["control"]["traffic_bytes"] > 10**6)
+    status = node.until("traffic", lambda s: s["control"]["traffic_bytes"] > 10**6)
     assert status["control"]["threads"] == 2
 
     assert command(node, "limit", "--traffic", "1MB/month") == 0
@@ -199,7 +184,7 @@ def test_each_limit_pauses_or_restarts_a_node(
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
 def test_a_signal_during_the_exec_ends_the_node(start: Start, number: signal.Signals) -> None:
     node = start()
-    process = psutil.Process(node.process.pid)
+    process = node.daemon()
     assert command(node, "pause") == 0
     wait_until("the exec", lambda: "--handover-fd" in " ".join(process.cmdline()))
     node.process.send_signal(number)
@@ -235,7 +220,7 @@ def test_requests_need_the_header_and_a_json_object(start: Start) -> None:
 
 @pytest.mark.exhaustive
 def test_a_node_pauses_while_it_looks_for_the_run(swarm: Swarm, start: Start) -> None:
-    first = psutil.Process(swarm.first.process.pid)
+    first = swarm.first.daemon()
     first.suspend()
     try:
         node = start()

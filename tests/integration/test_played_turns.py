@@ -13,9 +13,9 @@ from itertools import cycle
 import numpy as np
 import pytest
 import torch
-from forked import shared_forkserver
 from torch.nn.functional import cross_entropy
 
+from benchmarks.harness.launchers import shared_forkserver
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of

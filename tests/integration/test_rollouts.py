@@ -12,8 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from swarm_processes import PATIENCE_S, SPEC, BootstrapProcess, NodeProcess, wait_until
 
+from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
+from benchmarks.harness.small_run import SPEC_0_1
 from p2pdiloco_bootstrap.libp2p.host import HostOptions, open_host
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_bootstrap.membership.gate import Gate
@@ -25,7 +26,7 @@ from p2pdiloco_daemon.storage.order_file import empty_log
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
-PACED = SPEC + 'pacing = "pressure-gate"\nslack_steps = 4\n'
+PACED = SPEC_0_1 + 'pacing = "pressure-gate"\nslack_steps = 4\n'
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,14 @@ from pathlib import Path
 
 import psutil
 import pytest
-from swarm_processes import PATIENCE_S, BootstrapProcess, NodeProcess, is_running, wait_until
 
+from benchmarks.harness.daemons import (
+    PATIENCE_S,
+    BootstrapProcess,
+    NodeProcess,
+    is_running,
+    wait_until,
+)
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.status import read_status

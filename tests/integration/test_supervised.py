@@ -7,8 +7,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from swarm_processes import PATIENCE_S, is_running, wait_until
 
+from benchmarks.harness.daemons import PATIENCE_S, is_running, wait_until
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.new import write_draft
 

@@ -10,8 +10,8 @@ import transformers
 from image_builders import CLASSES, photo, write_photos
 from PIL import Image
 from safetensors.torch import load_file
-from swarm_processes import Daemon, NodeProcess, wait_until
 
+from benchmarks.harness.daemons import Daemon, NodeProcess, wait_until
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.image_loop import ImageLoop, augmented

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from required_lab import required_lab
-from swarm_processes import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
 
+from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
 from benchmarks.lab import Host, Lab
 from benchmarks.links.interface_watch import watching_interface
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S

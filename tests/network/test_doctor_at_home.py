@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from required_lab import required_lab
-from swarm_processes import PATIENCE_S, SPEC, BootstrapProcess
 
+from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess
 from benchmarks.lab import Host, Rate
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
@@ -32,7 +32,7 @@ def doctor(host: Host, invite: str, home: Path) -> dict[str, str]:
 def test_a_public_machine_is_dialed_and_one_behind_a_nat_is_relayed(tmp_path: Path) -> None:
     with required_lab() as lab:
         town, home = lab.public("town"), lab.behind_nat("home", Rate(up=UP_MBIT, down=50))
-        boot = BootstrapProcess(tmp_path, lab.public("first"), spec=f"{SPEC}adaptive = true\n")
+        boot = BootstrapProcess(tmp_path, lab.public("first"))
         try:
             in_town, at_home = (doctor(host, boot.invite, tmp_path) for host in (town, home))
         finally:

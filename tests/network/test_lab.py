@@ -12,8 +12,8 @@ from functools import partial
 
 import pytest
 from required_lab import required_lab
-from swarm_processes import wait_until
 
+from benchmarks.harness.daemons import wait_until
 from benchmarks.lab import Host, Lab, Rate, namespaces, open_lab
 
 pytestmark = pytest.mark.loopback

@@ -9,14 +9,9 @@ from pathlib import Path
 
 import pytest
 from required_lab import required_lab
-from swarm_processes import (
-    BootstrapProcess,
-    Daemon,
-    NodeProcess,
-    settle_on_one_lineage,
-    wait_until,
-)
 
+from benchmarks.harness.daemons import NodeProcess, wait_until
+from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from benchmarks.lab import Host, Lab, Rate
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -57,49 +52,29 @@ term_merges = 2
 """
 
 
-class Swarm:
-    """The first peer and the nodes by name, each on a host of the same name."""
+class LabSwarm(Swarm):
+    """Each daemon runs on the host of its name."""
 
     def __init__(self, lab: Lab, root: Path) -> None:
+        super().__init__(root, SPEC, machine=lab.public("first"), port=FIRST_PORT)
         self.lab = lab
-        self.nodes: dict[str, NodeProcess] = {}
-        self._root = root
-        self._first_host = lab.public("first")
-        self._all: list[Daemon] = []
-        self.first = self.start_first()
 
-    def start_first(self) -> BootstrapProcess:
-        """Again it is the same peer at the same address."""
-        self.first = BootstrapProcess(self._root, self._first_host, FIRST_PORT, SPEC)
-        self._all.append(self.first)
-        return self.first
-
-    def join(self, host: Host) -> NodeProcess:
-        node = NodeProcess(self._root / host.name, self.first.invite, machine=host)
-        self._all.append(node)
-        self.nodes[host.name] = node
-        return node
+    def join_on(self, host: Host) -> NodeProcess:
+        return self.join(host.name, machine=host)
 
     def host(self, name: str) -> Host:
         return self.lab.hosts[name]
 
-    def end(self) -> None:
-        for daemon in self._all:
-            daemon.end()
-
 
 @pytest.fixture(scope="module")
-def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabSwarm]:
     """Two nodes behind NATs of their own, and a first peer that both can dial."""
     with required_lab() as lab:
-        running = Swarm(lab, tmp_path_factory.mktemp("networks"))
-        try:
+        with LabSwarm(lab, tmp_path_factory.mktemp("networks")) as running:
             for name in ("home-a", "home-b"):
-                running.join(lab.behind_nat(name, HOME_LINK))
+                running.join_on(lab.behind_nat(name, HOME_LINK))
             yield running
-        finally:
-            running.end()
-            wait_until("all processes of the lab to end", lambda: not lab.process_ids())
+        wait_until("all processes of the lab to end", lambda: not lab.process_ids())
 
 
 # ---------------------------------------------------------------- what a page tells
@@ -157,7 +132,7 @@ def reach(status: JsonObject) -> str:
 # ---------------------------------------------------------------- two at home, one relay
 
 
-def test_two_nodes_behind_nats_merge_through_the_first_peer(swarm: Swarm) -> None:
+def test_two_nodes_behind_nats_merge_through_the_first_peer(swarm: LabSwarm) -> None:
     a, b = swarm.nodes["home-a"], swarm.nodes["home-b"]
     wait_until("the first to train", a.trains)
     wait_until("the second to train", b.trains)
@@ -167,7 +142,9 @@ def test_two_nodes_behind_nats_merge_through_the_first_peer(swarm: Swarm) -> Non
 
 
 @pytest.mark.exhaustive
-def test_when_their_only_relay_dies_they_say_that_they_are_alone_and_train_on(swarm: Swarm) -> None:
+def test_when_their_only_relay_dies_they_say_that_they_are_alone_and_train_on(
+    swarm: LabSwarm,
+) -> None:
     swarm.first.kill()
     for node in swarm.nodes.values():
         wait_for_page(node, "alone", lambda status: status["state"] == "isolated")
@@ -179,7 +156,7 @@ def test_when_their_only_relay_dies_they_say_that_they_are_alone_and_train_on(sw
 
 
 @pytest.mark.exhaustive
-def test_when_it_comes_back_they_find_each_other(swarm: Swarm) -> None:
+def test_when_it_comes_back_they_find_each_other(swarm: LabSwarm) -> None:
     swarm.start_first()
     wait_for_merge_of(swarm.nodes["home-a"], swarm.nodes["home-b"])
 
@@ -188,9 +165,9 @@ def test_when_it_comes_back_they_find_each_other(swarm: Swarm) -> None:
 
 
 @pytest.mark.exhaustive
-def test_a_node_that_can_only_dial_and_one_in_town_take_part(swarm: Swarm) -> None:
-    office = swarm.join(swarm.lab.firewalled("office", HOME_LINK))
-    town = swarm.join(swarm.lab.public("town", HOME_LINK))
+def test_a_node_that_can_only_dial_and_one_in_town_take_part(swarm: LabSwarm) -> None:
+    office = swarm.join_on(swarm.lab.firewalled("office", HOME_LINK))
+    town = swarm.join_on(swarm.lab.public("town", HOME_LINK))
     for node in (office, town):
         wait_until(f"{node.directory.name} to train", node.trains)
     wait_for_merge_of(office, town)
@@ -200,11 +177,11 @@ def test_a_node_that_can_only_dial_and_one_in_town_take_part(swarm: Swarm) -> No
 
 @pytest.mark.exhaustive
 def test_a_joiner_on_a_slow_link_reaches_the_head_and_fetches_little_more_than_the_state(
-    swarm: Swarm,
+    swarm: LabSwarm,
 ) -> None:
     for node in swarm.nodes.values():  # the first snapshot has no momentum, and is half the size
         wait_until("a later snapshot", lambda n=node: min(newest(n).values()) > SNAPSHOT_EVERY)
-    joiner = swarm.join(swarm.lab.behind_nat("slow", SLOW_LINK))
+    joiner = swarm.join_on(swarm.lab.behind_nat("slow", SLOW_LINK))
     wait_for_page(joiner, "all fragments", lambda s: s["state"] == "training")
     status = joiner.get()
     state_bytes = BYTES_PER_VALUE * sum(f["num_values"] for f in status["fragments"])
@@ -217,7 +194,7 @@ def test_a_joiner_on_a_slow_link_reaches_the_head_and_fetches_little_more_than_t
 
 
 @pytest.mark.exhaustive
-def test_a_member_relays_on_when_the_first_peer_dies(swarm: Swarm) -> None:
+def test_a_member_relays_on_when_the_first_peer_dies(swarm: LabSwarm) -> None:
     a, b, town = (swarm.nodes[name] for name in ("home-a", "home-b", "town"))
     relay = peer_of(town)[-8:]
     for node in (a, b):
@@ -230,7 +207,7 @@ def test_a_member_relays_on_when_the_first_peer_dies(swarm: Swarm) -> None:
 
 
 @pytest.mark.exhaustive
-def test_nodes_whose_addresses_change_are_found_again(swarm: Swarm) -> None:
+def test_nodes_whose_addresses_change_are_found_again(swarm: LabSwarm) -> None:
     """The one in town, which relayed, and one behind a NAT."""
     swarm.start_first()
     relay = peer_of(swarm.nodes["town"])[-8:]
@@ -243,7 +220,7 @@ def test_nodes_whose_addresses_change_are_found_again(swarm: Swarm) -> None:
 
 
 @pytest.mark.exhaustive
-def test_both_sides_of_a_cut_merge_and_one_lineage_is_left(swarm: Swarm) -> None:
+def test_both_sides_of_a_cut_merge_and_one_lineage_is_left(swarm: LabSwarm) -> None:
     a, b, office, town = (swarm.nodes[name] for name in ("home-a", "home-b", "office", "town"))
     there = [swarm.host(name) for name in ("first", "home-a", "office")]
     here = [swarm.host(name) for name in ("town", "home-b")]
@@ -255,7 +232,7 @@ def test_both_sides_of_a_cut_merge_and_one_lineage_is_left(swarm: Swarm) -> None
 
 
 @pytest.mark.exhaustive
-def test_in_the_end_all_agree_to_the_last_bit_and_nothing_is_left(swarm: Swarm) -> None:
+def test_in_the_end_all_agree_to_the_last_bit_and_nothing_is_left(swarm: LabSwarm) -> None:
     nodes = list(swarm.nodes.values())
     settle_on_one_lineage(nodes)
     for node in nodes:

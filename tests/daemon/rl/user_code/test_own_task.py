@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 from own_tasks import EXAMPLES, ROWS, pack_task, says
-from swarm_processes import is_running, wait_until
 
+from benchmarks.harness.daemons import is_running, wait_until
 from p2pdiloco.errors import UserError
 from p2pdiloco.tasks.rl.environments import (
     Completion,

@@ -1,4 +1,4 @@
-"""Real daemons on loopback or in a lab, started as a person does, and ended by process ids."""
+"""Real first peers and nodes, each with its log, status and child processes."""
 
 import contextlib
 import http.client
@@ -6,23 +6,25 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
+import socket
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 import psutil
-from forked import ForkedDaemon, fork_daemon
 
+from benchmarks.harness.launchers import FORKED, LOOPBACK, Launcher, Machine
+from benchmarks.harness.small_run import ALGORITHMS, SPEC, require_algorithm
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.app import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
@@ -35,32 +37,11 @@ PATIENCE_S = 400.0
 LEAVE_S = 60.0
 """A node promises to be out within ten seconds; here others may have the processors just then."""
 
-_COMMAND = "p2pdiloco_daemon.cli.main"
-
-NUM_FRAGMENTS = 3
-SPEC = f"""
-name = "small"
-[model.config]
-model_type = "llama"
-vocab_size = 256
-hidden_size = 32
-intermediate_size = 64
-num_hidden_layers = 2
-num_attention_heads = 2
-tie_word_embeddings = true
-[data]
-sequence_length = 32
-[inner]
-batch_size = 2
-[sync]
-inner_steps = 8
-num_fragments = {NUM_FRAGMENTS}
-term_merges = 2
-"""
+_DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = PATIENCE_S) -> T:
-    """The first value of `condition` that is true; it is asked five times a second."""
+    """Returns the first true value of `condition`, which is asked five times a second."""
     deadline = time.monotonic() + timeout_s
     while True:
         if value := condition():
@@ -69,35 +50,14 @@ def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = 
         time.sleep(0.2)
 
 
-class Machine(Protocol):
-    """Where a process runs: here, or on a host of `benchmarks.lab`."""
-
-    @property
-    def prefix(self) -> tuple[str, ...]:
-        """What to put before its command, to execute it there."""
-
-    @property
-    def network(self) -> Path | None:
-        """What it enters otherwise."""
-
-    def call(self, function: Callable[[], T]) -> T:
-        """The result of `function`, whose sockets are those of the machine."""
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port: int = probe.getsockname()[1]
+        return port
 
 
-class Loopback:
-    """This machine, of which a node then uses the loopback interface only."""
-
-    prefix: tuple[str, ...] = ()
-    network = None
-
-    def call(self, function: Callable[[], T]) -> T:
-        return function()
-
-
-LOOPBACK = Loopback()
-
-
-def listen_host(machine: Machine) -> str:
+def _listen_host(machine: Machine) -> str:
     return "127.0.0.1" if machine is LOOPBACK else "0.0.0.0"
 
 
@@ -105,62 +65,73 @@ class Daemon:
     """A `p2pdiloco` process and what it started; its output is in `log`."""
 
     def __init__(
-        self, directory: Path, arguments: Sequence[str], machine: Machine = LOOPBACK
+        self,
+        directory: Path,
+        arguments: Sequence[str],
+        machine: Machine = LOOPBACK,
+        launcher: Launcher = FORKED,
     ) -> None:
         self.directory = directory
         self.machine = machine
         self.log = directory.with_suffix(".log")
-        home = directory.parent / "home"
-        environment = {"HOME": str(home), "XDG_DATA_HOME": "", "PYTHONUNBUFFERED": "1"}
-        self.process: ForkedDaemon | subprocess.Popen[bytes]
+        environment = {
+            "HF_HOME": str(Path.home() / ".cache" / "huggingface"),  # keeps downloaded models
+            **os.environ,
+            "HOME": str(directory.parent / "home"),
+            "XDG_DATA_HOME": "",
+            "PYTHONUNBUFFERED": "1",
+        }
         with self.log.open("ab") as log:
-            if sys.platform == "linux":
-                self.process = fork_daemon(arguments, log.fileno(), environment, machine.network)
-            else:
-                self.process = subprocess.Popen(
-                    [
-                        *machine.prefix,
-                        sys.executable,
-                        "-m",
-                        "p2pdiloco_daemon.cli.main",
-                        *arguments,
-                    ],
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    start_new_session=True,
-                    env={**os.environ, **environment},
-                )
+            self.process = launcher.start(arguments, machine, log.fileno(), environment)
         self._children: list[psutil.Process] = []
 
+    @property
+    def name(self) -> str:
+        return self.directory.name
+
+    @property
+    def is_alive(self) -> bool:
+        return self.process.poll() is None
+
+    def words(self) -> str:
+        """Returns its log, which includes that of earlier processes in its directory."""
+        return self.log.read_text(errors="replace")
+
+    def daemon(self) -> psutil.Process:
+        return psutil.Process(self.process.pid)
+
     def children(self) -> list[psutil.Process]:
-        """All that it ever started and that was seen here."""
+        """Returns all descendants that this or an earlier call has seen, living or not."""
         with contextlib.suppress(psutil.NoSuchProcess):
-            living = psutil.Process(self.process.pid).children(recursive=True)
+            # The id of a daemon that has ended may be another process's.
+            living = self.daemon().children(recursive=True) if self.is_alive else []
             self._children += [child for child in living if child not in self._children]
         return self._children
 
     def kill(self) -> None:
-        """`kill -9`, of the daemon alone."""
+        """Sends SIGKILL to the daemon alone."""
         self.children()
         self.process.kill()
         self.process.wait()
 
-    def leave(self) -> None:
-        """SIGTERM, after which it must be gone soon."""
+    def terminate(self) -> None:
         self.children()
         self.process.send_signal(signal.SIGTERM)
+
+    def leave(self) -> None:
+        """Sends SIGTERM, after which it must be gone soon."""
+        self.terminate()
         self.process.wait(LEAVE_S)
 
     def orphans(self) -> list[psutil.Process]:
-        """What it started and that lives on."""
+        """Returns the descendants that still run."""
         return [child for child in self.children() if is_running(child)]
 
     def left_nothing(self) -> bool:
         return not self.orphans()
 
     def end(self) -> None:
-        """Whatever is left of it."""
+        """Kills whatever is left of it."""
         self.kill()
         for child in self.orphans():
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -176,8 +147,7 @@ def is_running(process: psutil.Process) -> bool:
 
 
 _RUNS: dict[str, dict[Path, bytes]] = {}
-"""By description: what its owner has made of it. To make first weights takes seconds, and all tests
-with the same description may have the same."""
+"""The owner's files, by the text of their spec. Making first weights takes seconds."""
 
 
 def _contents(root: Path, *patterns: str) -> dict[Path, bytes]:
@@ -192,39 +162,54 @@ def _restore(contents: Mapping[Path, bytes], root: Path) -> None:
 
 
 class BootstrapProcess(Daemon):
-    """The first peer of a run; `invite` is good as long as it lives.
+    """The first peer of a run, whose `spec` is TOML, or None if `root` has a run.toml already.
 
     Again in the same `root` it is the same peer, at the same address where `port` is named.
     """
 
     def __init__(
-        self, root: Path, machine: Machine = LOOPBACK, port: int = 0, spec: str = SPEC
+        self,
+        root: Path,
+        machine: Machine = LOOPBACK,
+        port: int = 0,
+        spec: str | None = SPEC,
+        launcher: Launcher = FORKED,
+        evaluates: bool = False,
     ) -> None:
-        described = root / "run.toml"
-        described.write_text(spec)
-        directory = root / "boot"
-        if not directory.exists():
-            _restore(_RUNS.get(spec, {}), root)
+        described, directory = root / "run.toml", root / "boot"
+        if spec:
+            described.write_text(spec)
+            if not directory.exists():
+                _restore(_RUNS.get(spec, {}), root)
         Identity.load_or_create(root / "run.key")
         directory.with_suffix(".log").unlink(missing_ok=True)
-        where = ["--dir", str(directory), "--listen", listen_host(machine), "--port", str(port)]
-        arguments = ["bootstrap", str(described), *where, "--status-port", "0", "--no-evaluate"]
-        super().__init__(directory, arguments, machine)
+        where = ["--dir", str(directory), "--listen", _listen_host(machine), "--port", str(port)]
+        options = ["--status-port", "0", *([] if evaluates else ["--no-evaluate"])]
+        arguments = ["bootstrap", str(described), *where, *options]
+        super().__init__(directory, arguments, machine, launcher)
         self.invite = wait_until("the invite", self._read_invite)
-        if spec not in _RUNS:
+        if spec in ALGORITHMS:
+            require_algorithm(self.spec, ALGORITHMS[spec])
+        if spec and spec not in _RUNS:
             _RUNS[spec] = _contents(root, "run.key", "boot/run.spec", "boot/genesis/*")
 
+    @property
+    def spec(self) -> RunSpec:
+        """The spec as it was signed."""
+        signed = read_signed_spec(self.directory)
+        assert signed
+        return signed.spec
+
     def _read_invite(self) -> str | None:
-        assert self.process.poll() is None, self.log.read_text()
-        lines = self.log.read_text().splitlines()
+        assert self.is_alive, self.words()
+        lines = self.words().splitlines()
         return next((line for line in lines if line.startswith(PREFIX)), None)
 
 
 class NodeProcess(Daemon):
     """One `p2pdiloco join`; without `invite` it goes on with the run of its directory.
 
-    Its page is on `port`, or on a free one that it takes itself and tells of in its log, which it
-    goes on with where the directory had one before.
+    Its page is on `port`, or on a free one that it names in its log.
     """
 
     def __init__(
@@ -234,23 +219,25 @@ class NodeProcess(Daemon):
         port: int = 0,
         machine: Machine = LOOPBACK,
         options: Sequence[str] = (),
+        launcher: Launcher = FORKED,
     ) -> None:
         log = directory.with_suffix(".log")
         self._log_start = log.stat().st_size if log.exists() else 0
         self._page: str | None = None
-        listen = f"{listen_host(machine)}:0"
+        listen = f"{_listen_host(machine)}:0"
         where = ["--dir", str(directory), "--port", str(port), "--listen", listen]
         arguments = ["join", *([invite] if invite else []), *where, "--threads", "1", *options]
-        super().__init__(directory, arguments, machine)
-
-    @property
-    def is_alive(self) -> bool:
-        return self.process.poll() is None
+        super().__init__(directory, arguments, machine, launcher)
 
     @property
     def page(self) -> str:
-        """The address of its page, soon."""
-        return wait_until(f"the page of {self.directory.name}", self._find_page)
+        """The address of its page, once it has one."""
+        return wait_until(f"the page of {self.name}", self._find_page)
+
+    @property
+    def port(self) -> int:
+        """The port of its page."""
+        return int(self.page.rpartition(":")[2])
 
     def _find_page(self) -> str | None:
         if self._page is None:
@@ -261,7 +248,7 @@ class NodeProcess(Daemon):
         return self._page
 
     def status(self) -> JsonObject | None:
-        """None while it starts, is busy or dead."""
+        """Returns None while it starts, is busy or dead."""
         page = self._find_page()
         if page is None:
             return None
@@ -272,11 +259,22 @@ class NodeProcess(Daemon):
             return None
 
     def get(self) -> JsonObject:
-        """Its status, soon."""
-        return wait_until(f"a status of {self.directory.name}", self.status)
+        """Waits for its status."""
+        return self.until("a status", lambda _: True)
+
+    def until(
+        self, what: str, holds: Callable[[JsonObject], object], timeout_s: float = PATIENCE_S
+    ) -> JsonObject:
+        """Returns the first status for which the condition holds. Fails if the node ends."""
+
+        def look() -> JsonObject | None:
+            assert self.is_alive, f"{self.name} has ended before {what}:\n{self.words()}"
+            return status if (status := self.status()) and holds(status) else None
+
+        return wait_until(f"{self.name}: {what}", look, timeout_s)
 
     def post(self, name: str, body: bytes = b"") -> None:
-        """An action that its page offers."""
+        """Asks for an action that its page offers."""
         url, headers = f"{self.page}/api/{name}", {ACTION_HEADER: "1"}
         self.ask(urllib.request.Request(url, body, headers, method="POST"))
 
@@ -284,7 +282,7 @@ class NodeProcess(Daemon):
         self.post("settle")
 
     def versions(self) -> list[int]:
-        """Of its fragments, -1 for one that it does not hold; none while it starts or is busy."""
+        """Returns each fragment's version, -1 if it is not held; none without a status."""
         status = self.status()
         return [f["version"] for f in status["fragments"]] if status else []
 
@@ -293,7 +291,7 @@ class NodeProcess(Daemon):
         return bool(status and status["state"] == "training" and status["learner"]["step_s"])
 
     def sees(self, count: int) -> bool:
-        """Whether it trains among so many nodes that can contribute, itself included."""
+        """Returns whether it trains among so many nodes that can contribute, itself included."""
         status = self.status()
         members = status["members"] if status else []
         return self.trains() and sum(m["ready"] and m["alive"] for m in members) == count
@@ -304,50 +302,31 @@ class NodeProcess(Daemon):
     def rollout_worker(self) -> psutil.Process | None:
         return self._child("p2pdiloco_daemon.rl.worker.process")
 
-    def _child(self, module: str) -> psutil.Process | None:
-        return next((c for c in self.children() if is_running(c) and _runs(c, module)), None)
+    def forkserver(self) -> psutil.Process | None:
+        return self._child("forkserver")
+
+    def _child(self, word: str) -> psutil.Process | None:
+        return next((c for c in self.children() if is_running(c) and _runs(c, word)), None)
 
     def network_process(self) -> psutil.Process | None:
-        return next((c for c in self.children() if is_running(c) and c.name() == "p2pd"), None)
+        return self._child("p2pd")
 
     def sockets(self) -> list[Path]:
         return [path for path in self.directory.iterdir() if path.is_socket()]
 
-    def words(self) -> str:
-        return self.log.read_text(errors="replace")
-
     def ask(self, request: str | urllib.request.Request, timeout_s: float = PATIENCE_S) -> bytes:
-        """The answer of its page; HTTPError for a refusal."""
+        """Returns the answer of its page, or raises HTTPError."""
 
         def ask() -> bytes:
-            with urllib.request.urlopen(request, timeout=timeout_s) as response:
+            with _DIRECT.open(request, timeout=timeout_s) as response:
                 answer: bytes = response.read()
                 return answer
 
         return self.machine.call(ask)
 
 
-def all_reached(versions: Sequence[int], wanted: Sequence[int]) -> bool:
-    """Whether each fragment has its version or a later one; what nobody told of has none."""
-    return bool(versions) and all(v >= w for v, w in zip(versions, wanted, strict=True))
-
-
-def settle_on_one_lineage(nodes: Sequence[NodeProcess]) -> None:
-    """Training stops; returns when all have come to rest at the same heads."""
-    for node in nodes:
-        node.settle()
-
-    def agreed() -> bool:
-        found = [status for node in nodes if (status := node.status())]
-        heads = [[(f["version"], f["digest"]) for f in status["fragments"]] for status in found]
-        settled = [status["state"] == "settled" for status in found]
-        one = len(found) == len(nodes) and all(settled) and all(h == heads[0] for h in heads)
-        return one and all(digest for _version, digest in heads[0])
-
-    wait_until("one lineage", agreed)
-
-
-def _runs(process: psutil.Process, module: str) -> bool:
+def _runs(process: psutil.Process, word: str) -> bool:
     with contextlib.suppress(psutil.NoSuchProcess):
-        return module in " ".join(process.cmdline()).split()  # what is forked has one word there
+        # A forked process has its whole command line in the first argument.
+        return word in (process.name(), *" ".join(process.cmdline()).split())
     return False
