@@ -24,8 +24,9 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.faults.chaos_swarm import ADAPTIVE_SPEC
 from benchmarks.harness import reporting
+from benchmarks.harness.signed_run import signed_spec
+from benchmarks.harness.small_run import SPEC
 from benchmarks.lab import Lab, open_lab, why_not
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
@@ -35,7 +36,6 @@ from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.storage.order_file import empty_log
 
@@ -198,7 +198,8 @@ async def relay_slot_s(swarm: Swarm) -> float:
 
 
 async def measure(lab: Lab, root: Path) -> dict[str, Any]:
-    write_draft(root / "run.toml", ADAPTIVE_SPEC)
+    (root / "run.toml").write_text(SPEC)
+    Identity.load_or_create(root / "run.key")
     cases, home = {}, Home("0.0.0.0", lab.hosts["first"].prefix)
     async with AsyncExitStack() as stack:
         first = bootstrap_peer(root / "run.toml", root / "first", root / "first.log", home)
@@ -241,7 +242,8 @@ def main() -> None:
         for name in ("first", *NODES):
             lab.public(name)
         results = lab.public("askers").call(lambda: asyncio.run(measure(lab, Path(root))))
-    reporting.write(options.output / "revocation", results, report(results))
+        settings = {"spec": signed_spec(Path(root, "first")), "partition_s": PARTITION_S}
+    reporting.write(options.output / "revocation", results, report(results), settings)
 
 
 if __name__ == "__main__":
