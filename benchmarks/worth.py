@@ -19,6 +19,7 @@ import json
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -27,7 +28,7 @@ import torch
 
 from benchmarks.convergence import worth_plot, worth_runs
 from benchmarks.convergence.worth_cells import CELLS, JOBS, Rung
-from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write_json
+from benchmarks.harness.reporting import RESULTS, Settings, commit, read_json, table, write_json
 
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
 ONE_SEED_FROM = 16
@@ -91,17 +92,19 @@ def _figures(runs: Sequence[Mapping[str, Any]], ladder: Mapping[int, float]) -> 
     ]
 
 
-def _measure(output: Path, name: str, seed: int, run: Callable[..., Any], *args: object) -> None:
+def _measure(
+    output: Path, name: str, seed: int, run: Callable[[], Any], settings: Settings
+) -> None:
     """Skips what is stored. Several processes may fill one file."""
     if str(seed) in read_json(output).get(name, {}):
         return
-    result = {"commit": commit()} | run(*args)
+    result = {"commit": commit()} | run()
     print(name, seed, result, flush=True)
     with Path(__file__).open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         stored = read_json(output)
         stored.setdefault(name, {})[str(seed)] = result
-        write_json(output, stored)
+        write_json(output, stored, settings, f"{name}, seed {seed}")
         _write_report(output)
 
 
@@ -163,10 +166,12 @@ def main() -> None:
             continue
         for k, rung in job.ladder.items() if arguments.only != "swarm" else ():
             for seed in _seeds(k, arguments.seeds) if k <= len(cell.speeds) else ():
-                run = worth_runs.data_parallel, job, k, rung, seed
-                _measure(arguments.output, f"{cell.job} on {k}", seed, *run)
+                run = partial(worth_runs.data_parallel, job, k, rung, seed)
+                used = {"spec": worth_runs.rung_spec(job, k, rung, seed), "tokens": job.tokens}
+                _measure(arguments.output, f"{cell.job} on {k}", seed, run, used)
         for seed in _seeds(len(cell.speeds), arguments.seeds) if arguments.only != "ladder" else ():
-            _measure(arguments.output, name, seed, worth_runs.swarm, cell, seed, {})
+            used = {"spec": worth_runs.swarm_spec(cell, seed, {}), "cell": cell}
+            _measure(arguments.output, name, seed, partial(worth_runs.swarm, cell, seed, {}), used)
 
 
 if __name__ == "__main__":

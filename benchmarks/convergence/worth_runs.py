@@ -27,10 +27,8 @@ _SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
 
 def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[str, Any]:
     """One optimizer on the batches of all machines. Its rates decay as the swarm's do."""
-    spec = with_defaults(job.workload.draft(seed))
+    spec = rung_spec(job, num_machines, rung, seed)
     peaks = spec.inner.learning_rate, spec.inner.muon_learning_rate
-    changes = {"batch_size": num_machines * rung.batch_size, "schedule": "constant"}
-    spec = spec.model_copy(update={"inner": spec.inner.model_copy(update=changes)})
     model = job.workload.model(spec)
     # Each learner has a quarter of the images, and a rung needs all of them, as the swarm has.
     names = LEARNERS if spec.data_format == "images" else _names(num_machines)
@@ -45,7 +43,7 @@ def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[st
 def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     """The owner sets the end, and nothing else but `settings`, with keys like "sync.wire"."""
     job = JOBS[cell.job]
-    spec = _spec(cell, seed, {**cell.settings, **settings})
+    spec = swarm_spec(cell, seed, settings)
     model = job.workload.model(spec)
     spec, names = with_layout_of(model, spec), _names(len(cell.speeds))
     trainers = [job.workload.trainer(copy.deepcopy(model), spec, [name]) for name in names]
@@ -73,13 +71,20 @@ def _names(num: int) -> list[str]:
     return [*LEARNERS, *(f"m{i}" for i in range(len(LEARNERS), num))][:num]
 
 
-def _spec(cell: Cell, seed: int, settings: Mapping[str, Any]) -> RunSpec:
+def rung_spec(job: Job, num_machines: int, rung: Rung, seed: int) -> RunSpec:
+    spec = with_defaults(job.workload.draft(seed))
+    changes = {"batch_size": num_machines * rung.batch_size, "schedule": "constant"}
+    return spec.model_copy(update={"inner": spec.inner.model_copy(update=changes)})
+
+
+def swarm_spec(cell: Cell, seed: int, settings: Mapping[str, Any]) -> RunSpec:
     job = JOBS[cell.job]
     draft = job.workload.draft(seed)
     tokens = job.tokens * sum(cell.speeds)
     counted = tokens / job.example_tokens if draft.data_format == "images" else tokens
     tree = draft.model_dump(exclude_unset=True) | {"end": {"tokens": round(counted)}}
-    for path, value in settings.items():
+    tree["defaults"] = "0.3"
+    for path, value in {**cell.settings, **settings}.items():
         table, key = path.split(".")
         tree.setdefault(table, {})[key] = value
     return with_defaults(RunSpec(**tree))

@@ -10,22 +10,14 @@ from benchmarks.harness.reporting import RESULTS, commit, provenance, read_json,
 from p2pdiloco.spec import RunSpec
 
 COMMIT = re.compile(r"[0-9a-f]{7,40}")
-WORTH = RESULTS / "worth.json"
 
 
-@pytest.mark.parametrize(
-    "path", sorted(set(RESULTS.rglob("*.json")) - {WORTH}), ids=lambda path: path.stem
-)
+@pytest.mark.parametrize("path", sorted(RESULTS.rglob("*.json")), ids=lambda path: path.stem)
 def test_a_stored_result_names_its_commit_and_settings(path: Path) -> None:
     parts = provenance(path)
     assert parts
     for name, part in parts.items():
         assert COMMIT.fullmatch(part["commit"]) and part["settings"], name
-
-
-def test_each_run_of_worth_names_its_commit() -> None:
-    runs = [run for seeds in read_json(WORTH).values() for run in seeds.values()]
-    assert runs and all(COMMIT.fullmatch(run["commit"]) for run in runs)
 
 
 def test_each_stored_report_has_its_figures() -> None:
