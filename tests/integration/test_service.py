@@ -12,11 +12,11 @@ from swarm_processes import PATIENCE_S, BootstrapProcess, NodeProcess, is_runnin
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.status import read_status
-from p2pdiloco_daemon.limits.files import page_port
+from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.service.job import Job
 from p2pdiloco_daemon.service.notes import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.lock_probe import page_port
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 

@@ -47,7 +47,7 @@ def bootstrap_directory(name: str) -> Path:
 
 
 def remember_last_node(directory: Path) -> None:
-    """Notes `directory` for a `join` without an invite, and for `export` without --from."""
+    """Makes `directory` the result of `last_node`."""
     note = data_directory() / _LAST_NODE_FILE
     try:
         note.parent.mkdir(parents=True, exist_ok=True)
@@ -60,7 +60,7 @@ def remember_last_node(directory: Path) -> None:
 
 
 def last_node() -> Path:
-    """The directory of the run joined last; UserError where there is none."""
+    """Returns the node that every command means by default. Raises UserError if there is none."""
     note = data_directory() / _LAST_NODE_FILE
     try:
         directory = Path(json.loads(note.read_text(encoding="utf-8"))["directory"])

@@ -15,14 +15,15 @@ from p2pdiloco_daemon.cli.directories import (
     last_node,
     node_directory,
 )
+from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
-from p2pdiloco_daemon.cli.status import read_status
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.doctor.examination import JoinChoices, examine
 from p2pdiloco_daemon.doctor.finding import conclusion, document, is_fine
 from p2pdiloco_daemon.doctor.subject import Subject, read_subject
-from p2pdiloco_daemon.limits.files import load_record, page_port
+from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.lock_probe import page_port
 from p2pdiloco_daemon.system.signals import interruptible
 
 

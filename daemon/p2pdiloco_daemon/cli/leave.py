@@ -1,7 +1,6 @@
 """`p2pdiloco leave`: ends the node, so that only `join` brings it back."""
 
 import argparse
-import socket
 import time
 
 from p2pdiloco.errors import UserError
@@ -10,7 +9,8 @@ from p2pdiloco_daemon.cli.node_client import (
     RETRY_S,
     add_target_options,
     exit_code,
-    find_target,
+    is_listening,
+    send_request,
 )
 
 
@@ -26,8 +26,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target = find_target(arguments)
-    control = target.ask("leave", {})
+    target, control = send_request(arguments, "leave", {})
     if target.port is not None:
         _wait_until_closed(target.port)
     print(f"Left: {target} keeps its files, and `p2pdiloco join` brings it back.")
@@ -38,13 +37,7 @@ def _wait_until_closed(port: int) -> None:
     """The page's port closes last, with the directory's lock."""
     deadline = time.monotonic() + ANSWER_S
     while time.monotonic() < deadline:
-        with socket.socket() as probe:
-            probe.settimeout(RETRY_S)
-            try:
-                probe.connect(("127.0.0.1", port))
-            except ConnectionError:
-                return
-            except TimeoutError:  # its queue is full
-                continue
+        if not is_listening(port):
+            return
         time.sleep(RETRY_S)
     raise UserError(f"the node is still leaving after {ANSWER_S:.0f} s; look at its log")

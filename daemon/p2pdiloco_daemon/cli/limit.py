@@ -7,7 +7,7 @@ from dataclasses import asdict
 from rich.filesize import decimal
 
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
-from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, find_target
+from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, send_request
 from p2pdiloco_daemon.limits.sensors import is_on_battery
 from p2pdiloco_daemon.status.control import Control
 
@@ -25,8 +25,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target = find_target(arguments)
-    control = target.ask("limits", given_limits(arguments))
+    target, control = send_request(arguments, "limits", given_limits(arguments))
     print(f"Limits of {target}{'' if target.port else ', which is not running'}:")
     print("\n".join(_rows(control)))
     if control.pause:

@@ -1,17 +1,49 @@
-"""The command `p2pdiloco`: finds the subcommand, runs it, and turns errors into sentences."""
+"""The command `p2pdiloco`: runs a subcommand and turns errors into sentences.
+
+Only the module of the typed subcommand is imported, because all of them together take a second.
+"""
 
 import argparse
 import asyncio
+import codecs
 import errno
+import io
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco_daemon.cli.surroundings import adapt_to_surroundings
+
+COMMANDS = {
+    "demo": "watch several nodes on this machine train one model together",
+    "new": "write a run's description and its owner's key",
+    "check": "try a run's description before it is signed",
+    "bootstrap": "start a run: its first peer, and the invite to it",
+    "doctor": "check whether this machine can take part",
+    "join": "take part in a run",
+    "status": "show what the node on this machine is doing",
+    "pause": "stop the node for a while, and get its memory back",
+    "resume": "end a pause",
+    "limit": "set or show what the node may use, and when",
+    "leave": "end the node, and keep the service from starting it",
+    "service": "start this machine's node at login",
+    "invite": "owner: make an invite",
+    "members": "owner: list the members and invites",
+    "revoke": "owner: shut out a member, or all who came by an invite",
+    "amend": "owner: change the learning rates or the end",
+    "finish": "owner: end the run",
+    "export": "write the run's model as a Hugging Face checkpoint",
+    "sample": "chat with an exported model, let it write text, or classify images",
+    "simulate": "goodput and uptime under failures: data parallel against decoupled learners",
+}
+"""Each is a module of this package with `add_parser`. A test keeps the summaries equal."""
+
+_READ_INVITES = {"doctor", "join", "revoke", "service"}
+_OUTPUT_ERRORS = "p2pdiloco-output"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -20,7 +52,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.sep)
     os.environ.setdefault("GOMP_SPINCOUNT", "0")  # Spinning threads would starve a local learner.
     _reset_inherited_state()
-    adapt_to_surroundings()
+    escape_unencodable_output()
+    if os.getpid() == 1:  # The kernel drops the signals for which process 1 has no handler.
+        signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
     try:
         return _run(argv)
     except UserError as error:
@@ -49,13 +83,25 @@ def _reset_inherited_state() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
+def escape_unencodable_output() -> None:
+    """Keeps stdout from failing in a locale that is not UTF-8."""
+    codecs.register_error(_OUTPUT_ERRORS, _escape)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors=_OUTPUT_ERRORS)
+
+
+def _escape(error: UnicodeError) -> tuple[str | bytes, int]:
+    """A path keeps its bytes, so that it can be pasted. Other text is escaped, as on stderr."""
+    try:
+        return codecs.lookup_error("surrogateescape")(error)
+    except UnicodeError:
+        return codecs.backslashreplace_errors(error)
+
+
 def _run(argv: Sequence[str] | None) -> int:
     try:
         _require_working_directory()
-        parser = build_parser()
-        from p2pdiloco_daemon.cli.invite_argument import with_whole_invite  # late, as the commands
-
-        arguments = parser.parse_args(with_whole_invite(sys.argv[1:] if argv is None else argv))
+        arguments = _parse(sys.argv[1:] if argv is None else argv)
         code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code
@@ -64,6 +110,16 @@ def _run(argv: Sequence[str] | None) -> int:
         if others:
             raise
         raise _first(group) from group
+
+
+def _parse(words: Sequence[str]) -> argparse.Namespace:
+    typed = [word for word in words if word in COMMANDS][:1]
+    parser = build_parser(typed)
+    if _READ_INVITES.intersection(typed):
+        from p2pdiloco_daemon.cli.invite_argument import with_whole_invite
+
+        words = with_whole_invite(words)
+    return parser.parse_args(words)
 
 
 def _first(group: ExceptionGroup[Exception]) -> Exception:
@@ -80,31 +136,8 @@ def _output_lost(error: OSError) -> int:
     return 1
 
 
-def build_parser() -> argparse.ArgumentParser:
-    # imported late: it takes a second, in which a Ctrl-C should be as quiet as later
-    from p2pdiloco_daemon.cli import (
-        amend,
-        bootstrap,
-        check,
-        demo,
-        doctor,
-        export,
-        finish,
-        invite,
-        join,
-        leave,
-        limit,
-        members,
-        new,
-        pause,
-        resume,
-        revoke,
-        sample,
-        service,
-        simulate,
-        status,
-    )
-
+def build_parser(load: Collection[str] = COMMANDS) -> argparse.ArgumentParser:
+    """Returns a parser that lists all commands, and has the options of those in `load`."""
     parser = argparse.ArgumentParser(
         prog="p2pdiloco",
         description="People with ordinary machines train one model together over ordinary links.",
@@ -113,10 +146,11 @@ def build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"p2pdiloco {version('p2pdiloco')}")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    owners = (invite, members, revoke, amend, finish)
-    volunteers = (doctor, join, status, pause, resume, limit, leave, service)
-    for command in (demo, new, check, bootstrap, *volunteers, *owners, export, sample, simulate):
-        command.add_parser(commands)
+    for name, summary in COMMANDS.items():
+        if name in load:
+            import_module(f"p2pdiloco_daemon.cli.{name}").add_parser(commands)
+        else:
+            commands.add_parser(name, help=summary)
     return parser
 
 

@@ -1,35 +1,41 @@
-"""Finds the node that a command means, and gives it a request: on its port, or else on disk."""
+"""Finds the node that a command means, and talks to it over loopback HTTP.
+
+A command that names no node means the node joined last, `directories.last_node`. The commands
+that need only a directory (`join`, `export`, `doctor`, `service`) call that function themselves.
+"""
 
 import argparse
 import json
+import os
+import shlex
+import socket
 import sys
 import time
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-
-from pydantic import TypeAdapter
+from typing import Any, TypeVar
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
-from p2pdiloco.limits.decision import Situation, lapsed
-from p2pdiloco.limits.settings import spare_threads
 from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
-from p2pdiloco_daemon.limits.files import load_kept, page_port, save_record
-from p2pdiloco_daemon.limits.requests import after_request, control_of
-from p2pdiloco_daemon.limits.sensors import is_on_battery, this_machine
-from p2pdiloco_daemon.status.control import ACTION_HEADER, Control
-from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
+from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
+from p2pdiloco_daemon.status.figures import JsonObject
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use, page_port
 
+STATUS_S = 5.0
+"""A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
 ANSWER_S = 60.0
 """A node that has just paused answers after a new start of Python, perhaps while swapping."""
 NOTE_S = 5.0
 """A node notes its port right after it has locked its directory."""
 RETRY_S = 0.2
+
 _ANSWER_BYTES_MAX = 4 << 20
+_NAME_IT = "name the port of the node's status page with --port, or its directory with --dir"
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,120 +50,170 @@ class Target:
             f"the node in {self.directory}" if self.directory else f"the node on port {self.port}"
         )
 
-    def ask(self, action: str, fields: Mapping[str, object]) -> Control:
-        """Raises UserError for a refusal, and StoreError if it cannot be stored."""
-        if self.port is not None:
-            return _ask_running(self.port, action, fields)
-        assert self.directory
-        return _ask_stored(self.directory, action, fields)
-
 
 def add_target_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_mutually_exclusive_group()
     group.add_argument(
         "--port",
         type=port_number,
-        help="port of the node's status page (default: the node joined last, or if that is not "
-        f"running, one on port {STATUS_PORT})",
+        help="port of the node's status page (default: that of the node joined last, or "
+        f"{STATUS_PORT} if there is none)",
     )
     group.add_argument(
-        "--dir", type=directory_path, help="directory of the node, which need not be running"
+        "--dir", type=directory_path, help="directory of the node (default: the node joined last)"
     )
 
 
 def find_target(arguments: argparse.Namespace) -> Target:
+    """Returns the node of --port or --dir, else the one joined last, else the one on STATUS_PORT.
+
+    Raises UserError rather than guess between a stopped node and another that runs on that port.
+    """
     if arguments.port is not None:
         return Target(port=arguments.port)
     if arguments.dir is not None:
         return _in_directory(arguments.dir)
     try:
-        last = _in_directory(last_node())
-    except DirectoryInUseError:
-        raise
+        last = _in_directory(directory := last_node())
     except UserError:
-        if _has_node(STATUS_PORT):
+        if _status_or_none(STATUS_PORT):
             return Target(port=STATUS_PORT)
         raise
-    return Target(port=STATUS_PORT) if last.port is None and _has_node(STATUS_PORT) else last
+    if last.port or not (other := _status_or_none(STATUS_PORT)) or not other.get("learner"):
+        return last
+    if os.path.realpath(str(other.get("directory"))) == os.path.realpath(directory):
+        return Target(STATUS_PORT, directory)  # a full disk has kept it from noting its port
+    raise UserError(
+        f"the node joined last does not answer, but a node on port {STATUS_PORT} does; choose with "
+        f"--port {STATUS_PORT} or --dir {shlex.quote(str(directory))}"
+    )
+
+
+def read_status(port: int) -> JsonObject:
+    """Returns the status document of the node whose page is on `port`. Raises UserError."""
+    code, status = _request(port, "/api/status", None, STATUS_S)
+    if code != 200 or not isinstance(status, dict) or "peer_id" not in status:
+        raise _not_a_node(port, "its answer is not a node's status", code)
+    return status
+
+
+def send_request(
+    arguments: argparse.Namespace, action: str, fields: Mapping[str, object]
+) -> tuple[Target, Control]:
+    """Posts the request to the node, or stores it for the next start if the node is stopped.
+
+    Raises UserError for a refusal, and StoreError if the request cannot be stored.
+    """
+    target, deadline = find_target(arguments), time.monotonic() + NOTE_S
+    while target.port is None:
+        # imported late: a running node needs none of pydantic and the storage
+        from p2pdiloco_daemon.limits.requests import store_request
+
+        assert target.directory
+        with suppress(DirectoryInUseError):
+            return target, store_request(target.directory, action, fields)
+        if time.monotonic() > deadline:
+            raise DirectoryInUseError(
+                f"{target} has not noted its port: its disk is full, or it runs an older "
+                "p2pdiloco; name the port of its status page with --port"
+            )
+        time.sleep(RETRY_S)
+        target = _in_directory(target.directory)
+    return target, _post(target.port, action, fields)
 
 
 def exit_code(control: Control) -> int:
-    """Says what could not be saved."""
+    """Prints what the node could not save, and returns 1 if there is any such thing."""
     if control.problem:
         print(f"p2pdiloco: {control.problem}", file=sys.stderr)
     return 1 if control.problem else 0
 
 
+def is_listening(port: int) -> bool:
+    try:
+        socket.create_connection(("127.0.0.1", port), RETRY_S).close()
+    except OSError as error:
+        return isinstance(error, TimeoutError)  # its queue is full
+    return True
+
+
 def _in_directory(directory: Path) -> Target:
     if not (directory / JOIN_FILE).exists():
         raise UserError(f"there is no node in {directory}; name its directory with --dir")
-    deadline = time.monotonic() + NOTE_S
-    while time.monotonic() < deadline:
-        with suppress(DirectoryInUseError):
-            lock_directory(directory).close()
-            return Target(directory=directory)
-        if port := page_port(directory):
-            return Target(port, directory)
-        time.sleep(RETRY_S)
-    raise DirectoryInUseError(
-        f"the node in {directory} has not noted its port: its disk is full, or it runs an older "
-        "p2pdiloco; name the port of its status page with --port"
-    )
+    # The lock comes last, because probing that of a stopped node could turn away a `join`.
+    if (port := page_port(directory)) and is_listening(port) and is_in_use(directory):
+        return Target(port, directory)
+    return Target(directory=directory)
 
 
-def _ask_stored(directory: Path, action: str, fields: Mapping[str, object]) -> Control:
-    with lock_directory(directory):
-        kept, machine = load_kept(directory), this_machine()
-        now = Situation(now=time.time(), is_on_battery=bool(is_on_battery()), usage=kept.usage)
-        record = replace(kept.record, standing=lapsed(kept.record.standing, now))
-        record = after_request(record, action, fields, now, machine)
-        if record != kept.record:
-            save_record(directory, record)
-    threads = record.limits.threads or spare_threads(machine.num_cores)
-    return control_of(replace(record, ended=None), now, threads)  # as at its next start
+def _status_or_none(port: int) -> JsonObject | None:
+    with suppress(UserError):
+        return read_status(port)
+    return None
 
 
-def _has_node(port: int) -> bool:
-    with suppress(OSError, HTTPException, ValueError, RecursionError):
-        match _exchange(port, "/api/status", None, NOTE_S):
-            case 200, {"peer_id": str(), "learner": dict()}:
-                return True
-    return False
-
-
-def _ask_running(port: int, action: str, fields: Mapping[str, object]) -> Control:
-    advice = "name the port of the node's status page with --port, or its directory with --dir"
-    try:
-        match _post(port, f"/api/{action}", json.dumps(fields)):
-            case 200, {"limits": dict()} as document:
-                return TypeAdapter(Control).validate_python(document)
-            case 400, {"error": str(words)}:
-                raise UserError("".join(c if c.isprintable() else " " for c in words))
-            case 404, {"error": str()}:
-                raise UserError(
-                    f"port {port} belongs to a first peer or to an older p2pdiloco, which cannot "
-                    f"be paused or limited; {advice}"
+def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
+    code, answer = _request(port, f"/api/{action}", json.dumps(fields), ANSWER_S)
+    match code, answer:
+        case 200, {"limits": dict(limits), "pause": dict() | None as pause, **others}:
+            with suppress(TypeError):
+                return _section(
+                    Control,
+                    others,
+                    limits=_section(LimitTexts, limits),
+                    pause=pause and _section(Pause, pause),
                 )
+        case 400, {"error": str(message)}:
+            raise UserError("".join(c if c.isprintable() else " " for c in message))
+        case 404, {"error": str()}:
+            raise UserError(
+                f"port {port} belongs to a first peer or to an older p2pdiloco, which cannot be "
+                f"paused or limited; {_NAME_IT}"
+            )
+    raise _not_a_node(port, "its answer is not a node's", code)
+
+
+def _section(kind: type[_T], document: JsonObject, **values: object) -> _T:
+    """Builds a dataclass from JSON, without the keys that a newer node may add."""
+    names = kind.__annotations__
+    return kind(**{name: document[name] for name in names if name in document}, **values)
+
+
+def _request(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, Any]:
+    """Returns the HTTP status and the JSON of the answer. Raises UserError."""
+    try:
+        try:
+            code, answer = _exchange(port, path, body, timeout_s)
+        except ConnectionResetError:  # A node that pauses or starts drops unread requests.
+            code, answer = _exchange(port, path, body, timeout_s)
     except TimeoutError as error:
         raise UserError(
-            f"the program on port {port} said nothing for {ANSWER_S:.0f} s; it hangs, or the "
-            "machine is overloaded; look at its log"
+            f"the program on port {port} takes connections but said nothing for {timeout_s:.0f} "
+            "s; it hangs, or the machine is overloaded; look at its log"
         ) from error
     except OSError as error:
-        raise UserError(f"no node answers on port {port} of this machine; {advice}") from error
-    except (HTTPException, ValueError, RecursionError):
-        pass
-    raise UserError(f"port {port} of this machine belongs to another program; {advice}")
+        raise UserError(
+            f"no node answers on port {port} of this machine; start one with `p2pdiloco join`, "
+            f"or {_NAME_IT}"
+        ) from error
+    except HTTPException as error:
+        raise _not_a_node(port, "it answers with something else than HTTP") from error
+    try:
+        return code, json.loads(answer)
+    except (ValueError, RecursionError) as error:
+        raise _not_a_node(port, "it answers with something else than JSON", code) from error
 
 
-def _post(port: int, path: str, body: str) -> tuple[int, object]:
-    with suppress(ConnectionResetError):  # A node that pauses or starts drops unread requests.
-        return _exchange(port, path, body, ANSWER_S)
-    return _exchange(port, path, body, ANSWER_S)
-
-
-def _exchange(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, object]:
+def _exchange(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, bytes]:
     with closing(HTTPConnection("127.0.0.1", port, timeout=timeout_s)) as connection:
         connection.request("GET" if body is None else "POST", path, body, {ACTION_HEADER: "1"})
         response = connection.getresponse()
-        return response.status, json.loads(response.read(_ANSWER_BYTES_MAX))
+        return response.status, response.read(_ANSWER_BYTES_MAX)
+
+
+def _not_a_node(port: int, problem: str, code: int = 200) -> UserError:
+    problem = problem if code == 200 else f"it answers with HTTP {code}"
+    return UserError(
+        f"port {port} of this machine belongs to another program than p2pdiloco: {problem}; "
+        f"{_NAME_IT}"
+    )

@@ -4,7 +4,7 @@ import argparse
 import time
 
 from p2pdiloco.limits.times import read_pause_end
-from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, find_target
+from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, send_request
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -29,8 +29,7 @@ def run(arguments: argparse.Namespace) -> int:
     until = " ".join(arguments.until) if arguments.until else None
     if until is not None:
         read_pause_end(until, time.time(), None)  # a mistake is told before a node is looked for
-    target = find_target(arguments)
-    control = target.ask("pause", {"until": until})
+    target, control = send_request(arguments, "pause", {"until": until})
     print(control.pause.sentence if control.pause else "The node is leaving, or the pause is over.")
     if target.port is None:
         print(f"This holds from the next start of {target}, which is not running.")

@@ -2,7 +2,7 @@
 
 import argparse
 
-from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, find_target
+from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, send_request
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -18,8 +18,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target = find_target(arguments)
-    control = target.ask("resume", {})
+    target, control = send_request(arguments, "resume", {})
     if pause := control.pause:
         print(f"That pause is over, but a limit holds. {pause.sentence}")
         if pause.cause in ("hours", "battery"):

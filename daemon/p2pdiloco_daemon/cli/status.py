@@ -1,29 +1,17 @@
-"""`p2pdiloco status`: what the node on this machine is doing."""
+"""`p2pdiloco status`: prints the state of the node on this machine."""
 
 import argparse
 import json
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
-from contextlib import suppress
-from http.client import HTTPException
-from pathlib import Path
 
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco_daemon.cli.directories import directory_path, last_node
-from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
-from p2pdiloco_daemon.limits.files import page_port
+from p2pdiloco_daemon.cli.node_client import add_target_options, find_target, read_status
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
-_TIMEOUT_S = 5.0
-"""A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
-
-_STATUS_BYTES_MAX = 4 << 20
 _MEMBERS_SHOWN = 10
 
 
@@ -34,83 +22,21 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Asks the node on this machine what it is doing and prints it. The same is on "
         "its status page.",
     )
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument(
-        "--port",
-        type=port_number,
-        help=f"port of the node's status page (default: {STATUS_PORT}, or if no node is there, "
-        "that of the node joined last)",
-    )
-    which.add_argument("--dir", type=directory_path, help="directory of the node")
+    add_target_options(parser)
     parser.add_argument("--json", action="store_true", help="print the whole status as JSON")
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    if arguments.port is not None:
-        status = read_status(arguments.port)
-    else:
-        status = _status_in(arguments.dir) if arguments.dir else _default_status()
+    target = find_target(arguments)
+    if target.port is None:
+        raise UserError(
+            f"{target} does not answer; start it with `p2pdiloco join`, or name the port of its "
+            "status page with --port"
+        )
+    status = read_status(target.port)
     print(json.dumps(status) if arguments.json else "\n".join(summary(status)))
     return 0
-
-
-def read_status(port: int) -> JsonObject:
-    """The status document of the node whose page is on `port`; UserError where there is none."""
-    url = f"http://127.0.0.1:{port}/api/status"
-    try:
-        # loopback never goes through a proxy
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(url, timeout=_TIMEOUT_S) as response:
-            status = json.loads(response.read(_STATUS_BYTES_MAX))
-    except urllib.error.HTTPError as error:
-        raise UserError(_not_a_node(port, f"it answers with HTTP {error.code}")) from error
-    except TimeoutError as error:
-        raise UserError(
-            f"the program on port {port} takes connections but said nothing for {_TIMEOUT_S:.0f} "
-            "s; it hangs, or the machine is overloaded; look at its log"
-        ) from error
-    except OSError as error:
-        raise UserError(
-            f"no node answers on port {port} of this machine; start one with `p2pdiloco join`, "
-            "or name the port of its status page with --port"
-        ) from error
-    except HTTPException as error:
-        raise UserError(_not_a_node(port, "it answers with something else than HTTP")) from error
-    except (ValueError, RecursionError) as error:
-        raise UserError(_not_a_node(port, "it answers with something else than JSON")) from error
-    if not isinstance(status, dict) or "peer_id" not in status:
-        raise UserError(_not_a_node(port, "its answer is not a node's status"))
-    return status
-
-
-def _default_status() -> JsonObject:
-    try:
-        return read_status(STATUS_PORT)
-    except UserError:
-        with suppress(UserError):
-            return _status_in(last_node())
-        raise
-
-
-def _status_in(directory: Path) -> JsonObject:
-    """Does not try the directory's lock, which could turn away a `join` at that moment."""
-    if not (directory / JOIN_FILE).exists():
-        raise UserError(f"there is no node in {directory}")
-    if port := page_port(directory):
-        try:
-            status = read_status(port)
-        except UserError as error:
-            if isinstance(error.__cause__, TimeoutError):
-                raise
-        else:
-            with suppress(OSError):  # Since the note was written, another may have taken the port.
-                if status.get("directory") and directory.samefile(status["directory"]):
-                    return status
-    raise UserError(
-        f"the node in {directory} does not answer; start it with `p2pdiloco join`, or name the "
-        "port of its status page with --port"
-    )
 
 
 def summary(status: JsonObject) -> list[str]:
@@ -196,8 +122,9 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("run", f"{status['run']['name']} ({status['run']['id']})".lstrip()),
         ("node", f"{status['node_name']} ({status['peer_id']})"),
     ]
+    tokens = f"{unit}s", status["tokens"] and ledger.format_map(status["tokens"])
     if status["state"] == NodeState.PAUSED:
-        return [*identity, ("state", status["state"]), ("page", status["page_url"])]
+        return [*identity, ("state", status["state"]), tokens, ("page", status["page_url"])]
     return [
         *identity,
         ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
@@ -205,7 +132,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
         ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
-        (f"{unit}s", status["tokens"] and ledger.format_map(status["tokens"])),
+        tokens,
         ("traffic", f"{sent} sent, {received} received"),
         *(("data", note) for note in files.get("data_notes", ())),
         ("problem", learner["last_error"] if is_unexplained else None),
@@ -218,10 +145,3 @@ def _synchronizer(status: JsonObject) -> str:
     who = "not known yet" if not known else "this node" if known["is_self"] else known["peer"]
     which = "of fragment 0, " if status.get("plan") else ""
     return f"{who} ({which}term {status['term']})"
-
-
-def _not_a_node(port: int, problem: str) -> str:
-    return (
-        f"port {port} of this machine belongs to another program than p2pdiloco: {problem}; "
-        "name the port of the node's status page with --port"
-    )

@@ -8,7 +8,6 @@ DIR/node-page.json      the port of the page, and the process that serves it
 import json
 import logging
 import os
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
@@ -30,10 +29,10 @@ from p2pdiloco.limits.settings import NAMES, Limits
 from p2pdiloco.limits.traffic import Usage
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
+from p2pdiloco_daemon.storage.lock_probe import PAGE_FILE
 
 CONTROL_FILE = "node-control.json"
 TRAFFIC_FILE = "node-traffic.json"
-PAGE_FILE = "node-page.json"
 
 _INSTANT_MAX = 1e11
 """The year 5138; `datetime` ends in 9999."""
@@ -125,15 +124,6 @@ def note_page(directory: Path, port: int) -> None:
     with logging_store_errors():
         note = {"pid": os.getpid(), "port": port}
         write_whole(directory / PAGE_FILE, json.dumps(note).encode(), ())
-
-
-def page_port(directory: Path) -> int | None:
-    """The port of the process that has locked the directory last, if that has noted one."""
-    with suppress(OSError, ValueError, RecursionError):
-        match json.loads((directory / PAGE_FILE).read_bytes()):
-            case {"pid": int(pid), "port": int(port)} if 0 < port < 1 << 16:
-                return port if pid == int((directory / "lock").read_bytes()) else None
-    return None
 
 
 def _load(path: Path, adapter: TypeAdapter[T], advice: str) -> T | None:

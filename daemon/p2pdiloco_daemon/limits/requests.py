@@ -1,15 +1,19 @@
-"""What pause, resume, leave and limits do to a node's record, whether the node runs or not."""
+"""Applies pause, resume, leave and limit requests to a node's record."""
 
+import time
 from collections.abc import Mapping
 from dataclasses import asdict, replace
+from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.decision import Situation, decide, paused, resumed
-from p2pdiloco.limits.settings import TEXT_CHARS_MAX, Machine
+from p2pdiloco.limits.decision import Situation, decide, lapsed, paused, resumed
+from p2pdiloco.limits.settings import TEXT_CHARS_MAX, Machine, spare_threads
 from p2pdiloco.limits.times import read_pause_end
 from p2pdiloco.limits.traffic import used_bytes
-from p2pdiloco_daemon.limits.files import Record
+from p2pdiloco_daemon.limits.files import Record, load_kept, save_record
+from p2pdiloco_daemon.limits.sensors import is_on_battery, this_machine
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
+from p2pdiloco_daemon.storage.files import lock_directory
 
 
 def after_request(
@@ -22,12 +26,12 @@ def after_request(
     """Raises UserError, in which case nothing has changed."""
     if action == "limits":
         limits = record.limits.changed(fields, machine)
-        standing = record.standing
+        pause_state = record.standing
         if limits.hours != record.limits.hours:
-            standing = replace(standing, early_for=None)
+            pause_state = replace(pause_state, early_for=None)
         if limits.runs_on_battery:
-            standing = replace(standing, ignores_battery=False)
-        return replace(record, limits=limits, standing=standing)
+            pause_state = replace(pause_state, ignores_battery=False)
+        return replace(record, limits=limits, standing=pause_state)
     if unknown := sorted(set(fields) - ({"until"} if action == "pause" else set())):
         raise UserError(f"{action} takes no field {unknown[0]!r:.40}")
     if action == "pause":
@@ -36,6 +40,19 @@ def after_request(
         return replace(record, standing=resumed(record.limits, record.standing, situation))
     assert action == "leave", action
     return record.left()
+
+
+def store_request(directory: Path, action: str, fields: Mapping[str, object]) -> Control:
+    """Applies a request to a stopped node. Raises DirectoryInUseError if the node is running."""
+    with lock_directory(directory):
+        state, machine = load_kept(directory), this_machine()
+        now = Situation(now=time.time(), is_on_battery=bool(is_on_battery()), usage=state.usage)
+        record = replace(state.record, standing=lapsed(state.record.standing, now))
+        record = after_request(record, action, fields, now, machine)
+        if record != state.record:
+            save_record(directory, record)
+    threads = record.limits.threads or spare_threads(machine.num_cores)
+    return control_of(replace(record, ended=None), now, threads)  # as at its next start
 
 
 def control_of(record: Record, situation: Situation, threads: int) -> Control:

@@ -1,8 +1,12 @@
-"""Tells whether a node runs in a directory, without the imports of a node."""
+"""Tells whether and where a directory's node runs, without a node's imports."""
 
 import fcntl
+import json
 from contextlib import suppress
 from pathlib import Path
+
+JOIN_FILE = "join.json"
+PAGE_FILE = "node-page.json"
 
 
 def is_in_use(directory: Path) -> bool:
@@ -13,3 +17,12 @@ def is_in_use(directory: Path) -> bool:
         except BlockingIOError:
             return True
     return False
+
+
+def page_port(directory: Path) -> int | None:
+    """Returns the port of the process that locked the directory last, if it has noted one."""
+    with suppress(OSError, ValueError, RecursionError):
+        match json.loads((directory / PAGE_FILE).read_bytes()):
+            case {"pid": int(pid), "port": int(port)} if 0 < port < 1 << 16:
+                return port if pid == int((directory / "lock").read_bytes()) else None
+    return None

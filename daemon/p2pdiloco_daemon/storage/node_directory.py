@@ -21,9 +21,9 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE as JOIN_FILE
 
 SPEC_FILE = "run.spec"
-JOIN_FILE = "join.json"
 LISTEN_FILE = "listen.json"
 IDENTITY_FILE = "identity.key"
 

@@ -12,8 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import PeerError, UserError
-from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.membership.identity import verify_with_key
 
 MARKER = ".p2pdiloco"
 """An empty file that is created before anything else, so that a crash leaves nothing unmarked."""
@@ -71,6 +69,10 @@ def _has_joined(directory: Path) -> bool:
 
 
 def _has_signed_spec(directory: Path) -> bool:
+    # imported late: they would double the time that `pause` takes for a stopped node
+    from p2pdiloco.spec.signed import SignedSpec
+    from p2pdiloco_bootstrap.membership.identity import verify_with_key
+
     try:
         SignedSpec.unpack((directory / "run.spec").read_bytes(), verify_with_key)
     except (OSError, PeerError):

@@ -17,13 +17,11 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.simulation.goodput_mixed import Mixed
 from p2pdiloco_daemon.cli import demo, directories, goodput_plot, simulate
 from p2pdiloco_daemon.cli import main as main_module
-from p2pdiloco_daemon.cli import status as status_command
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.supervisor import DemoOptions
 from p2pdiloco_daemon.limits import backends
-from p2pdiloco_daemon.limits.files import note_page
 from p2pdiloco_daemon.status.view import (
     JsonObject,
     Learner,
@@ -33,7 +31,6 @@ from p2pdiloco_daemon.status.view import (
     Status,
     TokenLedger,
 )
-from p2pdiloco_daemon.storage.files import lock_directory
 
 COMMANDS = ("demo", "new", "bootstrap", "join", "status", "export", "sample", "simulate")
 
@@ -193,7 +190,7 @@ def test_output_that_cannot_be_written_is_told(tmp_path: Path) -> None:
 def test_a_command_does_not_care_what_its_parent_has_closed_or_ignores(tmp_path: Path) -> None:
     program = (
         "import os, sys; from p2pdiloco_daemon.cli import main as command\n"
-        "def parser():\n"
+        "def parser(load):\n"
         "    child = os.spawnlp(os.P_WAIT, 'true', 'true')\n"
         f"    told = open({str(tmp_path / 'told')!r}, 'w')\n"
         "    print(child, told.fileno() > 2, file=told)\n"
@@ -289,26 +286,6 @@ def test_status_prints_what_the_node_tells(capsys: pytest.CaptureFixture[str]) -
     assert text.startswith("Training, 2 other nodes.\nrun           kjv (")
     assert "9 processed = 4 merged + 2 pending + 2 rejected + 1 lost" in text
     assert json.loads(capsys.readouterr().out) == told.to_json()
-
-
-def test_status_finds_a_node_on_another_port(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with occupied_port() as unused:
-        monkeypatch.setattr(status_command, "STATUS_PORT", unused)
-    mine, stopped = tmp_path / "mine", tmp_path / "stopped"
-    told = {"peer_id": "peer", "directory": str(mine)}
-    with answering(200, json.dumps(told).encode()) as port:
-        for directory in (stopped, mine):  # one after the other had the same port
-            with lock_directory(directory):
-                (directory / "join.json").touch()
-                note_page(directory, port)
-        directories.remember_last_node(mine)
-        for words in (["--dir", str(mine)], []):
-            assert main(["status", "--json", *words]) == 0
-            assert json.loads(capsys.readouterr().out) == told
-        assert "stopped does not answer" in complaint(capsys, "status", "--dir", str(stopped))
-    assert f"no node answers on port {unused}" in complaint(capsys, "status")
 
 
 def test_status_says_what_keeps_the_learner_from_starting(
@@ -407,7 +384,7 @@ def test_a_deleted_current_directory_is_told(
 def test_ctrl_c_while_the_commands_are_imported_says_nothing(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted() -> None:
+    def interrupted(load: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(main_module, "build_parser", interrupted)
@@ -420,7 +397,7 @@ def test_a_mistake_that_one_of_several_tasks_meets_is_a_sentence_and_a_bug_is_no
 ) -> None:
     errors: list[Exception] = [ExceptionGroup("inner", [UserError("mend it")])]
 
-    def fail() -> None:
+    def fail(load: object) -> None:
         raise ExceptionGroup("outer", errors)
 
     monkeypatch.setattr(main_module, "build_parser", fail)

@@ -1,9 +1,15 @@
+"""The entry point: its list of commands, and its output in any locale."""
+
 import io
 import sys
 
 import pytest
 
-from p2pdiloco_daemon.cli.surroundings import adapt_to_surroundings
+from p2pdiloco_daemon.cli.main import build_parser, escape_unencodable_output
+
+
+def test_help_is_the_same_whether_or_not_the_commands_are_imported() -> None:
+    assert build_parser(load=()).format_help() == build_parser().format_help()
 
 
 def test_a_terminal_that_lacks_a_character_gets_an_escape_and_a_path_its_bytes(
@@ -11,6 +17,6 @@ def test_a_terminal_that_lacks_a_character_gets_an_escape_and_a_path_its_bytes(
 ) -> None:
     terminal = io.TextIOWrapper(written := io.BytesIO(), encoding="latin-1", write_through=True)
     monkeypatch.setattr(sys, "stdout", terminal)
-    adapt_to_surroundings()
+    escape_unencodable_output()
     terminal.write("Jürgen 李 /caf\udce9")
     assert written.getvalue() == b"J\xfcrgen \\u674e /caf\xe9"

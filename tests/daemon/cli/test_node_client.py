@@ -1,0 +1,185 @@
+"""All commands mean the same node, and those that ask a running one import little."""
+
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_daemon.cli import (
+    directories,
+    doctor,
+    export,
+    leave,
+    node_client,
+    node_process,
+    service,
+)
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.limits.files import load_record, note_page
+from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.storage.files import lock_directory
+from tests.daemon.status.test_view import status
+
+ASKING = ("status", "pause", "resume", "limit", "leave")
+HEAVY = {"torch", "numpy", "transformers", "hivemind", "aiohttp", "pydantic", "cryptography"}
+HEAVY |= {"prometheus_client", "rich.console", "p2pdiloco.spec", "p2pdiloco.node"}
+
+
+class Page(HTTPServer):
+    """A stand-in for a node's page, which counts the requests that act."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.directory, self.port, self.num_actions = directory, self.server_address[1], 0
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Page
+
+    def do_GET(self) -> None:
+        self._answer(status().to_json() | {"directory": str(self.server.directory)})
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.num_actions += 1
+        self._answer(asdict(Control()) | {"added_by_a_later_release": 1})
+
+    def _answer(self, document: object) -> None:
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(document).encode())
+
+    def log_message(self, *arguments: object) -> None:
+        pass
+
+
+@contextmanager
+def running(directory: Path) -> Iterator[Page]:
+    with lock_directory(directory), Page(directory) as page:
+        (directory / "join.json").write_text('{"run_id": "", "owner": "", "bootstraps": []}')
+        note_page(directory, page.port)
+        thread = threading.Thread(target=page.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield page
+        finally:
+            page.shutdown()
+            thread.join()
+
+
+@pytest.fixture(autouse=True)
+def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Page]:
+    """A node that was started with --dir, on the default port."""
+    monkeypatch.setattr(directories, "data_directory", lambda: tmp_path / "data")
+    monkeypatch.setattr(leave, "is_listening", lambda port: False)
+    with running(tmp_path / "other") as page:
+        monkeypatch.setattr(node_client, "STATUS_PORT", page.port)
+        yield page
+
+
+@pytest.fixture
+def last(tmp_path: Path) -> Path:
+    """The directory of the node joined last, which has stopped."""
+    with running(tmp_path / "last") as page:
+        directories.remember_last_node(page.directory)
+    return page.directory
+
+
+def assert_reached(page: Page, command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    if command == "status":
+        assert main(["status", "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["directory"] == str(page.directory)
+    else:
+        assert (main([command]), page.num_actions) == (0, 1)
+
+
+@pytest.mark.parametrize("command", ASKING)
+def test_a_request_goes_to_the_node_joined_last(
+    command: str, last: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with running(last) as page:
+        assert_reached(page, command, capsys)
+
+
+@pytest.mark.parametrize(
+    ("words", "module", "first_use"),
+    [
+        (["join"], node_process, "load_record"),
+        (["export", "model"], export, "_require_model"),
+        (["doctor"], doctor, "read_subject"),
+        (["service", "install"], service, "load_record"),
+    ],
+)
+def test_the_commands_that_read_a_directory_mean_that_node_too(
+    words: list[str],
+    module: object,
+    first_use: str,
+    last: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def stop(directory: Path, *_: object) -> None:
+        raise UserError(str(directory))
+
+    monkeypatch.setattr(module, first_use, stop)
+    monkeypatch.chdir(last.parent)
+    assert main([*words, "--unless-ended"] if words == ["join"] else words) == 2
+    assert capsys.readouterr().err == f"p2pdiloco: {last}\n"
+
+
+@pytest.mark.parametrize("command", ASKING)
+def test_the_default_port_is_asked_if_no_run_was_joined(
+    command: str, other: Page, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert_reached(other, command, capsys)
+
+
+@pytest.mark.parametrize("command", ASKING)
+def test_no_command_guesses_between_a_stopped_node_and_one_on_the_default_port(
+    command: str, last: Path, other: Page, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = load_record(last)
+    assert main([command]) == 2
+    assert f"choose with --port {other.port} or --dir {last}" in capsys.readouterr().err
+    assert (load_record(last), other.num_actions) == (before, 0)
+
+
+@pytest.mark.parametrize("command", ASKING)
+def test_a_node_that_could_not_note_its_port_is_found_on_the_default_one(
+    command: str, other: Page, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directories.remember_last_node(other.directory)
+    (other.directory / "node-page.json").unlink()
+    assert_reached(other, command, capsys)
+
+
+def test_a_stopped_node_is_not_mistaken_for_the_one_that_has_its_port_now(
+    last: Path, other: Page, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_client, "STATUS_PORT", probe_port("127.0.0.1", 0))
+    with lock_directory(last):
+        note_page(last, other.port)
+    for words in (["--dir", str(last)], []):
+        assert main(["status", *words]) == 2
+        assert f"{last} does not answer" in capsys.readouterr().err
+        assert main(["pause", *words]) == 0
+    assert load_record(last).standing.is_paused and not other.num_actions
+
+
+@pytest.mark.parametrize("words", [["--help"], ["status"], ["pause", "2h"], ["resume"]])
+def test_the_quick_commands_import_nothing_heavy(words: list[str], other: Page) -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "p2pdiloco_daemon.cli.main", *words]
+    done = subprocess.run(
+        [*command, "--dir", str(other.directory)], capture_output=True, text=True, check=True
+    )
+    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert "argparse" in imported and not imported & HEAVY
