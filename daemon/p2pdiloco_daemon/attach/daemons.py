@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_daemon.first_peer.outlasting import STAYING
+from p2pdiloco_daemon.first_peer.linger import STAYING
 from p2pdiloco_daemon.storage.files import lock_directory
 
 LEAVE_S = 10.0

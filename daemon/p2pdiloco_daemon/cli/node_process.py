@@ -59,19 +59,19 @@ def run_join(arguments: argparse.Namespace) -> int:
     machine = this_machine()
     if arguments.handover_fd is not None:
         configure_logging()
-        inherited, kept = take_over(arguments.handover_fd)
+        inherited, state = take_over(arguments.handover_fd)
     else:
         _check(arguments)
         if arguments.unless_ended and (ended := load_record(arguments.dir).ended):
             print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
             return 0
-        inherited, kept = _take_seat(arguments, machine)
+        inherited, state = _claim_directory(arguments, machine)
     with closing(inherited):
-        control = Controller(arguments.dir, kept, machine, spare=not arguments.attach)
+        control = Controller(arguments.dir, state, machine, spare=not arguments.attach)
         if arguments.data and control.status.pause:  # It may end before it has read them.
             with logging_store_errors():
                 remember_paths(RunFiles.in_directory(arguments.dir), arguments.data)
-        start_anew = partial(hand_over, inherited, kept, handover_options(arguments))
+        start_anew = partial(hand_over, inherited, state, handover_options(arguments))
         step = _standby(arguments, inherited, control).wait()
         if step is Next.EXEC:
             start_anew()
@@ -107,7 +107,7 @@ def _check(arguments: argparse.Namespace) -> None:
     arguments.dir = _directory(arguments.invite, arguments.dir)
 
 
-def _take_seat(
+def _claim_directory(
     arguments: argparse.Namespace, machine: Machine
 ) -> tuple[InheritedFds, ControlState]:
     """Locks the directory, and stores in it what the invite and the options say."""
@@ -124,18 +124,18 @@ def _take_seat(
         identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_orders(directory, node_dir.run_id, node_dir.owner)
         open_gate(node_dir, identity, arguments.invite, orders)
-        kept = load_kept(directory)
-        record = _joined(kept.record, arguments, machine)
-        kept.record, kept.is_record_saved = record, record == kept.record
+        state = load_kept(directory)
+        record = _record_at_join(state.record, arguments, machine)
+        state.record, state.is_record_saved = record, record == state.record
         remember_options(directory, option_words(arguments))
         inherited = InheritedFds(lock, listen_for_page(arguments.port))
         stack.pop_all()
     note_page(directory, inherited.port)
     logger.info("the status page is at %s", inherited.page_url)
-    return inherited, kept
+    return inherited, state
 
 
-def _joined(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
+def _record_at_join(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
     """What it needed before says little, since the options may have changed."""
     now = Situation(now=time.time())
     record = after_request(record, "limits", given_limits(arguments), now, machine)

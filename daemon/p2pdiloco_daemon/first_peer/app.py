@@ -2,7 +2,7 @@
 
     network -> page and observer, if it follows the merges -> peer API -> members file -> invite
 
-Leaving is the reverse of the reading order.
+Teardown is the reverse of the reading order.
 """
 
 import asyncio
@@ -16,20 +16,19 @@ from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisConten
 from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.first_peer import messages
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
+from p2pdiloco_daemon.first_peer.linger import linger
 from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
 from p2pdiloco_daemon.first_peer.order_delivery import carry_orders, first_peer_gate
 from p2pdiloco_daemon.first_peer.order_watcher import OrderWatcher
-from p2pdiloco_daemon.first_peer.outlasting import outlast
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
 from p2pdiloco_daemon.limits.estimates import require_resources_to_follow
-from p2pdiloco_daemon.node.startup_status import StatusProvider
+from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.peers.network import running_network
 from p2pdiloco_daemon.status.app import build_app, serving_page
@@ -67,28 +66,26 @@ async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
         if reason:
             duties = messages.not_following(reason)
         else:
-            peer.provider.page_url = page_url = await _open_page(peer, stack)
+            peer.status.page_url = page_url = await _open_page(peer, stack)
             observer = await stack.enter_async_context(running_observer(peer))
-            if peer.gate:
-                peer.gate.on_orders = observer.shell.take_orders
             duties = messages.following(options, page_url, observer.why_unscored)
         is_serving, watcher = asyncio.Event(), OrderWatcher(peer, observer)
         work = partial(_on_the_network, peer, observer, is_serving)
         await stack.enter_async_context(peer.network.working(work))
         if options.outlasts:
-            await stack.enter_async_context(_outlasting(options, observer, stop))
+            await stack.enter_async_context(_lingering(options, observer, stop))
         await _until(ended, _attend(peer, watcher, duties, is_serving))
 
 
 @asynccontextmanager
-async def _outlasting(
+async def _lingering(
     options: FirstPeerOptions, observer: Observer | None, stop: asyncio.Event
 ) -> AsyncIterator[None]:
     assert options.supervisor_fd is not None
     node = observer.shell.node.state if observer else None
-    work = outlast(options.supervisor_fd, node, options.say, stop.set)
+    work = linger(options.supervisor_fd, node, options.say, stop.set)
     async with asyncio.TaskGroup() as tasks:
-        staying = tasks.create_task(work, name="outlasting the script")
+        staying = tasks.create_task(work, name="lingering")
         yield
         staying.cancel()
 
@@ -98,7 +95,7 @@ async def _attend(
 ) -> None:
     await is_serving.wait()
     await watcher.write()
-    options, addresses = peer.options, peer.book.run.addresses
+    options, addresses = peer.options, peer.registry.run.addresses
     invite = await asyncio.to_thread(_invite, options, addresses)
     options.say(messages.welcome(options, invite, addresses, duties))
     await watcher.run()
@@ -124,10 +121,10 @@ def _why_not_following(options: FirstPeerOptions) -> str | None:
 @asynccontextmanager
 async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncIterator[FirstPeer]:
     signed, directory, (host, port) = options.signed, options.directory, options.listen
-    started, traffic = asyncio.get_running_loop().time(), Traffic()
     node_dir = NodeDirectory(directory, signed.run_id, signed.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
-    book = MemberRegistry(read_members(directory))
+    status = StatusBuilder(node_dir, identity.peer_id, is_observer=True, spec=signed.spec)
+    registry = MemberRegistry(read_members(directory))
     orders = options.owner_files.orders()
     gate = first_peer_gate(options.owner_files, options.owner, orders)
     host_options = HostOptions(
@@ -138,15 +135,16 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
         gate=gate,
     )
     async with running_network(lambda: host_options, on_end=ended.set) as network:
+        status.network = network
         yield FirstPeer(
             options=options,
             node_dir=node_dir,
             identity=identity,
             network=network,
-            exchange=Exchange(network.session, traffic),
-            traffic=traffic,
-            provider=StatusProvider(node_dir, identity.peer_id, started, traffic, is_observer=True),
-            book=book,
+            exchange=Exchange(network.session, status.traffic),
+            traffic=status.traffic,
+            status=status,
+            registry=registry,
             orders=orders if signed.spec.takes_orders else None,
             gate=gate,
         )
@@ -156,16 +154,14 @@ async def _open_page(peer: FirstPeer, stack: AsyncExitStack) -> str:
     *preferred, last = peer.options.status_ports
     for port in preferred:
         with suppress(UserError):  # the welcome names the port that was taken instead
-            return await stack.enter_async_context(
-                serving_page(build_app(peer.provider.read), port)
-            )
-    return await stack.enter_async_context(serving_page(build_app(peer.provider.read), last))
+            return await stack.enter_async_context(serving_page(build_app(peer.status.build), port))
+    return await stack.enter_async_context(serving_page(build_app(peer.status.build), last))
 
 
 async def _on_the_network(
     peer: FirstPeer, observer: Observer | None, is_serving: asyncio.Event, host: Host
 ) -> None:
-    """As long as this host lives: serves what is held, and stays announced."""
+    """Serves the peer API and stays announced, for as long as this host lives."""
     options, signed = peer.options, peer.options.signed
     paths = {p: genesis_path(options.directory, p) for p in range(signed.spec.sync.num_fragments)}
     genesis = GenesisContent(signed, paths)
@@ -173,8 +169,8 @@ async def _on_the_network(
     add_files(app, options.files, peer.traffic)
     async with host.serving(app):
         addresses = tuple((await host.addresses())[:BOOTSTRAPS_MAX])
-        peer.book.update_run(
-            peer=host.peer_id, addresses=addresses, page_url=peer.provider.page_url
+        peer.registry.update_run(
+            peer=host.peer_id, addresses=addresses, page_url=peer.status.page_url
         )
         is_serving.set()
         await (observer.discover(host) if observer else _stay_announced(peer, host))

@@ -1,21 +1,15 @@
-"""The options of a first peer, and the parts that it has whether or not it follows the merges."""
+"""The options and the common parts of a first peer."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
-from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.node.startup_status import StatusProvider
-from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.peers.network import Network
+from p2pdiloco_daemon.node.assembly import PeerContext
 from p2pdiloco_daemon.shell.finish import export_command
-from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,14 +44,8 @@ class FirstPeerOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FirstPeer:
+class FirstPeer(PeerContext):
+    """The parts that a first peer has whether or not it follows the merges."""
+
     options: FirstPeerOptions
-    node_dir: NodeDirectory
-    identity: Identity
-    network: Network
-    exchange: Exchange
-    traffic: Traffic
-    provider: StatusProvider
-    book: MemberRegistry
-    orders: OrderLog | None
-    gate: Gate | None
+    registry: MemberRegistry

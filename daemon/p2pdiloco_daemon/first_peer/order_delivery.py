@@ -50,14 +50,14 @@ async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> 
         except Expected as error:
             logger.warning("cannot look for members: %s", reason_of(error))
             continue
-        peer.book.take_addresses(found.values())
+        peer.registry.take_addresses(found.values())
         checksums = {member: checksums.get(member, 0) for member in found}
         lacking = [member for member in found if checksums[member] != log.checksum]
         checksum, num_orders = log.checksum, len(log.orders)
         chosen = random.sample(lacking, min(FANOUT, len(lacking)))
         for member in await _deliver(peer.exchange, chosen, log):
             checksums[member] = checksum
-            peer.book.update(member, num_orders=num_orders)
+            peer.registry.update(member, num_orders=num_orders)
 
 
 async def deliver_once(

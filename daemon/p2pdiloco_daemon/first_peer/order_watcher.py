@@ -37,12 +37,12 @@ class OrderWatcher:
         peer = self._peer
         if peer.gate:
             owner_file = await asyncio.to_thread(peer.options.owner_files.read)
-            peer.book.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
+            peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
         if self._observer:
-            await self._observer.update_book()
-        peer.book.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
+            await self._observer.update_registry()
+        peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
         with self._warning_once("cannot write the members file"):
-            await asyncio.to_thread(self._save, peer.book.file(is_running))
+            await asyncio.to_thread(self._save, peer.registry.file(is_running))
 
     async def _take_orders(self, log: OrderLog) -> None:
         issued = await asyncio.to_thread(self._peer.options.owner_files.issued)

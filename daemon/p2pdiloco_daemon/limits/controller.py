@@ -49,10 +49,10 @@ class Controller:
     """Its coroutines need `watching`, which may be entered in one event loop after another."""
 
     def __init__(
-        self, directory: Path, kept: ControlState, machine: Machine, spare: bool = True
+        self, directory: Path, state: ControlState, machine: Machine, spare: bool = True
     ) -> None:
         """Without `spare`, the node takes one thread unless it is given more."""
-        self.kept = kept
+        self.state = state
         self.must_stop = False
         """Whether a node that has begun has to end, to pause, to leave or to start anew."""
         self.num_workers = 1
@@ -61,7 +61,7 @@ class Controller:
         self._machine = machine
         self._spare_threads = spare_threads(machine.num_cores) if spare else 1
         self._begun_with: tuple[int, int | None] | None = None
-        self._power = None if kept.is_on_battery is None else Power(kept.is_on_battery)
+        self._power = None if state.is_on_battery is None else Power(state.is_on_battery)
         self._link: Link | None = None
         self._counted_bytes = 0
         self._usage_saved_at = time.monotonic()
@@ -74,11 +74,11 @@ class Controller:
 
     @property
     def limits(self) -> Limits:
-        return self.kept.record.limits
+        return self.state.record.limits
 
     @property
     def has_left(self) -> bool:
-        return self.kept.record.ended == "left"
+        return self.state.record.ended == "left"
 
     @property
     def comes_back(self) -> bool:
@@ -113,7 +113,7 @@ class Controller:
         self._limit_link()
 
     def note_finished(self) -> None:
-        self._keep(replace(self.kept.record, ended=self.kept.record.ended or "finished"))
+        self._keep(replace(self.state.record, ended=self.state.record.ended or "finished"))
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
@@ -138,10 +138,10 @@ class Controller:
     async def act(self, action: str, fields: Mapping[str, object]) -> Control:
         """Returns once the change is on disk, or with the `problem`. Raises UserError."""
         async with self._changed:
-            before = self.kept.record
+            before = self.state.record
             self._keep(after_request(before, action, fields, self._situation(), self._machine))
             if self.limits.memory_bytes != before.limits.memory_bytes:
-                self.kept.use_min_memory = False
+                self.state.use_min_memory = False
             if self.limits != before.limits:
                 named = (f"{name} {text}" for name, text in self.limits.texts().items() if text)
                 logger.info("limits: %s", ", ".join(named) or "none")
@@ -174,7 +174,7 @@ class Controller:
     async def _settle(self) -> None:
         """Saves and decides. The caller holds `_changed`."""
         self._count_traffic()
-        record = self.kept.record
+        record = self.state.record
         self._keep(replace(record, standing=lapsed(record.standing, self._situation())))
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
         self.status = self._status()
@@ -194,19 +194,19 @@ class Controller:
         return self.limits.threads or 0, self.limits.memory_bytes
 
     def _situation(self) -> Situation:
-        is_on_battery = bool(self.kept.is_on_battery)
-        return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.kept.usage)
+        is_on_battery = bool(self.state.is_on_battery)
+        return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.state.usage)
 
     def _status(self) -> Control:
-        control = control_of(self.kept.record, self._situation(), self.threads)
+        control = control_of(self.state.record, self._situation(), self.threads)
         return replace(control, problem=self._problem)
 
     def _keep(self, record: Record) -> None:
-        if record != self.kept.record:
-            self.kept.record, self.kept.is_record_saved = record, False
+        if record != self.state.record:
+            self.state.record, self.state.is_record_saved = record, False
 
     def _note_need(self, num_bytes: int) -> None:
-        record = self.kept.record
+        record = self.state.record
         self._keep(replace(record, standing=replace(record.standing, needed_bytes=num_bytes)))
 
     def _limit_link(self) -> None:
@@ -217,8 +217,8 @@ class Controller:
     def _count_traffic(self) -> None:
         if self._link and (more := self._link.total_bytes() - self._counted_bytes):
             self._counted_bytes += more
-            self.kept.usage = dict(with_traffic(self.kept.usage, self._situation().today, more))
-            self.kept.is_usage_saved = False
+            self.state.usage = dict(with_traffic(self.state.usage, self._situation().today, more))
+            self.state.is_usage_saved = False
 
     def _read_power(self) -> bool | None:
         return None if self.limits.runs_on_battery else bool(sensors.is_on_battery())
@@ -229,39 +229,42 @@ class Controller:
             self._power = None
         else:
             self._power = (self._power or Power(reading)).after(reading, time.monotonic())
-        self.kept.is_on_battery = self._power.is_on_battery if self._power else None
+        self.state.is_on_battery = self._power.is_on_battery if self._power else None
 
     def _take_memory(self, used_bytes: int) -> None:
         assert self.limits.memory_bytes
         self._num_overruns = self._num_overruns + 1 if used_bytes > self.limits.memory_bytes else 0
         if self._num_overruns < OVERRUNS_MAX:
             return
-        if self.kept.use_min_memory:
+        if self.state.use_min_memory:
             self._note_need(int(used_bytes * NEED_MARGIN))
         else:
-            self.kept.use_min_memory = True
+            self.state.use_min_memory = True
             self._stop("above the memory limit: starting anew in the way that takes least")
 
     async def _save(self, usage_every_s: float) -> None:
         """What the disk refuses stays in force, and is tried again at the next look."""
-        kept, record = self.kept, self.kept.record
+        state, record = self.state, self.state.record
         try:
-            if not kept.is_record_saved:
+            if not state.is_record_saved:
                 await asyncio.to_thread(save_record, self._directory, record)
-                kept.is_record_saved = kept.record is record
-            if not kept.is_usage_saved and time.monotonic() - self._usage_saved_at >= usage_every_s:
-                await asyncio.to_thread(save_usage, self._directory, kept.usage)
-                kept.is_usage_saved, self._usage_saved_at = True, time.monotonic()
+                state.is_record_saved = state.record is record
+            if (
+                not state.is_usage_saved
+                and time.monotonic() - self._usage_saved_at >= usage_every_s
+            ):
+                await asyncio.to_thread(save_usage, self._directory, state.usage)
+                state.is_usage_saved, self._usage_saved_at = True, time.monotonic()
         except StoreError as error:
             self._note_unsaved(error)
         else:
             self._problem = None
 
     def _note_unsaved(self, error: StoreError) -> None:
-        if self.kept.is_record_saved and not self.limits.traffic:
+        if self.state.is_record_saved and not self.limits.traffic:
             self._problem = None  # nothing depends on the count
             return
-        what = "The traffic count" if self.kept.is_record_saved else "The last change"
+        what = "The traffic count" if self.state.is_record_saved else "The last change"
         problem = f"{what} is in force, but would be lost if the node ended now. {error}"
         if problem != self._problem:
             logger.warning("%s", problem)

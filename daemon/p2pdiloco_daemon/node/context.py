@@ -1,4 +1,4 @@
-"""The parts of a node that exist before it knows its run, and the search for the run's spec."""
+"""A member's page and network, and the search for its run's spec."""
 
 import asyncio
 import logging
@@ -8,11 +8,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import HostOptions
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -20,11 +18,12 @@ from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scri
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.node.admission import keeping_membership, open_gate
+from p2pdiloco_daemon.node.assembly import PeerContext
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.node.standby import first_of
-from p2pdiloco_daemon.node.startup_status import StatusProvider
+from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
-from p2pdiloco_daemon.peers.network import Network, running_network
+from p2pdiloco_daemon.peers.network import running_network
 from p2pdiloco_daemon.rl.openai.routes import Completions
 from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.shell.periodic import SettleRequest
@@ -38,21 +37,12 @@ SPEC_RETRY_S = 2.0
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class NodeContext:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeContext(PeerContext):
     """The parts of a node that exist before it knows its run."""
 
     options: NodeOptions
     control: Controller
-    node_dir: NodeDirectory
-    identity: Identity
-    orders: OrderLog
-    gate: Gate | None
-    """None in a run that is open to anybody."""
-    network: Network
-    exchange: Exchange
-    traffic: Traffic
-    provider: StatusProvider
     settle: SettleRequest
     served: ServedLog
     completions: Completions
@@ -66,7 +56,6 @@ class NodeContext:
 async def node_context(
     options: NodeOptions, inherited: InheritedFds, control: Controller, signalled: asyncio.Event
 ) -> AsyncIterator[NodeContext]:
-    started = asyncio.get_running_loop().time()
     async with AsyncExitStack() as stack:
         stop = await stack.enter_async_context(_stopping(control, signalled))
         node_dir = open_directory(options.directory, None)
@@ -75,27 +64,23 @@ async def node_context(
         orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
         if gate := open_gate(node_dir, identity, None, orders):
             await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
-        traffic = Traffic()
-        provider, settle = (
-            StatusProvider(node_dir, identity.peer_id, started, traffic),
-            SettleRequest(),
-        )
-        provider.node_name = control.kept.record.name or provider.node_name
-        served = ServedLog()
+        name = control.state.record.name
+        status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
+        traffic, settle, served = status.traffic, SettleRequest(), ServedLog()
         completions = Completions(expects_worker=options.rollouts)
         page = build_app(
-            lambda: control.shown(provider.read()),
+            lambda: control.shown(status.build()),
             settle=settle,
             take_served=served.take,
             complete=completions.handle,
             act=control.act,
             goes_on=lambda: control.comes_back and not signalled.is_set(),
         )
-        provider.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
-        scripts = ScriptListener(provider.doing, provider.page_url) if options.attaches else None
+        status.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
+        scripts = ScriptListener(status.summary, status.page_url) if options.attaches else None
         if scripts:
             await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
-        provider.network = network = await stack.enter_async_context(
+        status.network = network = await stack.enter_async_context(
             running_network(
                 partial(_host_options, options, node_dir, gate),
                 on_end=stop.set,
@@ -115,7 +100,7 @@ async def node_context(
             network=network,
             exchange=Exchange(network.session, traffic),
             traffic=traffic,
-            provider=provider,
+            status=status,
             settle=settle,
             served=served,
             completions=completions,
@@ -126,9 +111,9 @@ async def node_context(
 
 async def find_spec(context: NodeContext) -> SignedSpec:
     """Reads the spec from the directory, or else asks peers until one has it."""
-    node_dir, exchange, provider = context.node_dir, context.exchange, context.provider
-    if kept := node_dir.spec():
-        return kept
+    node_dir, exchange, status = context.node_dir, context.exchange, context.status
+    if saved := node_dir.spec():
+        return saved
     while True:
         peers = dict.fromkeys(first_peers(node_dir))
         if host := context.network.host:
@@ -139,11 +124,11 @@ async def find_spec(context: NodeContext) -> SignedSpec:
             try:
                 signed = node_dir.checked(await exchange.spec(peer))
             except (ExchangeError, PeerError) as error:
-                provider.no_spec = str(error)
+                status.no_spec = str(error)
                 logger.warning("no spec from %s: %s", peer[-8:], error)
             else:
                 node_dir.keep_spec(signed)
-                provider.no_spec = None
+                status.no_spec, status.spec = None, signed.spec
                 return signed
         await asyncio.sleep(SPEC_RETRY_S)
 

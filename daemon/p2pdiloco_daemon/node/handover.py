@@ -47,13 +47,13 @@ class InheritedFds:
         self.lock.close()
 
 
-def hand_over(inherited: InheritedFds, kept: ControlState, options: Sequence[str]) -> NoReturn:
+def hand_over(inherited: InheritedFds, state: ControlState, options: Sequence[str]) -> NoReturn:
     """Replaces this process by `p2pdiloco join OPTIONS`, which calls `take_over`."""
     hold_stop_signals()
     reading, writing = os.pipe()
     fds = (inherited.lock.fileno(), inherited.page.fileno())
     with open(writing, "wb") as pipe:
-        pipe.write(TypeAdapter(_Handover).dump_json((*fds, kept)))
+        pipe.write(TypeAdapter(_Handover).dump_json((*fds, state)))
     for fd in (*fds, reading):
         os.set_inheritable(fd, True)
     command = [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", "join"]
@@ -68,7 +68,9 @@ def hand_over(inherited: InheritedFds, kept: ControlState, options: Sequence[str
 
 def take_over(fd: int) -> tuple[InheritedFds, ControlState]:
     with open(fd, "rb") as pipe:
-        lock_fd, page_fd, kept = TypeAdapter(_Handover).validate_json(pipe.read())
+        lock_fd, page_fd, state = TypeAdapter(_Handover).validate_json(pipe.read())
     for each in (lock_fd, page_fd):
         os.set_inheritable(each, False)
-    return InheritedFds(os.fdopen(lock_fd, "a+b", buffering=0), socket.socket(fileno=page_fd)), kept
+    return InheritedFds(
+        os.fdopen(lock_fd, "a+b", buffering=0), socket.socket(fileno=page_fd)
+    ), state

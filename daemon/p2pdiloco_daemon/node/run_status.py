@@ -1,10 +1,12 @@
-"""Builds the parts of the status that concern the whole run: its end, orders and defences."""
+"""Status sections about the whole run: its end, orders, defences and gain."""
 
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 from math import floor
 from typing import assert_never
 
 from p2pdiloco.node import Node
+from p2pdiloco.pacing.gain import GainEstimate
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Amendment, Finish, Revocation
 from p2pdiloco.protocol.state import Condition, CoreState
@@ -21,7 +23,7 @@ Label = Callable[[PeerId], str]
 
 
 def unit_of(spec: RunSpec) -> str:
-    """What the run counts as a token."""
+    """Returns the unit that the run counts in place of tokens."""
     return "image" if spec.task_name == "vision" else "token"
 
 
@@ -111,6 +113,43 @@ def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
         named=[_named(peer, state.named[peer], peer == state.me, label) for peer in named],
         audits=audits,
         words=words if state.audits.total() else "none by this node",
+    )
+
+
+def estimate_gain(
+    node: Node, num_values: int, tokens_per_s: float | None, merges_per_s: float | None
+) -> GainEstimate | None:
+    """Estimates whether the swarm beats its fastest member; None with fewer than two members.
+
+    The two rates are those of recent merges. Until they are known, the members' speeds and the
+    planned period stand in.
+    """
+    state = node.state
+    members = [(h.tokens_per_s, h.uplink_mb_s) for _, h in state.membership.ready(state.now)]
+    members += [(state.tokens_per_s, state.uplink_mb_s)] if state.ready else []
+    speeds = [speed for speed, _ in members if speed]
+    planned_s = state.times.inner_steps * (
+        state.plan.pace_s if state.plan else state.swarm_step_s()
+    )
+    period_s = 1 / merges_per_s if merges_per_s else planned_s
+    if len(speeds) < 2 or not period_s or state.is_ending:
+        return None
+    # In a large swarm, `members` is only a sample.
+    throughput = sum(speeds) * max(1.0, (len(state.ready_peers) + state.ready) / len(members))
+    num_merges = None
+    if state.end_tokens:
+        left_s = max(0, state.end_tokens - node.strategy.tokens_merged) / (
+            tokens_per_s or throughput
+        )
+        num_merges = min(register.version for register in state.registers) + left_s / period_s
+    # Members of a run with fixed rounds report what they send, and not what they could.
+    uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and state.plan]
+    return GainEstimate(
+        period_s=period_s,
+        num_merges=num_merges,
+        num_values=num_values,
+        uplink=statistics.median_high(uplinks) if uplinks else None,
+        fastest_share=max(speeds) / throughput,
     )
 
 

@@ -1,4 +1,4 @@
-"""A node before it has imported torch: it serves its page, waits out a pause, and then imports."""
+"""Standby: serves the page and waits out a pause, then imports torch."""
 
 import asyncio
 import importlib
@@ -9,21 +9,18 @@ import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
-from importlib.metadata import version
 
 from aiohttp import web
 
-from p2pdiloco.protocol.names import SHORT_ID_CHARS
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.api_routes import api_error
 from p2pdiloco_daemon.status.app import build_app, serving_page
-from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.signals import stop_signals
 
@@ -65,12 +62,15 @@ class Standby:
 
     async def _serve(self, importing: "_Import") -> Next | None:
         """None after a second stop signal."""
-        control, loop = self.control, asyncio.get_running_loop()
-        started, signed = loop.time(), self.node_dir.spec()
-        run = view.Run(id=self.node_dir.run_id, name=signed.spec.name if signed else "")
+        control, name = self.control, self.control.state.record.name
+        builder = StatusBuilder.of_member(self.node_dir, self.peer_id, name)
+        builder.page_url, builder.sentence = self.inherited.page_url, "Starting: loading torch."
 
         def read() -> view.Status:
-            return control.shown(self._status(run, loop.time() - started))
+            status = builder.build()
+            if control.status.pause:
+                status = replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
+            return control.shown(status)
 
         async def refuse(_request: web.Request) -> web.Response:
             return web.json_response(api_error(503, read().sentence), status=503)
@@ -115,25 +115,6 @@ class Standby:
         self.control.begin()
         # torch reads these once, on import, and children are forked after that.
         os.environ.update(OMP_NUM_THREADS=str(self.control.threads), GOMP_SPINCOUNT="0")
-
-    def _status(self, run: view.Run, uptime_s: float) -> view.Status:
-        is_paused = self.control.status.pause is not None
-        learner = view.LearnerState.STOPPED if is_paused else view.LearnerState.STARTING
-        told = diagnose(Facts(starting="Starting: loading torch."))
-        return view.Status(
-            protocol_version=PROTOCOL_VERSION,
-            app_version=version("p2pdiloco"),
-            peer_id=self.peer_id,
-            node_name=self.control.kept.record.name or self.peer_id[-SHORT_ID_CHARS:],
-            run=run,
-            state=told.state,
-            sentence=told.sentence,
-            findings=told.findings,
-            directory=str(self.node_dir.directory.absolute()),
-            uptime_s=uptime_s,
-            page_url=self.inherited.page_url,
-            learner=view.Learner(state=learner),
-        )
 
 
 async def first_of(*waits: Coroutine[None, None, object]) -> None:

@@ -1,44 +1,47 @@
-"""Builds the status of a running node from its components."""
+"""Builds the status of a node, whether it is paused, starting or running.
 
-import asyncio
+A paused node imports this module, so it must not import torch.
+"""
+
+import json
+import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from importlib.metadata import version
-from typing import Protocol
+from pathlib import Path
+from typing import Protocol, Self
 
-from p2pdiloco.node import Node
-from p2pdiloco.pacing.gain import GainWarning
-from p2pdiloco.pacing.pacer import Pacer
-from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.membership import Member
-from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.state import Condition
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.ledger import Ledger
+from p2pdiloco.protocol.names import SHORT_ID_CHARS
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
-from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node import run_status
-from p2pdiloco_daemon.rl.worker.recent_episodes import RecentEpisodes
-from p2pdiloco_daemon.rl.worker.report import RolloutReport
-from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.counters import Counters
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
-from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.status.gain import estimate_gain
-from p2pdiloco_daemon.status.merge_rate import MergeRate
 from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
-from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
-DIGEST_SHOWN = 12
-MEASURE_EVERY_S = 1.0
-VERSIONS_BEHIND_MAX = 2
-"""Further behind, a node is catching up, which says nothing about the speed of the run."""
+NODE_FILE = "node.json"
+"""Written by `NodeShell.save`."""
+_UNREADABLE = (
+    OSError,
+    RecursionError,
+    KeyError,
+    TypeError,
+    ValueError,
+    AttributeError,
+    OverflowError,
+)
+
+logger = logging.getLogger(__name__)
 
 
 class NetworkReport(Protocol):
-    """The part of `p2pdiloco_daemon.peers.network.Network` that the status reads."""
+    """The part of `peers.network.Network` that the status reads."""
 
     problem: str | None
     restarts: int
@@ -47,383 +50,137 @@ class NetworkReport(Protocol):
     def isolation_reason(self) -> str | None: ...
     def refusal(self) -> str | None: ...
     def reach(self) -> str | None: ...
+    def addresses(self) -> Sequence[str]: ...
+    def refusals(self) -> Mapping[str, int]: ...
+
+
+class CoreReport(Protocol):
+    """The part of `reporter.Reporter` that the builder reads."""
+
+    @property
+    def steps_taken(self) -> int: ...
+    def add_facts(self, facts: Facts) -> Facts: ...
+    def add_sections(self, status: view.Status, started: float) -> view.Status: ...
 
 
 @dataclass
-class Reporter:
-    """`started` and `now` are monotonic seconds."""
+class StatusBuilder:
+    """The node sets the optional fields as their parts come to exist."""
 
-    spec: RunSpec
-    run_id: str
-    started: float
-    now: Callable[[], float]
-    node: Node
-    shell: NodeShell
-    storage: NodeStorage
-    traffic: Traffic
-    lag: LagMonitor
-    learner: LearnerReport | None
-    """None on the first peer."""
-    network: NetworkReport
-    rollouts: RolloutReport | None = None
-    dispatched: Callable[[], view.Dispatching] | None = None
-    """Set only in an rl run."""
+    node_dir: NodeDirectory
+    peer_id: str
+    node_name: str | None = None
+    is_observer: bool = False
+    spec: RunSpec | None = None
+    ledger: Ledger = field(default_factory=lambda: Ledger(0))
+    """The saved ledger until `attach`, and then the core's."""
+    now: Callable[[], float] = time.monotonic
     page_url: str | None = None
-    stopping: bool = False
-    invite_name_of: Callable[[PeerId], str | None] = lambda _peer: None
-    admission_refusals: Callable[[], Mapping[str, int]] = dict
-    addresses: Callable[[], Sequence[str]] = tuple
-    export_command: str = "p2pdiloco export"
-    evaluation: Callable[[], whole_run.Evaluation] = whole_run.Evaluation
-    accounts: Callable[[], Sequence[whole_run.Account]] = tuple
-    """Only the first peer has this and `evaluation`."""
-    episodes: RecentEpisodes = field(default_factory=RecentEpisodes)
-    _rate: MergeRate = field(default_factory=MergeRate, init=False)
-    _versions: MergeRate = field(default_factory=MergeRate, init=False)
-    """Counts merges in place of tokens."""
-    _gain: GainWarning = field(default_factory=GainWarning, init=False)
-    _counters: Counters = field(init=False)
+    sentence: str = "Starting."
+    """Shown until `attach`."""
+    no_spec: str | None = None
+    """Why no peer has given the run's spec."""
+    traffic: Traffic = field(default_factory=Traffic)
+    network: NetworkReport | None = None
+    provision: ProvisionReport = field(default_factory=ProvisionReport)
 
     def __post_init__(self) -> None:
-        self._counters = Counters(ledger_totals(self._ledger()))
+        self._started = self.now()
+        self._core: CoreReport | None = None
+        self._counters = Counters(ledger_totals(self._tokens()))
 
-    async def keep_measuring(self) -> None:
-        """Samples the run's progress, so that the first reader already sees the time left."""
-        while True:
-            self.measure()
-            await asyncio.sleep(MEASURE_EVERY_S)
+    @classmethod
+    def of_member(cls, node_dir: NodeDirectory, peer_id: str, name: str | None) -> Self:
+        """Starts with the spec and the ledger that the directory holds. This blocks."""
+        signed, ledger = node_dir.spec(), _saved_ledger(node_dir.directory / NODE_FILE)
+        return cls(node_dir, peer_id, name, spec=signed.spec if signed else None, ledger=ledger)
 
-    def measure(self) -> None:
-        registers, now = self.node.state.registers, self.now()
-        is_current = all(
-            r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
-        )
-        self._rate.add(now, self.node.strategy.tokens_merged if is_current else None)
-        self._versions.add(now, min(r.version for r in registers) if is_current else None)
-        estimate = None
-        if is_current and not self.spec.rl:  # the rule is not for rollouts
-            num_values = sum(fragment.size for fragment in self.storage.replica.fragments)
-            rates = self._rate.tokens_per_s(now), self._versions.tokens_per_s(now)
-            estimate = estimate_gain(self.node, num_values, *rates)
-        self._gain.add(now, estimate)
+    def attach(self, core: CoreReport, ledger: Ledger) -> None:
+        """Shows a core and its ledger from now on. The ledger's counters start at zero."""
+        self._core, self.ledger = core, ledger
+        self._counters = Counters(ledger_totals(self._tokens()))
 
-    def status(self, known: Facts | None = None) -> view.Status:
-        """`known` are the facts that do not come from the node's core and children."""
-        status = self._whole_status(known or Facts())
-        steps = replace(status.learner, step=self.learner.steps_taken if self.learner else 0)
+    def build(self) -> view.Status:
+        status = self._base()
+        if self._core:
+            status = self._core.add_sections(status, self._started)
+        steps = replace(status.learner, step=self._core.steps_taken if self._core else 0)
         totals = totals_of(replace(status, learner=steps))
         return replace(status, counters=self._counters.take(totals))
 
-    def _whole_status(self, known: Facts) -> view.Status:
-        status, state, learner = self._common_status(known), self.node.state, self.learner
-        if learner is None:
-            return replace(status, overview=self._overview(status.members))
-        return replace(
-            status,
-            learner=self._learner(learner),
-            loss_curve=learner.losses.points(),
-            held_out_curve=learner.held_out.points(),
-            held_out_per_token_curve=learner.held_out_per_token.points(),
-            held_out_accuracy_curve=learner.accuracies.points(),
-            experts=learner.experts,
-            reward_curve=learner.shares.rewards.points(),
-            recent_episodes=tuple(self.episodes.newest_first),
-            tokens=self._ledger(),
-            learning=learner.shares.status() if self.spec.rl else None,
-            plan=self._plan(),
-            pacing=self._pacing() if state.config.times.slack_steps else None,
-        )
+    def summary(self) -> str:
+        """Returns the page's sentence, with the advice on its problems and the progress."""
+        status = self.build()
+        advice = [each.advice for each in status.findings if each.cause.is_problem and each.advice]
+        return " ".join([status.sentence, *advice, *(f"{bar.words}." for bar in status.progress)])
 
-    def _common_status(self, known: Facts) -> view.Status:
-        diagnosis = diagnose(self._facts(known))
-        state, task, unit = self.node.state, self.spec.task_name, run_status.unit_of(self.spec)
-        is_script = task == "script" or bool(self.learner and self.learner.is_script)
-        synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
+    def _base(self) -> view.Status:
+        spec, network, facts = self.spec, self.network, self._facts()
+        diagnosis, access = diagnose(facts), None
+        run = view.Run(id=self.node_dir.run_id, name="")
+        if spec:
+            run = replace(run, name=spec.name, task=spec.task_name, unit=run_status.unit_of(spec))
+        if spec and network and self._core:
+            access = run_status.access(spec, network.addresses(), network.refusals())
         return view.Status(
-            protocol_version=self.spec.protocol_version,
+            protocol_version=spec.protocol_version if spec else PROTOCOL_VERSION,
             app_version=version("p2pdiloco"),
-            peer_id=state.me,
-            node_name=state.config.name,
-            run=view.Run(id=self.run_id, name=self.spec.name, task=task, unit=unit),
+            peer_id=self.peer_id,
+            node_name=self.node_name or self.peer_id[-SHORT_ID_CHARS:],
+            run=run,
             state=diagnosis.state,
             sentence=diagnosis.sentence,
             findings=diagnosis.findings,
-            uptime_s=self.now() - self.started,
+            directory=facts.directory,
             page_url=self.page_url,
-            completion=run_status.completion(
-                self.node, self._rate, self.now(), self.export_command, unit
-            ),
-            access=run_status.access(self.spec, self.addresses(), self.admission_refusals()),
-            orders=run_status.orders(state, self._label, unit),
-            learning_rates=run_status.learning_rates(state, self.spec, is_script),
-            defences=run_status.defences(state, self._label),
-            rollouts=self.rollouts.status(self.now()) if self.rollouts else None,
-            dispatching=self.dispatched() if self.dispatched else None,
-            merges_total=state.merges,
-            first_merge_s=self._first_merge_s(),
-            term=term,
-            attempt=attempt,
-            synchronizer=view.Synchronizer(peer=synchronizer, is_self=synchronizer == state.me)
-            if synchronizer
-            else None,
-            disagreement=self.shell.strategy.disagreement(),
-            rounds=[
-                view.snapshot(view.Round, r, seconds_ago=self.now() - r.at)
-                for r in reversed(state.rounds)
-            ],
-            fragments=[self._fragment(register) for register in state.registers],
-            members=self._members(),
-            traffic=traffic_status(self.traffic),
-            network=view.Network(
-                connected=self.network.problem is None,
-                restarts=self.network.restarts,
-                last_error=self.network.last_error,
-                reach=self.network.reach(),
-            ),
-            loop_lag=view.LoopLag(
-                p50_ms=self.lag.percentile_ms(0.5),
-                p99_ms=self.lag.percentile_ms(0.99),
-                max_ms=self.lag.percentile_ms(1.0),
-            ),
-            refusals=dict(state.refusals),
-            checkpoint=view.Checkpoint(
-                last_saved_s_ago=self._seconds_since(self.storage.disk.saved_at),
-                error=self.storage.disk.error,
-                bytes_on_disk=self.storage.bytes_on_disk,
-            ),
-            events=[
-                view.Event(seconds_ago=self.now() - at, text=text)
-                for at, text in reversed(self.shell.notes)
-            ],
+            progress=self.provision.progress(),
+            files=self.provision.files,
+            access=access,
+            overview=whole_run.Overview() if self.is_observer else None,
+            tokens=self._tokens(),
+            uptime_s=self.now() - self._started,
+            traffic=_traffic(self.traffic),
+            network=_network(network) if network else view.Network(),
         )
 
-    # ---------------------------------------------------------------- what the state rests on
-
-    def _facts(self, known: Facts) -> Facts:
-        state, learner = self.node.state, self.learner
-        members = state.membership.members.values()
-        others = [m for m in members if not m.left and not self._observes(m)]
-        num_alive = sum(m.alive(state.now) for m in others)
-        num_ready = len(state.membership.ready(state.now))
-        facts = replace(
-            with_network(known, self.network),
-            is_stopping=self.stopping,
-            # also while leaving: a page keeps what it heard last
-            condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
-            is_settled=self.node.is_settled and not state.is_ending,
-            ending=self.node.ending.explanation if state.is_ending else "",
-            num_fragments_held=sum(r.chain is not None for r in state.registers),
-            num_fragments=len(state.registers),
-            activity=self._training(learner, num_ready) if learner else self._following(),
-            activity_alone=self.node.strategy.describe_alone(),
-            is_faulty=state.me in state.named,
-            rollouts_death=self.rollouts.death if self.rollouts else None,
-            disk_error=self.storage.disk.error or (learner.save_error if learner else None),
-            hears_anybody=any(m.alive(state.now) and m.heartbeat for m in members),
-            num_ready=num_ready,
-            num_unready=sum(m.alive(state.now) and not m.ready for m in others),
-            num_silent=len(others) - num_alive,
-            poor_gain=self._gain.poor,
-            could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
+    def _facts(self) -> Facts:
+        network, provision = self.network, self.provision
+        facts = Facts(
+            directory=str(self.node_dir.directory.absolute()),
+            starting=self.sentence,
+            no_spec=self.no_spec,
+            stage=provision.stage,
+            file_problem=provision.files.problem,
+            is_receiving=provision.is_receiving,
+            network_problem=network.problem if network else None,
+            refusal=network.refusal() if network else None,
+            isolation_reason=network.isolation_reason() if network else None,
         )
-        return self._with_learner(facts, learner) if learner else facts
+        return self._core.add_facts(facts) if self._core else facts
 
-    def _with_learner(self, facts: Facts, learner: LearnerReport) -> Facts:
-        works = learner.state in (view.LearnerState.TRAINING, view.LearnerState.IDLE)
-        is_detached = learner.state is view.LearnerState.DETACHED
-        return replace(
-            facts,
-            learner_death=learner.death,
-            learner_still_s=STILL_S if self._stands_still(learner) else None,
-            is_learner_starting=not (works and self.node.state.learner_alive),
-            is_script=learner.is_script,
-            why_detached=learner.why_detached if is_detached else None,
-        )
-
-    def _following(self) -> str:
-        state = self.node.state
-        alive = state.membership.alive(state.now)
-        num_ready = sum(m.ready and m.peer not in state.named for m in alive)
-        if not num_ready:
-            return "Waiting for members: nobody is training."
-        words = f"Following the run, with {plural(num_ready, 'member')} contributing"
-        quorum = state.config.times.quorum
-        if num_ready < quorum and not state.config.gossip:
-            return f"{words}; {quorum} are needed for a merge."
-        return f"{words}."
-
-    def _training(self, learner: LearnerReport, num_others: int) -> str:
-        activity = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
-        return self.node.strategy.describe(plural(num_others, "other node"), activity)
-
-    def _stands_still(self, learner: LearnerReport) -> bool:
-        return learner.stands_still(self.now(), self.node.state.step_s)
-
-    # ---------------------------------------------------------------- sections
-
-    def _overview(self, members: Sequence[view.Member]) -> whole_run.Overview:
-        accounts = sorted(self.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
-        counted = [m for m in members if m.alive and m.peer not in self.node.state.named]
-        return whole_run.Overview(
-            evaluation=self.evaluation(),
-            tokens_per_s=sum(m.tokens_per_s or 0.0 for m in counted),
-            accounts=accounts[: view.MEMBERS_MAX],
-            num_accounts=len(accounts),
-        )
-
-    def _ledger(self) -> view.TokenLedger:
-        unit = f"{run_status.unit_of(self.spec)}-fragments"
-        return view.snapshot(view.TokenLedger, self.node.state.ledger.totals(), unit=unit)
-
-    def _label(self, peer: PeerId) -> str:
-        """The id comes first, because a member can take the name of another."""
-        member, invite = self.node.state.membership.members.get(peer), self.invite_name_of(peer)
-        name = member.name if member else peer[-8:]
-        names = [] if name == peer[-8:] else [repr(name)]
-        names += [f"invite {invite!r}"] if invite else []
-        return f"{peer[-8:]} ({', '.join(names)})" if names else peer[-8:]
-
-    def _learner(self, learner: LearnerReport) -> view.Learner:
-        state = self.node.state
-        is_detached = learner.state is view.LearnerState.DETACHED
-        is_still = state.is_ending or is_detached or self._stands_still(learner)
-        return view.snapshot(
-            view.Learner,
-            learner,
-            state=view.LearnerState.PAUSED if learner.paused or state.is_ending else learner.state,
-            tokens_per_s=(not is_still and state.tokens_per_s) or None,
-            step_s=state.step_s or None,
-        )
-
-    def _seconds_since(self, at: float | None) -> float | None:
-        return None if at is None else self.now() - at
-
-    def _first_merge_s(self) -> float | None:
-        at = self.shell.first_merge_at
-        return at - self.started if at is not None else None
-
-    def _plan(self) -> view.Plan | None:
-        state = self.node.state
-        if state.plan is None:
-            return None
-        decays = state.config.decays and state.end_tokens
-        decay = decay_at(state.tokens_trained, state.end_tokens) if decays else None
-        return view.Plan.of(state.plan, state.step_s, scales=state.config.autoscales, decay=decay)
-
-    def _pacing(self) -> view.Pacing:
-        state, pacer = self.node.state, self.node.state.pacer
-        served, fragments = pacer.served, [self._next_sync(r) for r in state.registers]
-        nearest = min(fragments, key=lambda f: f.closes - f.steps)
-        quiet, syncing = (self._bound(pacer, in_flight) for in_flight in (False, True))
-        return view.Pacing(
-            policy=state.config.pacing,
-            sentence=_describe_sync(nearest),
-            pressure=asdict(pacer.pressure),
-            fragments=fragments,
-            target_s=served.target_s if served else None,
-            per_token=bool(served and served.per_token),
-            quiet=quiet,
-            syncing=syncing,
-            answers_total=pacer.model.num_answers,
-            relearned=pacer.model.relearned,
-        )
-
-    def _next_sync(self, register: FragmentProgress) -> view.NextSync:
-        opens, closes = self.node.state.window(register)
-        decision = self.node.state.pacer.decisions.get(register.index)
-        return view.NextSync(
-            fragment=register.index,
-            steps=self.node.state.local_steps(register),
-            opens=opens,
-            closes=closes,
-            asks_for_time=register.asks_for_time,
-            reason=decision.reason if decision else "nothing was measured yet",
-        )
-
-    @staticmethod
-    def _bound(pacer: Pacer, syncing: bool) -> view.Bound | None:
-        if (served := pacer.served) is None:
-            return None
-        return view.Bound(
-            bound_s=pacer.model.bound_s(served.load, syncing),
-            late=pacer.model.late(served.load, syncing, served.target_s),
-            coverage=pacer.model.coverage[syncing].share,
-        )
-
-    def _fragment(self, register: FragmentProgress) -> view.Fragment:
-        held = self.storage.replica.state(register.index)
-        if held and held.version != register.version:
-            held = None  # it has just been replaced, which the core learns in a moment
-        head = register.chain.head if register.chain else None
-        return view.Fragment(
-            index=register.index,
-            version=register.version,
-            head_version=max(register.newest_seen, register.version),
-            state=_sync_state(register),
-            num_values=self.storage.replica.fragments[register.index].size,
-            digest=held.digest[:DIGEST_SHOWN] if held else None,
-            record_digest=head.digest[:DIGEST_SHOWN] if head else None,
-            local_steps=register.steps,
-            merged_tokens=head.tokens_total if head else 0,
-            damaged_times=register.damaged,
-            mended_s_ago=self._seconds_since(register.mended_at),
-        )
-
-    def _members(self) -> list[view.Member]:
-        state = self.node.state
-        synchronizers = {
-            self.node.strategy.synchronizer_of(register)[0] for register in state.registers
-        }
-        me = view.Member(
-            peer=state.me,
-            name=state.config.name,
-            is_self=True,
-            ready=state.ready,
-            versions_behind=sum(
-                max(0, r.newest_seen - r.version) for r in state.registers if r.chain
-            ),
-            step_s=state.step_s or None,
-            tokens_per_s=(state.learner_alive and not state.is_ending and state.tokens_per_s)
-            or None,
-            last_heard_s=0.0,
-            is_synchronizer=state.me in synchronizers,
-            invite_name=self.invite_name_of(state.me),
-        )
-        known = sorted(state.membership.members.items())
-        others = [self._member(m, p in synchronizers) for p, m in known if not self._observes(m)]
-        return [me, *others] if self.learner else others
-
-    def _observes(self, member: Member) -> bool:
-        """Until it has spoken, a first peer is taken for an observer."""
-        if member.heartbeat:
-            return member.heartbeat.is_observer
-        return member.peer in self.node.state.config.genesis_donors
-
-    def _member(self, member: Member, is_synchronizer: bool) -> view.Member:
-        state, heartbeat = self.node.state, member.heartbeat
-        heard = self.now() - member.last_news
-        behind = None
-        if heartbeat:
-            heads = zip(state.registers, heartbeat.heads, strict=True)
-            behind = sum(max(0, r.newest_seen - head.version) for r, head in heads)
-        return view.Member(
-            peer=member.peer,
-            name=member.name if heartbeat else "",
-            alive=member.alive(state.now),
-            has_left=member.left,
-            ready=bool(heartbeat and heartbeat.ready),
-            versions_behind=behind,
-            step_s=heartbeat.step_s or None if heartbeat else None,
-            tokens_per_s=heartbeat.tokens_per_s or None
-            if heartbeat and not heartbeat.is_ending
-            else None,
-            last_heard_s=heard if heard < float("inf") else None,
-            is_synchronizer=is_synchronizer,
-            invite_name=self.invite_name_of(member.peer),
-        )
+    def _tokens(self) -> view.TokenLedger:
+        unit = run_status.unit_of(self.spec) if self.spec else "token"
+        return view.snapshot(view.TokenLedger, self.ledger.totals(), unit=f"{unit}-fragments")
 
 
-def traffic_status(traffic: Traffic) -> view.Traffic:
+def _saved_ledger(path: Path) -> Ledger:
+    """Returns an empty ledger if the file is missing, and warns as well if it is damaged."""
+    try:
+        return Ledger.load(json.loads(path.read_bytes())["core"]["ledger"])
+    except FileNotFoundError:
+        pass
+    except _UNREADABLE as error:
+        logger.warning("the tokens in %s cannot be shown (%r)", path, error)
+    return Ledger(0)
+
+
+def _network(network: NetworkReport) -> view.Network:
+    return view.snapshot(
+        view.Network, network, connected=network.problem is None, reach=network.reach()
+    )
+
+
+def _traffic(traffic: Traffic) -> view.Traffic:
     up, down = traffic.up, traffic.down
     return view.Traffic(
         sent_bytes=up.total(),
@@ -435,31 +192,3 @@ def traffic_status(traffic: Traffic) -> view.Traffic:
             for kind in sorted(up.keys() | down.keys())
         },
     )
-
-
-def with_network(facts: Facts, network: NetworkReport) -> Facts:
-    return replace(
-        facts,
-        network_problem=network.problem,
-        refusal=network.refusal(),
-        isolation_reason=network.isolation_reason(),
-    )
-
-
-def _describe_sync(sync: view.NextSync) -> str:
-    """Says which sync comes next, and why it is ready or deferred."""
-    what = f"sync of fragment {sync.fragment} at step {sync.steps}"
-    if sync.steps < sync.opens:
-        return f"{what} of {sync.opens}"
-    if sync.asks_for_time:
-        return f"{what}, by step {sync.closes} at the latest, waiting because {sync.reason}"
-    return f"{what}, ready because {sync.reason}"
-
-
-def _sync_state(register: FragmentProgress) -> view.FragmentSync:
-    if register.distrusted:
-        return view.FragmentSync.DIVERGED
-    if register.chain is None:
-        return view.FragmentSync.FETCHING if register.busy else view.FragmentSync.EMPTY
-    behind = register.newest_seen > register.version
-    return view.FragmentSync.BEHIND if behind else view.FragmentSync.IN_SYNC

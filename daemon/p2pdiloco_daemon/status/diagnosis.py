@@ -91,7 +91,7 @@ def diagnose(facts: Facts) -> Diagnosis:
     foremost = next(each for each in found if each.cause.state)
     assert foremost.cause.state
     if foremost.cause in (Cause.PAUSED, Cause.LEAVING, Cause.FINISHED):
-        shown = [foremost, *(each for each in found if each.cause in _OUTLASTING)]
+        shown = [foremost, *(each for each in found if each.cause in _ALWAYS_SHOWN)]
     else:
         shown = [each for each in found if each is foremost or each.cause.is_problem]
     if foremost.cause is Cause.STARTING and len(shown) > 1:
@@ -104,7 +104,7 @@ def is_disk_full(error: str | None) -> bool:
     return any(words in (error or "") for words in _DISK_FULL)
 
 
-_OUTLASTING = (Cause.DISK_FULL, Cause.DISK_ERROR)
+_ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR)
 """The problems that still matter to a node that has stopped working."""
 
 

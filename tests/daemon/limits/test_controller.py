@@ -81,7 +81,7 @@ def test_a_refused_request_changes_nothing(tmp_path: Path) -> None:
                 await control.act("limits", {"threads": "2", "memory": "lots"})
             with pytest.raises(UserError, match="no field 'for'"):
                 await control.act("pause", {"for": "2h"})
-            assert control.kept.record == NEW_RECORD
+            assert control.state.record == NEW_RECORD
 
     asyncio.run(scenario(started(tmp_path)))
 
@@ -162,7 +162,7 @@ def test_a_node_follows_the_plug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
             assert cause(control) == "battery"
             assert (await control.act("resume", {})).pause is None
             battery.power_plugged = True
-            await until(control, lambda: not control.kept.is_on_battery)
+            await until(control, lambda: not control.state.is_on_battery)
             battery.power_plugged = False
             await until(control, lambda: cause(control) == "battery")
 
@@ -179,8 +179,8 @@ def test_above_its_memory_a_node_tries_its_smallest_fit_and_then_pauses(tmp_path
             await until(control, lambda: control.must_stop)
 
     asyncio.run(session(first := started(tmp_path)))
-    assert first.comes_back and first.kept.use_min_memory and cause(first) is None
-    asyncio.run(session(second := Controller(tmp_path, first.kept, sensors.this_machine())))
+    assert first.comes_back and first.state.use_min_memory and cause(first) is None
+    asyncio.run(session(second := Controller(tmp_path, first.state, sensors.this_machine())))
     assert cause(second) == "memory"
     assert load_record(tmp_path).standing.needed_bytes > 10_000_000
 
@@ -212,7 +212,7 @@ def test_workers_share_the_spare_cores_but_not_a_number_that_was_given(tmp_path:
     control = started(tmp_path)
     control.num_workers = 2
     assert control.threads == 3
-    control.kept.record = replace(NEW_RECORD, limits=Limits(threads=5))
+    control.state.record = replace(NEW_RECORD, limits=Limits(threads=5))
     assert control.threads == 5
 
 

@@ -25,14 +25,12 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderLog, Revocation
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.cli.status import summary
 from p2pdiloco_daemon.learner.report import LearnerReport
-from p2pdiloco_daemon.node.status import Reporter
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
-from tests.daemon.node.test_status import FakeNetwork
+from tests.daemon.node.test_status import FakeNetwork, Shown
 from tests.daemon.status.test_merge_rate import measured
 from tests.daemon.status.test_view import samples
 
@@ -48,19 +46,23 @@ class Reported(Script):
             Node(config, FakeSigner(A), random.Random(1), 0.0, chains, orders=self.log)
         )
         replica = Stub(state=lambda _: None, fragments=[Stub(size=1)] * 2)
-        self.reporter = Reporter(
+        self.network = FakeNetwork(lambda: None)
+        self.reporter = Shown(
             spec=RunSpec.model_validate({"name": "first", "security": {"members_only": True}}),
-            run_id=RUN,
-            started=0.0,
-            now=lambda: self.now,
-            node=self.node,
-            shell=Stub(notes=[], first_merge_at=None, strategy=Stub(disagreement=lambda: None)),
-            storage=Stub(replica=replica, disk=Stub(saved_at=None, error=None), bytes_on_disk=0),
-            traffic=Traffic(),
+            shell=Stub(
+                node=self.node,
+                storage=Stub(
+                    replica=replica, disk=Stub(saved_at=None, error=None), bytes_on_disk=0
+                ),
+                notes=[],
+                first_merge_at=None,
+                strategy=Stub(disagreement=lambda: None),
+            ),
             lag=LagMonitor(),
+            now=lambda: self.now,
+            export_command="p2pdiloco export",
             learner=None if config.is_observer else LearnerReport(state=view.LearnerState.TRAINING),
-            network=FakeNetwork(lambda: None),
-        )
+        ).attach(self.network)
         self.node.state.learner_alive = not config.is_observer
 
     def order(self, body: Amendment | Finish | Revocation) -> None:
@@ -80,16 +82,14 @@ def first_peer(name: str = "someone") -> Reported:
     run.beat(B, C, name=name)
     curve = [(0, 4.0), (600, 2.0), (1000, 2.5)]
     account = whole_run.Account(peer=B, name=name, invite_name=name, tokens_merged=500)
-    run.reporter = replace(
-        run.reporter,
+    run.reporter.owner_view = Stub(
         evaluation=lambda: whole_run.Evaluation(
             loss=2.5, best_loss=2, best_tokens=600, curve=curve
         ),
         accounts=lambda: [account],
         invite_name_of=lambda _: name,
-        admission_refusals=lambda: {name: 3},
-        addresses=lambda: [name],
     )
+    run.network.refusals, run.network.addresses = lambda: {name: 3}, lambda: [name]
     return run
 
 
@@ -161,7 +161,7 @@ def test_the_plan_shows_only_the_factors_that_the_run_has() -> None:
 def test_an_open_run_says_so() -> None:
     run = Reported()
     assert "Members only" in run.text()
-    run.reporter.spec = RunSpec(name="older")
+    run.reporter.builder.spec = RunSpec(name="older")
     assert "open to anybody who knows an address" in run.text()
     assert run.metrics()["members_only"] == 0
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import msgpack
 import pytest
@@ -27,16 +27,18 @@ from virtual_clock import run_virtual
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.topology import PAIRS
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
-from p2pdiloco_daemon.node.status import Reporter
+from p2pdiloco_daemon.node.reporter import Reporter
+from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.rl.worker import worker as rollouts
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import metrics_text
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from tests.daemon.status.test_view import samples
 
 
 class FakeNetwork:
@@ -55,24 +57,48 @@ class FakeNetwork:
     def reach(self) -> str:
         return "other nodes can dial this one"
 
+    def addresses(self) -> list[str]:
+        return []
 
-def report_of(living: Living, problem: Callable[[], str | None] = lambda: None) -> Reporter:
-    return Reporter(
+    def refusals(self) -> dict[str, int]:
+        return {}
+
+
+class Shown(Reporter):
+    """A reporter with the builder that it is attached to."""
+
+    def attach(self, network: FakeNetwork) -> Self:
+        """The node has started at time 0."""
+        config = self.node.state.config
+        self.builder = StatusBuilder(
+            NodeDirectory(Path("/node"), config.run_id, "", ()),
+            config.me,
+            config.name,
+            is_observer=config.is_observer,
+            spec=self.spec,
+            now=lambda: 0.0,
+            network=network,
+        )
+        self.builder.now = self.now
+        self.builder.attach(self, self.node.state.ledger)
+        return self
+
+    def status(self) -> view.Status:
+        return self.builder.build()
+
+
+def report_of(living: Living, problem: Callable[[], str | None] = lambda: None) -> Shown:
+    return Shown(
         spec=RunSpec(name="first"),
-        run_id="run",
-        started=0.0,
-        now=asyncio.get_running_loop().time,
-        node=living.node,
         shell=living.shell,
-        storage=living.storage,
-        traffic=Traffic(),
         lag=LagMonitor(),
+        now=asyncio.get_running_loop().time,
+        export_command="p2pdiloco export",
         learner=LearnerReport(state=view.LearnerState.TRAINING),
-        network=FakeNetwork(problem),
-    )
+    ).attach(FakeNetwork(problem))
 
 
-async def still(swarm: Swarm, reporter: Reporter) -> str:
+async def still(swarm: Swarm, reporter: Shown) -> str:
     """The sentence, which does not tick: a reader of the page sees it change when something did."""
     sentence = reporter.status().sentence
     await swarm.train(7)
@@ -473,3 +499,32 @@ def test_a_failed_save_of_the_learner_is_told_until_one_succeeds() -> None:
     assert report.save_error == failed.reason
     report.take(learners.Saving(False), 0.0)
     assert report.save_error is None
+
+
+def test_a_node_without_a_core_shows_the_tokens_that_it_has_saved(tmp_path: Path) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(60)
+        running = report_of(swarm.nodes[A]).status()
+        swarm.nodes[A].shell.save()
+        await swarm.train(0.001)
+        status = StatusBuilder.of_member(
+            NodeDirectory(tmp_path / A, "run", "", ()), A, None
+        ).build()
+        assert status.tokens == running.tokens and status.tokens.merged > 0
+        metrics = samples(metrics_text(status))
+        assert metrics["tokens_merged"] == running.tokens.merged
+        assert metrics["ledger_tokens_processed"] == running.tokens.processed
+        assert metrics["tokens_processed_total"] == 0  # a counter starts with the process
+
+    play_swarm(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff", b"[]", b'{"core": {"ledger": {"pending": 1}}}'])
+def test_a_damaged_ledger_is_told_and_shown_as_empty(
+    content: bytes, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "node.json").write_bytes(content)
+    status = StatusBuilder.of_member(NodeDirectory(tmp_path, "run", "", ()), A, None).build()
+    assert status.tokens == view.TokenLedger()
+    assert "node.json cannot be shown" in caplog.text

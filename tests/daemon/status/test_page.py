@@ -157,6 +157,17 @@ def test_each_pause_button_pauses_and_resume_resumes(page: Page, node: Served) -
     assert node.control.status.pause is None
 
 
+def test_a_paused_node_shows_its_tokens_once_it_has_any(page: Page, node: Served) -> None:
+    tokens = view.TokenLedger(processed=900, merged=800, pending=100)
+    node.shown = replace(node.shown, fragments=(), tokens=view.TokenLedger())
+    node.ask("pause")
+    expect(page.locator("#ledger-card")).to_be_hidden()
+    node.shown = replace(node.shown, tokens=tokens)
+    expect(page.locator("#ledger .merged")).to_be_visible()
+    expect(page.locator("#ledger .merged")).to_contain_text("800")
+    expect(page.locator("#rounds-card")).to_be_hidden()
+
+
 def test_limits_are_typed_undisturbed_and_refused_beside_their_field(
     page: Page, node: Served
 ) -> None:

@@ -88,7 +88,7 @@ function drawMembers(status) {
 }
 
 function memberRow(member, isFaulty, unit) {
-  const [tone, standing] = isFaulty ? ["bad", "faulty"] : memberStanding(member);
+  const [tone, label] = isFaulty ? ["bad", "faulty"] : memberState(member);
   const speed = !member.alive || member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} ${unit}s/s`;
   const heard = member.is_self || member.last_heard_s === null ? "" : `heard ${ago(member.last_heard_s)}`;
   const row = el("li", member.alive ? "" : "away",
@@ -96,7 +96,7 @@ function memberRow(member, isFaulty, unit) {
       el("bdi", "", clean(member.name) || shortPeer(member.peer)),
       member.is_self && el("span", "tag", "this node"),
       member.is_synchronizer && el("span", "tag accent", "synchronizer")),
-    el("span", "right", el("span", `tag ${tone}`, standing)),
+    el("span", "right", el("span", `tag ${tone}`, label)),
     el("span", "soft", origin(member, heard)),
     el("span", "right soft", speed));
   return withAttributes(row, { title: member.peer });
@@ -108,7 +108,7 @@ function origin({ peer, name, invite_name: invite }, more = "") {
   return [id, invite && `invite ${clean(invite)}`, more].filter(Boolean).join(" · ");
 }
 
-function memberStanding(member) {
+function memberState(member) {
   if (!member.alive) return ["", member.has_left ? "away" : "silent"];
   if (!member.ready) return ["warn", "not ready"];
   if (member.versions_behind === null) return ["", "unknown"];
@@ -324,6 +324,7 @@ function drawEvents(status) {
 function drawFrame(status) {
   for (const each of document.querySelectorAll("[data-words]")) fill(each, [new Text(inUnit(each.dataset.words, status.run))]);
   byId("page").classList.toggle("bare", !status.fragments.length);
+  byId("page").classList.toggle("has-tokens", status.tokens?.processed > 0);
   byId("on").hidden = !status.run.name;
   setText("run-name", clean(status.run.name));
   setText("node-name", clean(status.node_name));

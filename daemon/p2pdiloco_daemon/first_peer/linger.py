@@ -1,4 +1,4 @@
-"""Keeps a first peer that a script has started until the run's last member has gone.
+"""Keeps a script's first peer running until the last member has left.
 
 Otherwise what they learn after the owner's script has ended would never reach the owner.
 """
@@ -17,7 +17,7 @@ ABSENT_S = 120.0
 LOOK_S = 0.2
 
 
-async def outlast(
+async def linger(
     supervisor_fd: int, node: CoreState | None, say: Callable[[str], None], stop: Callable[[], None]
 ) -> None:
     """Stops when the supervisor and all members are gone. Without a `node` it knows of none."""

@@ -1,0 +1,132 @@
+"""Assembles store, core and shell, for a member and for the first peer."""
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from aiohttp import web
+
+from p2pdiloco.optim.averaging import is_averaged
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.http.peer_api import exchange_application
+from p2pdiloco_bootstrap.http.probe_route import add_probe
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.node.reporter import Reporter
+from p2pdiloco_daemon.node.status import StatusBuilder
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.peers.network import Network
+from p2pdiloco_daemon.shell.finish import export_command
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.shell.periodic import save_periodically, tell_of_sleep
+from p2pdiloco_daemon.shell.restore import restore_node
+from p2pdiloco_daemon.shell.running_average import RunningAverage
+from p2pdiloco_daemon.shell.strategies.selection import handlers_of
+from p2pdiloco_daemon.storage.content_source import NodeContent
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.replica import replica_of
+from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.loop_lag import LagMonitor
+
+GOODBYE_S = 2.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerContext:
+    """The parts that a member and the first peer both have before their core exists."""
+
+    node_dir: NodeDirectory
+    identity: Identity
+    orders: OrderLog | None
+    gate: Gate | None
+    """None in a run that is open to anybody."""
+    network: Network
+    exchange: Exchange
+    traffic: Traffic
+    status: StatusBuilder
+
+
+class OpenNode:
+    """A restored core in its shell. The core handles no event until `start`."""
+
+    def __init__(
+        self, peer: PeerContext, spec: RunSpec, shell: NodeShell, tasks: asyncio.TaskGroup
+    ) -> None:
+        self.shell, self.tasks = shell, tasks
+        self.look_again = asyncio.Event()
+        """Set when members should be looked for at once."""
+        self.average = RunningAverage(shell.node, shell.storage) if is_averaged(spec) else None
+        lag = LagMonitor(partial(tell_of_sleep, shell, self.look_again))
+        command = export_command(peer.node_dir.directory)
+        self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
+        self._peer, self._spec = peer, spec
+
+    def application(self, content: NodeContent) -> web.Application:
+        """Returns the peer API that serves `content` and feeds the core."""
+        shell, traffic = self.shell, self._peer.traffic
+        app = exchange_application(content, traffic, shell.take_message, shell.strategy.served)
+        if self._spec.sync.adaptive:
+            add_probe(app, lambda peer: peer in shell.node.state.membership.members, traffic)
+        return app
+
+    def start(self) -> asyncio.Task[None]:
+        """Runs the core and shows it in the status. The task ends once the node has left."""
+        self._peer.status.attach(self.reporter, self.shell.node.state.ledger)
+        return self.tasks.create_task(self.shell.run(), name="owner of the core")
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        """Returns, by name, the work that every node does beside its core."""
+        shell = self.shell
+        background = {
+            "lag monitor": self.reporter.lag.run(),
+            "merge rate": self.reporter.keep_measuring(),
+            "saving": save_periodically(shell.storage, shell, self._peer.node_dir.directory),
+        }
+        if self.average:
+            background["averaging"] = self.average.run()
+        return background
+
+
+@contextmanager
+def open_storage(
+    spec: RunSpec, directory: Path, worker: ThreadPoolExecutor
+) -> Iterator[NodeStorage]:
+    """Opens the store of a directory that the caller has locked."""
+    fragments = fragments_of(spec)
+    with (
+        ThreadPoolExecutor(1, "disk") as disk,
+        Store(directory, len(fragments), is_locked=True) as store,
+    ):
+        yield NodeStorage(replica_of(spec, fragments), store, worker, disk)
+
+
+@asynccontextmanager
+async def open_node(
+    peer: PeerContext, signed: SignedSpec, storage: NodeStorage, wants_credit: bool = False
+) -> AsyncIterator[OpenNode]:
+    """Restores the core from `storage`. The caller starts it, and leaves before the block ends."""
+    spec, status = signed.spec, peer.status
+    status.spec, status.sentence = spec, "Reading what is on disk."
+    restore = partial(
+        restore_node,
+        orders=peer.orders if spec.takes_orders else None,
+        is_observer=status.is_observer,
+        name=status.node_name,
+        wants_credit=wants_credit,
+    )
+    now = asyncio.get_running_loop().time()
+    core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)
+    async with asyncio.TaskGroup() as tasks:
+        shell = NodeShell(core, storage, peer.exchange, tasks, partial(handlers_of, spec))
+        if peer.gate:
+            peer.gate.on_orders = shell.take_orders
+        yield OpenNode(peer, spec, shell, tasks)

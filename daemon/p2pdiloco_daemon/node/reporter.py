@@ -1,0 +1,396 @@
+"""Reports a running core and its children, for the status."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Protocol
+
+from p2pdiloco.pacing.gain import GainWarning
+from p2pdiloco.pacing.pacer import Pacer
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
+from p2pdiloco_daemon.node import run_status
+from p2pdiloco_daemon.rl.worker.recent_episodes import RecentEpisodes
+from p2pdiloco_daemon.rl.worker.report import RolloutReport
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.diagnosis import Facts
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.system.loop_lag import LagMonitor
+
+DIGEST_SHOWN = 12
+MEASURE_EVERY_S = 1.0
+VERSIONS_BEHIND_MAX = 2
+"""Further behind, a node is catching up, which says nothing about the speed of the run."""
+
+
+class OwnerView(Protocol):
+    """The facts about a run that only its first peer has."""
+
+    def invite_name_of(self, peer: PeerId) -> str | None: ...
+    def evaluation(self) -> whole_run.Evaluation: ...
+    def accounts(self) -> Sequence[whole_run.Account]: ...
+
+
+@dataclass
+class Reporter:
+    """The node sets the optional fields for the parts that it has."""
+
+    spec: RunSpec
+    shell: NodeShell
+    lag: LagMonitor
+    now: Callable[[], float]
+    """Monotonic seconds."""
+    export_command: str
+    learner: LearnerReport | None = None
+    """None on the first peer."""
+    owner_view: OwnerView | None = None
+    """Only on the first peer."""
+    rollouts: RolloutReport | None = None
+    dispatched: Callable[[], view.Dispatching] | None = None
+    """Only in an rl run."""
+    stopping: bool = False
+
+    def __post_init__(self) -> None:
+        self.node, self.storage = self.shell.node, self.shell.storage
+        self.episodes = RecentEpisodes()
+        self._rate = MergeRate()
+        self._versions = MergeRate()
+        """Counts merges in place of tokens."""
+        self._gain = GainWarning()
+
+    @property
+    def steps_taken(self) -> int:
+        return self.learner.steps_taken if self.learner else 0
+
+    async def keep_measuring(self) -> None:
+        """Samples the run's progress, so that the first reader already sees the time left."""
+        while True:
+            self.measure()
+            await asyncio.sleep(MEASURE_EVERY_S)
+
+    def measure(self) -> None:
+        registers, now = self.node.state.registers, self.now()
+        is_current = all(
+            r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
+        )
+        self._rate.add(now, self.node.strategy.tokens_merged if is_current else None)
+        self._versions.add(now, min(r.version for r in registers) if is_current else None)
+        estimate = None
+        if is_current and not self.spec.rl:  # the rule is not for rollouts
+            num_values = sum(fragment.size for fragment in self.storage.replica.fragments)
+            rates = self._rate.tokens_per_s(now), self._versions.tokens_per_s(now)
+            estimate = run_status.estimate_gain(self.node, num_values, *rates)
+        self._gain.add(now, estimate)
+
+    def add_sections(self, status: view.Status, started: float) -> view.Status:
+        status, state, learner = self._with_core(status, started), self.node.state, self.learner
+        if self.owner_view:
+            status = replace(status, overview=self._overview(self.owner_view, status.members))
+        if learner is None:
+            return status
+        return replace(
+            status,
+            learner=self._learner(learner),
+            loss_curve=learner.losses.points(),
+            held_out_curve=learner.held_out.points(),
+            held_out_per_token_curve=learner.held_out_per_token.points(),
+            held_out_accuracy_curve=learner.accuracies.points(),
+            experts=learner.experts,
+            reward_curve=learner.shares.rewards.points(),
+            recent_episodes=tuple(self.episodes.newest_first),
+            learning=learner.shares.status() if self.spec.rl else None,
+            plan=self._plan(),
+            pacing=self._pacing() if state.config.times.slack_steps else None,
+        )
+
+    def _with_core(self, status: view.Status, started: float) -> view.Status:
+        state, unit = self.node.state, status.run.unit
+        is_script = status.run.task == "script" or bool(self.learner and self.learner.is_script)
+        first_merge_at = self.shell.first_merge_at
+        synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
+        return replace(
+            status,
+            completion=run_status.completion(
+                self.node, self._rate, self.now(), self.export_command, unit
+            ),
+            orders=run_status.orders(state, self._label, unit),
+            learning_rates=run_status.learning_rates(state, self.spec, is_script),
+            defences=run_status.defences(state, self._label),
+            rollouts=self.rollouts.status(self.now()) if self.rollouts else None,
+            dispatching=self.dispatched() if self.dispatched else None,
+            merges_total=state.merges,
+            first_merge_s=None if first_merge_at is None else first_merge_at - started,
+            term=term,
+            attempt=attempt,
+            synchronizer=view.Synchronizer(peer=synchronizer, is_self=synchronizer == state.me)
+            if synchronizer
+            else None,
+            disagreement=self.shell.strategy.disagreement(),
+            rounds=[
+                view.snapshot(view.Round, r, seconds_ago=self.now() - r.at)
+                for r in reversed(state.rounds)
+            ],
+            fragments=[self._fragment(register) for register in state.registers],
+            members=self._members(),
+            loop_lag=view.LoopLag(
+                p50_ms=self.lag.percentile_ms(0.5),
+                p99_ms=self.lag.percentile_ms(0.99),
+                max_ms=self.lag.percentile_ms(1.0),
+            ),
+            refusals=dict(state.refusals),
+            checkpoint=view.Checkpoint(
+                last_saved_s_ago=self._seconds_since(self.storage.disk.saved_at),
+                error=self.storage.disk.error,
+                bytes_on_disk=self.storage.bytes_on_disk,
+            ),
+            events=[
+                view.Event(seconds_ago=self.now() - at, text=text)
+                for at, text in reversed(self.shell.notes)
+            ],
+        )
+
+    # ---------------------------------------------------------------- facts for the diagnosis
+
+    def add_facts(self, facts: Facts) -> Facts:
+        state, learner = self.node.state, self.learner
+        members = state.membership.members.values()
+        others = [m for m in members if not m.left and not self._observes(m)]
+        num_alive = sum(m.alive(state.now) for m in others)
+        num_ready = len(state.membership.ready(state.now))
+        facts = replace(
+            facts,
+            is_stopping=self.stopping,
+            # also while leaving: a page keeps what it heard last
+            condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
+            is_settled=self.node.is_settled and not state.is_ending,
+            ending=self.node.ending.explanation if state.is_ending else "",
+            num_fragments_held=sum(r.chain is not None for r in state.registers),
+            num_fragments=len(state.registers),
+            activity=self._training(learner, num_ready) if learner else self._following(),
+            activity_alone=self.node.strategy.describe_alone(),
+            is_faulty=state.me in state.named,
+            rollouts_death=self.rollouts.death if self.rollouts else None,
+            disk_error=self.storage.disk.error or (learner.save_error if learner else None),
+            hears_anybody=any(m.alive(state.now) and m.heartbeat for m in members),
+            num_ready=num_ready,
+            num_unready=sum(m.alive(state.now) and not m.ready for m in others),
+            num_silent=len(others) - num_alive,
+            poor_gain=self._gain.poor,
+            could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
+        )
+        return self._with_learner(facts, learner) if learner else facts
+
+    def _with_learner(self, facts: Facts, learner: LearnerReport) -> Facts:
+        works = learner.state in (view.LearnerState.TRAINING, view.LearnerState.IDLE)
+        is_detached = learner.state is view.LearnerState.DETACHED
+        return replace(
+            facts,
+            learner_death=learner.death,
+            learner_still_s=STILL_S if self._stands_still(learner) else None,
+            is_learner_starting=not (works and self.node.state.learner_alive),
+            is_script=learner.is_script,
+            why_detached=learner.why_detached if is_detached else None,
+        )
+
+    def _following(self) -> str:
+        state = self.node.state
+        alive = state.membership.alive(state.now)
+        num_ready = sum(m.ready and m.peer not in state.named for m in alive)
+        if not num_ready:
+            return "Waiting for members: nobody is training."
+        words = f"Following the run, with {plural(num_ready, 'member')} contributing"
+        quorum = state.config.times.quorum
+        if num_ready < quorum and not state.config.gossip:
+            return f"{words}; {quorum} are needed for a merge."
+        return f"{words}."
+
+    def _training(self, learner: LearnerReport, num_others: int) -> str:
+        activity = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
+        return self.node.strategy.describe(plural(num_others, "other node"), activity)
+
+    def _stands_still(self, learner: LearnerReport) -> bool:
+        return learner.stands_still(self.now(), self.node.state.step_s)
+
+    # ---------------------------------------------------------------- sections
+
+    def _overview(self, owner: OwnerView, members: Sequence[view.Member]) -> whole_run.Overview:
+        accounts = sorted(owner.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
+        counted = [m for m in members if m.alive and m.peer not in self.node.state.named]
+        return whole_run.Overview(
+            evaluation=owner.evaluation(),
+            tokens_per_s=sum(m.tokens_per_s or 0.0 for m in counted),
+            accounts=accounts[: view.MEMBERS_MAX],
+            num_accounts=len(accounts),
+        )
+
+    def _invite_name_of(self, peer: PeerId) -> str | None:
+        return self.owner_view.invite_name_of(peer) if self.owner_view else None
+
+    def _label(self, peer: PeerId) -> str:
+        """The id comes first, because a member can take the name of another."""
+        member, invite = self.node.state.membership.members.get(peer), self._invite_name_of(peer)
+        name = member.name if member else peer[-8:]
+        names = [] if name == peer[-8:] else [repr(name)]
+        names += [f"invite {invite!r}"] if invite else []
+        return f"{peer[-8:]} ({', '.join(names)})" if names else peer[-8:]
+
+    def _learner(self, learner: LearnerReport) -> view.Learner:
+        state = self.node.state
+        is_detached = learner.state is view.LearnerState.DETACHED
+        is_still = state.is_ending or is_detached or self._stands_still(learner)
+        return view.snapshot(
+            view.Learner,
+            learner,
+            state=view.LearnerState.PAUSED if learner.paused or state.is_ending else learner.state,
+            tokens_per_s=(not is_still and state.tokens_per_s) or None,
+            step_s=state.step_s or None,
+        )
+
+    def _seconds_since(self, at: float | None) -> float | None:
+        return None if at is None else self.now() - at
+
+    def _plan(self) -> view.Plan | None:
+        state = self.node.state
+        if state.plan is None:
+            return None
+        decays = state.config.decays and state.end_tokens
+        decay = decay_at(state.tokens_trained, state.end_tokens) if decays else None
+        return view.Plan.of(state.plan, state.step_s, scales=state.config.autoscales, decay=decay)
+
+    def _pacing(self) -> view.Pacing:
+        state, pacer = self.node.state, self.node.state.pacer
+        served, fragments = pacer.served, [self._next_sync(r) for r in state.registers]
+        nearest = min(fragments, key=lambda f: f.closes - f.steps)
+        quiet, syncing = (self._bound(pacer, in_flight) for in_flight in (False, True))
+        return view.Pacing(
+            policy=state.config.pacing,
+            sentence=_describe_sync(nearest),
+            pressure=asdict(pacer.pressure),
+            fragments=fragments,
+            target_s=served.target_s if served else None,
+            per_token=bool(served and served.per_token),
+            quiet=quiet,
+            syncing=syncing,
+            answers_total=pacer.model.num_answers,
+            relearned=pacer.model.relearned,
+        )
+
+    def _next_sync(self, register: FragmentProgress) -> view.NextSync:
+        opens, closes = self.node.state.window(register)
+        decision = self.node.state.pacer.decisions.get(register.index)
+        return view.NextSync(
+            fragment=register.index,
+            steps=self.node.state.local_steps(register),
+            opens=opens,
+            closes=closes,
+            asks_for_time=register.asks_for_time,
+            reason=decision.reason if decision else "nothing was measured yet",
+        )
+
+    @staticmethod
+    def _bound(pacer: Pacer, syncing: bool) -> view.Bound | None:
+        if (served := pacer.served) is None:
+            return None
+        return view.Bound(
+            bound_s=pacer.model.bound_s(served.load, syncing),
+            late=pacer.model.late(served.load, syncing, served.target_s),
+            coverage=pacer.model.coverage[syncing].share,
+        )
+
+    def _fragment(self, register: FragmentProgress) -> view.Fragment:
+        held = self.storage.replica.state(register.index)
+        if held and held.version != register.version:
+            held = None  # it has just been replaced, which the core learns in a moment
+        head = register.chain.head if register.chain else None
+        return view.Fragment(
+            index=register.index,
+            version=register.version,
+            head_version=max(register.newest_seen, register.version),
+            state=_sync_state(register),
+            num_values=self.storage.replica.fragments[register.index].size,
+            digest=held.digest[:DIGEST_SHOWN] if held else None,
+            record_digest=head.digest[:DIGEST_SHOWN] if head else None,
+            local_steps=register.steps,
+            merged_tokens=head.tokens_total if head else 0,
+            damaged_times=register.damaged,
+            mended_s_ago=self._seconds_since(register.mended_at),
+        )
+
+    def _members(self) -> list[view.Member]:
+        state = self.node.state
+        synchronizers = {
+            self.node.strategy.synchronizer_of(register)[0] for register in state.registers
+        }
+        me = view.Member(
+            peer=state.me,
+            name=state.config.name,
+            is_self=True,
+            ready=state.ready,
+            versions_behind=sum(
+                max(0, r.newest_seen - r.version) for r in state.registers if r.chain
+            ),
+            step_s=state.step_s or None,
+            tokens_per_s=(state.learner_alive and not state.is_ending and state.tokens_per_s)
+            or None,
+            last_heard_s=0.0,
+            is_synchronizer=state.me in synchronizers,
+            invite_name=self._invite_name_of(state.me),
+        )
+        known = sorted(state.membership.members.items())
+        others = [self._member(m, p in synchronizers) for p, m in known if not self._observes(m)]
+        return [me, *others] if self.learner else others
+
+    def _observes(self, member: Member) -> bool:
+        """Until it has spoken, a first peer is taken for an observer."""
+        if member.heartbeat:
+            return member.heartbeat.is_observer
+        return member.peer in self.node.state.config.genesis_donors
+
+    def _member(self, member: Member, is_synchronizer: bool) -> view.Member:
+        state, heartbeat = self.node.state, member.heartbeat
+        heard = self.now() - member.last_news
+        behind = None
+        if heartbeat:
+            heads = zip(state.registers, heartbeat.heads, strict=True)
+            behind = sum(max(0, r.newest_seen - head.version) for r, head in heads)
+        return view.Member(
+            peer=member.peer,
+            name=member.name if heartbeat else "",
+            alive=member.alive(state.now),
+            has_left=member.left,
+            ready=bool(heartbeat and heartbeat.ready),
+            versions_behind=behind,
+            step_s=heartbeat.step_s or None if heartbeat else None,
+            tokens_per_s=heartbeat.tokens_per_s or None
+            if heartbeat and not heartbeat.is_ending
+            else None,
+            last_heard_s=heard if heard < float("inf") else None,
+            is_synchronizer=is_synchronizer,
+            invite_name=self._invite_name_of(member.peer),
+        )
+
+
+def _describe_sync(sync: view.NextSync) -> str:
+    """Says which sync comes next, and why it is ready or deferred."""
+    what = f"sync of fragment {sync.fragment} at step {sync.steps}"
+    if sync.steps < sync.opens:
+        return f"{what} of {sync.opens}"
+    if sync.asks_for_time:
+        return f"{what}, by step {sync.closes} at the latest, waiting because {sync.reason}"
+    return f"{what}, ready because {sync.reason}"
+
+
+def _sync_state(register: FragmentProgress) -> view.FragmentSync:
+    if register.distrusted:
+        return view.FragmentSync.DIVERGED
+    if register.chain is None:
+        return view.FragmentSync.FETCHING if register.busy else view.FragmentSync.EMPTY
+    behind = register.newest_seen > register.version
+    return view.FragmentSync.BEHIND if behind else view.FragmentSync.IN_SYNC
