@@ -14,7 +14,9 @@ _LAST_NODE_FILE = "last-node.json"
 
 
 def directory_path(text: str) -> Path:
-    """argparse type. A shell does not expand the tilde of `--dir=~/x`, or one in quotes.
+    """Parses a directory option and expands its tilde.
+
+    A shell does not expand that of `--dir=~/x`, or one in quotes.
 
     Version 0.1.0 took it for a folder's name, and what it has made there is still found.
     """

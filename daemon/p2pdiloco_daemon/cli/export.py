@@ -1,4 +1,4 @@
-"""`p2pdiloco export DIR`: the run's model as an ordinary Hugging Face checkpoint."""
+"""`p2pdiloco export DIR`: writes the model as a Hugging Face checkpoint."""
 
 import argparse
 import shlex
@@ -143,7 +143,7 @@ def _require_usable_flags(arguments: argparse.Namespace) -> None:
 
 
 def _gguf_type(word: str) -> str:
-    """llama.cpp spells the types in capitals."""
+    """Parses a GGUF type in either case, since llama.cpp spells them in capitals."""
     if word.lower() not in GGUF_TYPES:
         raise argparse.ArgumentTypeError(
             f"takes {' or '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
@@ -200,7 +200,7 @@ def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
 
 
 def _tell_how_recent(node: Path) -> None:
-    """A node whose disk is full trains on in memory, which an export cannot see."""
+    """Prints the age of the last save. A node whose disk is full trains on in memory."""
     saved = []
     for path in node.glob("fragments/*/*"):
         with suppress(FileNotFoundError):  # a running node has just pruned it

@@ -1,4 +1,4 @@
-"""`p2pdiloco finish`: ends the run, at once or after its learning rate has fallen."""
+"""`p2pdiloco finish`: ends the run, at once or after a cool-down."""
 
 import argparse
 import math
@@ -122,7 +122,7 @@ def _end_tokens(spec: RunSpec, log: OrderLog) -> int | None:
 
 
 def _tokens_merged(known: MembersFile) -> int:
-    """An old count could put the end behind the run, which would stop it without a decay."""
+    """Returns the current count. A stale one could end the run without a decay."""
     if not (is_current(known) and known.versions):
         raise UserError(
             "it is not known how far the run is, because its first peer is not running or does not "

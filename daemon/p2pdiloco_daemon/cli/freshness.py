@@ -1,4 +1,4 @@
-"""Whether a directory holds the newest model of its run, as far as this machine can tell."""
+"""Checks whether a directory holds the newest model of its run."""
 
 import shlex
 from contextlib import suppress
@@ -12,7 +12,7 @@ from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 
 
 def fresher(node: Path) -> Path:
-    """The first peer of a node that has stopped, if it has gone further; otherwise the node."""
+    """Returns a stopped node's first peer if that has more merges, else the node."""
     first_peer = _first_peer_of(node)
     is_ahead = first_peer and not is_in_use(node) and _num_merges(first_peer) > _num_merges(node)
     return first_peer if first_peer and is_ahead else node
@@ -55,7 +55,7 @@ def _first_peer_of(directory: Path) -> Path | None:
 
 
 def _num_merges(directory: Path) -> int:
-    """The store names its files by their versions."""
+    """Sums the fragments' newest versions, which are the names of the store's files."""
     return sum(
         max((int(path.stem) for path in folder.glob("*") if _is_state(path)), default=0)
         for folder in directory.glob("fragments/[0-9]*")

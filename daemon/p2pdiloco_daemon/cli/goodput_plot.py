@@ -1,4 +1,4 @@
-"""The picture of `p2pdiloco simulate`: goodput over chips, one line a row, published values beside.
+"""Plots goodput over chips for `p2pdiloco simulate`, with published values.
 
 matplotlib is the `benchmarks` extra, imported only when a picture is wanted.
 """
@@ -92,7 +92,7 @@ def _style_axes(axes: "Axes", chips: Sequence[int]) -> None:
 
 
 def _apart(heights: Sequence[float], least: float = 4.5) -> list[float]:
-    """Ascending heights of labels, moved up where they would overlap."""
+    """Returns the ascending heights of labels, moved up where they would overlap."""
     moved: list[float] = []
     for height in heights:
         moved.append(max(height, moved[-1] + least) if moved else height)
@@ -105,7 +105,7 @@ def _label(row: str) -> str:
 
 
 def short(count: int) -> str:
-    """1500000 as 1.5M."""
+    """Formats 1500000 as 1.5M."""
     for size, letter in ((1_000_000, "M"), (1_000, "k")):
         if count >= size:
             return f"{count / size:g}{letter}"

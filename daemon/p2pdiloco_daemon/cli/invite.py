@@ -69,7 +69,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def addresses_to_invite_to(known: MembersFile) -> list[str]:
-    """The first peer's, and those of a few members for the times when it is down."""
+    """Returns the first peer's addresses, and a few members' for when it is down."""
     if not known.addresses:
         raise UserError("the first peer's address is not known; run `p2pdiloco bootstrap` first")
     direct = [address for address in known.member_addresses if "/p2p-circuit" not in address]

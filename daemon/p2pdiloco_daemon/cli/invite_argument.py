@@ -1,4 +1,4 @@
-"""Puts an invite on a command line together again, before the options are parsed.
+"""Rejoins an invite that the shell has split, before options are parsed.
 
 A shell splits a wrapped invite into several words, of which any may start with a dash. People also
 paste the whole command, behind the one that they have typed.
@@ -38,7 +38,7 @@ def with_whole_invite(words: Sequence[str]) -> list[str]:
 
 
 def _without_pasted_command(words: Sequence[str]) -> Sequence[str]:
-    """The word after an option stays, since it may be the value."""
+    """Drops a pasted command, but no word that may be an option's value."""
     while len(words) > 1 and _LEADING_WORD.fullmatch(words[-1]) and not _is_value(words):
         words = words[:-1]
     return words

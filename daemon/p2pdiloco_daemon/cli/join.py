@@ -1,4 +1,4 @@
-"""`p2pdiloco join [INVITE]`: a node, in the foreground, until the run ends or Ctrl-C.
+"""`p2pdiloco join [INVITE]`: runs a node until the run ends or Ctrl-C.
 
 These are its options; `node_process` carries it out.
 """

@@ -1,4 +1,4 @@
-"""The record of which first peer was started last, for `export` and the owner's commands."""
+"""Remembers the first peer started last, for `export` and owner commands."""
 
 import logging
 import os

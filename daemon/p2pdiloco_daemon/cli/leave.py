@@ -34,7 +34,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _wait_until_closed(port: int) -> None:
-    """The page's port closes last, with the directory's lock."""
+    """Waits for the page's port, which closes last, with the directory's lock."""
     deadline = time.monotonic() + ANSWER_S
     while time.monotonic() < deadline:
         if not is_listening(port):

@@ -35,7 +35,7 @@ class _Checked(argparse.Action):
 
 
 def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) -> None:
-    """With `takes_words`, `--upload 5 Mbit/s` needs no quotes."""
+    """Adds a flag for each limit. With `takes_words`, `--upload 5 Mbit/s` needs no quotes."""
     group = parser.add_argument_group("limits (each is remembered; none lifts it)")
     for name, (metavar, words) in _FLAGS.items():
         flag, nargs = f"--{name.replace('_', '-')}", "+" if takes_words else None

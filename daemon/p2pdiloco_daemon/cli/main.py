@@ -91,7 +91,7 @@ def escape_unencodable_output() -> None:
 
 
 def _escape(error: UnicodeError) -> tuple[str | bytes, int]:
-    """A path keeps its bytes, so that it can be pasted. Other text is escaped, as on stderr."""
+    """Keeps the bytes of a path, so that it can be pasted, and escapes other text."""
     try:
         return codecs.lookup_error("surrogateescape")(error)
     except UnicodeError:

@@ -155,14 +155,11 @@ def _status_or_none(port: int) -> JsonObject | None:
 def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
     code, answer = _request(port, f"/api/{action}", json.dumps(fields), ANSWER_S)
     match code, answer:
-        case 200, {"limits": dict(limits), "pause": dict() | None as pause, **others}:
-            with suppress(TypeError):
-                return _section(
-                    Control,
-                    others,
-                    limits=_section(LimitTexts, limits),
-                    pause=pause and _section(Pause, pause),
-                )
+        case 200, {"limits": dict(), "pause": dict() | None}:
+            with suppress(TypeError):  # a field is missing
+                limits = _section(LimitTexts, answer["limits"])
+                pause = answer["pause"] and _section(Pause, answer["pause"])
+                return _section(Control, answer | {"limits": limits, "pause": pause})
         case 400, {"error": str(message)}:
             raise UserError("".join(c if c.isprintable() else " " for c in message))
         case 404, {"error": str()}:
@@ -173,10 +170,10 @@ def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
     raise _not_a_node(port, "its answer is not a node's", code)
 
 
-def _section(kind: type[_T], document: JsonObject, **values: object) -> _T:
+def _section(kind: type[_T], document: JsonObject) -> _T:
     """Builds a dataclass from JSON, without the keys that a newer node may add."""
     names = kind.__annotations__
-    return kind(**{name: document[name] for name in names if name in document}, **values)
+    return kind(**{name: document[name] for name in names if name in document})
 
 
 def _request(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, Any]:

@@ -81,7 +81,7 @@ def run_join(arguments: argparse.Namespace) -> int:
 
 
 def handover_options(arguments: argparse.Namespace) -> list[str]:
-    """All that the directory does not remember. The invite is spent, and may expire meanwhile."""
+    """Returns the options that the directory does not remember, without the spent invite."""
     named = {
         "dir": arguments.dir,
         "allow-code": arguments.allow_code,
@@ -136,7 +136,7 @@ def _claim_directory(
 
 
 def _record_at_join(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
-    """What it needed before says little, since the options may have changed."""
+    """Applies the flags' limits and name, and forgets an end and the measured memory need."""
     now = Situation(now=time.time())
     record = after_request(record, "limits", given_limits(arguments), now, machine)
     name = record.name if arguments.name is None else arguments.name or None
@@ -214,7 +214,7 @@ def _require_compatible_devices(arguments: argparse.Namespace) -> None:
 
 
 def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
-    """Call it after the forkserver is forked: a fork cannot use CUDA once its parent has."""
+    """Chooses the devices. Call it after forking the forkserver, which CUDA would break."""
     from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus
 
     if arguments.devices is None:

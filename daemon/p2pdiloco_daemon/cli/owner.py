@@ -1,4 +1,4 @@
-"""What the owner's commands share: finding the run and its key, and getting an order out."""
+"""Finds the owner's run and key, and delivers a signed order."""
 
 import argparse
 import asyncio

@@ -12,7 +12,7 @@ PORT_MAX = 65535
 
 
 def port_number(text: str) -> int:
-    """argparse type: 0 (any free one) to 65535."""
+    """Parses a port option: 0 (any free one) to 65535."""
     try:
         port = int(text)
     except ValueError:
@@ -23,7 +23,7 @@ def port_number(text: str) -> int:
 
 
 def host_and_port(text: str) -> tuple[str, int]:
-    """argparse type: HOST:PORT, for example 0.0.0.0:4001 or [::]:4001."""
+    """Parses HOST:PORT, for example 0.0.0.0:4001 or [::]:4001."""
     host, separator, port = text.rpartition(":")
     if not separator or not host:
         raise argparse.ArgumentTypeError(

@@ -100,8 +100,8 @@ def _revocation(
             raise UserError("--keep-members is for revoking an invite, and this is a member")
         members, keeps_members = (PeerId(target.peer),), True
         target = {target.invite} if target.invite else set()
-    kept = [m.peer for m in inside if m.invite in target and m.peer not in members]
-    fingerprints = tuple(map(fingerprint, kept)) if keeps_members else ()
+    staying = [m.peer for m in inside if m.invite in target and m.peer not in members]
+    fingerprints = tuple(map(fingerprint, staying)) if keeps_members else ()
     return Revocation(members, tuple(sorted(target)), fingerprints)
 
 

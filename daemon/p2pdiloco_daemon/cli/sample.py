@@ -1,4 +1,4 @@
-"""`p2pdiloco sample DIR`: text from an exported checkpoint, or the classes of images."""
+"""`p2pdiloco sample DIR`: generates text or classifies with an export."""
 
 import argparse
 import sys

@@ -1,4 +1,4 @@
-"""`p2pdiloco simulate`: goodput and uptime of a run under failures, before anybody pays for it."""
+"""`p2pdiloco simulate`: goodput and uptime of a run under failures."""
 
 import argparse
 import json
@@ -198,7 +198,7 @@ def _cell_text(cell: Cell) -> str:
 
 
 def _print_merging(console: Console, question: Question, cells: Sequence[Cell]) -> None:
-    """What the protocol did in the decoupled rows."""
+    """Prints the merge statistics of the decoupled rows."""
     if not question.learners:
         return
     table = Table(title="What the protocol made of it", title_justify="left")

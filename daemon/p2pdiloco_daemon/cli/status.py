@@ -108,7 +108,7 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
-    """A node of version 0.1.0 reports no files or findings, and held-out loss only per byte."""
+    """Returns the main rows. Version 0.1.0 has no files or findings, and loss only per byte."""
     learner, files, traffic = status["learner"] or {}, status.get("files", {}), status["traffic"]
     per_byte = None if learner.get("held_out_loss_per_token") else learner.get("held_out_loss")
     unit = figures.unit_of(status)

@@ -1,4 +1,4 @@
-"""Writes the run's curves as TensorBoard event files. The step is the number of tokens merged."""
+"""Writes the run's curves over merged tokens as TensorBoard event files."""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""What the first peer keeps in its directory, beside the files of any node.
+"""The first peer's files, beside those of any node.
 
 DIR/first-peer/members.json   the run and its members, for the owner's commands
 DIR/first-peer/owner.json     the invites that were made, and where the owner's key is

@@ -1,4 +1,4 @@
-"""Decides when the merged model is scored, and keeps the curve and the best model."""
+"""Schedules held-out scoring, and saves the curve and the best model."""
 
 import asyncio
 import logging

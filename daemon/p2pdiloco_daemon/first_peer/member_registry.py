@@ -1,4 +1,4 @@
-"""Gathers what the first peer learns about members, for the members file and the status page."""
+"""Collects facts about members, for the members file and the status page."""
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,11 +19,11 @@ MEMBERS_KEPT, ADDRESSES_KEPT = 16, 6
 
 
 class MemberRegistry:
-    """Goes on from the file that was `kept` before a restart."""
+    """Starts from the file that was saved before a restart."""
 
-    def __init__(self, kept: MembersFile | None) -> None:
-        self.entries = {entry.peer: entry for entry in kept.members} if kept else {}
-        self.run = MembersFile(member_addresses=kept.member_addresses if kept else ())
+    def __init__(self, saved: MembersFile | None) -> None:
+        self.entries = {entry.peer: entry for entry in saved.members} if saved else {}
+        self.run = MembersFile(member_addresses=saved.member_addresses if saved else ())
         self._refused_before = {peer: e.requests_refused for peer, e in self.entries.items()}
         for peer in self.entries:
             self.update(peer, is_alive=False)
@@ -80,9 +80,9 @@ class MemberRegistry:
 
     def file(self, is_running: bool) -> MembersFile:
         """Returns the present state, and forgets the least important entries beyond the limit."""
-        kept = sorted(self.entries.values(), key=_importance, reverse=True)[:MEMBERS_MAX]
-        self.entries = {entry.peer: entry for entry in kept}
-        facts = {"written_at": time.time(), "is_running": is_running, "members": tuple(kept)}
+        entries = sorted(self.entries.values(), key=_importance, reverse=True)[:MEMBERS_MAX]
+        self.entries = {entry.peer: entry for entry in entries}
+        facts = {"written_at": time.time(), "is_running": is_running, "members": tuple(entries)}
         return self.run.model_copy(update=facts)
 
     def invite_name_of(self, peer: str) -> str | None:

@@ -1,4 +1,4 @@
-"""What the first peer knows of the run and its members, as a file for the owner's commands.
+"""The file in which the first peer tells owner commands about the members.
 
 Times are in seconds since 1970. Tokens are averaged over the fragments, so each counts once.
 """
@@ -18,7 +18,7 @@ class MemberEntry(BaseModel, frozen=True):
 
     peer: str
     name: str = ""
-    """What the node calls itself."""
+    """The name that the node gives itself."""
     wants_credit: bool = False
     """Whether its last heartbeat agreed that a model card lists that name."""
     invite: str | None = None
@@ -29,17 +29,17 @@ class MemberEntry(BaseModel, frozen=True):
     is_alive: bool = False
     tokens_merged: int = 0
     contributions_refused: int = 0
-    """How many merge records list it as refused."""
+    """The number of merge records that list it as refused."""
     requests_refused: int = 0
-    """How many of its requests the first peer has turned away."""
+    """The number of its requests that the first peer has turned away."""
     accusation: str | None = None
     """Why the swarm takes it to be faulty."""
     num_orders: int = 0
-    """How many orders it held at its last heartbeat."""
+    """The number of orders that it held at its last heartbeat."""
 
     @property
     def is_member(self) -> bool:
-        """A stranger was only ever refused."""
+        """Whether the peer was ever admitted, and not only refused."""
         return bool(self.invite or self.last_seen or self.tokens_merged)
 
 

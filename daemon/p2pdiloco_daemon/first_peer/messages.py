@@ -1,4 +1,4 @@
-"""What the first peer tells its owner at the start and at the end."""
+"""The first peer's messages to its owner, at the start and at the end."""
 
 import shlex
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ OWNERS_COMMANDS = "to manage the run: p2pdiloco invite, members, revoke, amend, 
 def welcome(
     options: FirstPeerOptions, invite: str, addresses: Sequence[str], duties: Sequence[str]
 ) -> str:
-    """The invite has a line of its own, for copying."""
+    """Returns the start message. The invite has a line of its own, for copying."""
     spec = options.signed.spec
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",

@@ -1,5 +1,7 @@
-"""Gives the owner's orders to members where no observer does so by gossip: from a first peer that
-does not follow the merges, and from a command while the first peer is down."""
+"""Delivers the owner's orders directly, where no observer gossips them.
+
+A first peer that does not follow the merges does so, and a command while the first peer is down.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""Connects the first peer with the owner's commands: orders come in, the members file goes out."""
+"""Reads new orders from owner commands, and writes the members file."""
 
 import asyncio
 import logging
@@ -22,7 +22,7 @@ class OrderWatcher:
         self._saving = threading.Lock()
 
     async def run(self) -> None:
-        """Never returns. It writes the file once more when it is cancelled."""
+        """Runs until it is cancelled, and then writes the file once more."""
         try:
             while True:
                 await asyncio.sleep(WRITE_PERIOD_S)
@@ -59,7 +59,7 @@ class OrderWatcher:
 
     @contextmanager
     def _warning_once(self, what: str) -> Iterator[None]:
-        """A failing disk must not keep the first peer from serving."""
+        """Logs a disk error once, so that the first peer goes on serving."""
         try:
             yield
         except (OSError, P2PDilocoError) as error:

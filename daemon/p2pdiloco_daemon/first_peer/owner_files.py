@@ -1,4 +1,4 @@
-"""What the owner's commands keep in the first peer's directory: invites and orders.
+"""The invites and orders that owner commands store with the first peer.
 
 The commands work beside a running first peer, which reads these files and never writes the orders.
 All calls block.
@@ -28,7 +28,7 @@ from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_
 DEFAULT_INVITE = "default"
 """The name of the invite that `bootstrap` prints."""
 INVITE_DAYS = 30
-"""How long an invite is good; `bootstrap` prints a new one at each start."""
+"""The lifetime of an invite; `bootstrap` prints a new one at each start."""
 ID_CHARS = 8
 """People name a member by the end of its peer id, and an invite by the start of its key."""
 _LOCK = "owner.lock"

@@ -1,4 +1,4 @@
-"""Adds up what each member has contributed to the lineages that the first peer follows.
+"""Sums each member's tokens in the lineages that the first peer follows.
 
 Recent merges may still be undone by a fork or a rollback, so they are counted from the chain and
 never saved. Older ones are *settled* into totals, before the chain forgets them.
@@ -47,7 +47,10 @@ class Tally:
         self.refusals = self._settled.refusals.copy()
 
     def update(self, chains: Sequence[Chain | None], known: Collection[str]) -> None:
-        """A two-stage merge names its members by hash, so only the `known` ones are found in it."""
+        """Counts the new records of `chains`.
+
+        A two-stage merge names its members by hash, so only the `known` ones are found in it.
+        """
         for fragment, chain in enumerate(chains):
             if chain:
                 self._follow(fragment, chain, known)
@@ -89,7 +92,10 @@ class Tally:
 
 
 def _shares(record: Record, known: Collection[str]) -> dict[str, int]:
-    """A record does not say whose tokens it has discounted, so the largest claims are cut."""
+    """Splits a record's tokens among its contributors.
+
+    A record does not say whose tokens it has discounted, so the largest claims are cut.
+    """
     peers = {part.peer for part in record.contributors}
     if record.groups:
         peers.update(map(PeerId, known))

@@ -1,4 +1,4 @@
-"""The backends that a machine's owner can choose for the rollout worker, and what they get."""
+"""The rollout worker's backends, and its device and cache size."""
 
 from importlib.util import find_spec
 
@@ -21,17 +21,17 @@ _SPARE_TOKENS = 64
 
 
 def rollout_device(device: str) -> str:
-    """Apple's GPUs lack the float64 that sampling needs, so there the worker takes the CPU."""
+    """Returns the worker's device: the CPU in place of Apple's GPUs, which lack float64."""
     return "cpu" if device.startswith("mps") else device
 
 
 def cache_bytes(spec: RunSpec) -> int:
-    """The limit of the worker's KV cache, which is allocated only as needed."""
+    """Returns the limit of the worker's KV cache, which is allocated only as needed."""
     return max(CACHE_BYTES_MIN, trajectory_cache_bytes(spec))
 
 
 def trajectory_cache_bytes(spec: RunSpec) -> int:
-    """What the trajectories of an rl run need of the cache; 0 for a preset, where it is little."""
+    """Returns the cache that an rl run's trajectories need; 0 for a preset, where it is little."""
     table = spec.architecture.config
     if not (spec.rl and table):
         return 0

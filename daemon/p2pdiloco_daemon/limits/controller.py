@@ -1,4 +1,4 @@
-"""Holds a node to its limits: takes requests, watches clock and sensors, and says when to stop.
+"""Enforces a node's limits: takes requests, reads sensors, stops the node.
 
 The wall clock is read anew at each look, so suspend and changes of time or zone need no handling.
 """
@@ -26,7 +26,7 @@ from p2pdiloco_daemon.status.view import Status
 LOOK_S = 1.0
 LIMITED_SAVE_S = 5.0
 UNLIMITED_SAVE_S = 60.0
-"""How much of the traffic count a `kill -9` may lose, with a traffic limit and without."""
+"""The seconds of traffic count that a `kill -9` may lose, with a traffic limit and without."""
 OVERRUNS_MAX = 2
 """So many looks in a row above the memory limit stop the node. A fork may distort one."""
 NEED_MARGIN = 1.1
@@ -87,7 +87,7 @@ class Controller:
 
     @property
     def threads(self) -> int:
-        """For each process that computes."""
+        """The number of threads of each process that computes."""
         return self.limits.threads or max(1, self._spare_threads // self.num_workers)
 
     @property
@@ -104,7 +104,7 @@ class Controller:
         return status
 
     def begin(self) -> None:
-        """Call it before torch is imported. From now on, `must_stop` may become true."""
+        """Marks the start, before torch is imported. From now on, `must_stop` may become true."""
         self._begun_with = self._start_settings()
 
     def follow(self, link: Link) -> None:
@@ -190,7 +190,7 @@ class Controller:
         self.must_stop = True
 
     def _start_settings(self) -> tuple[int, int | None]:
-        """What the processes of a node cannot change while they run."""
+        """Returns the settings that a node's processes cannot change while they run."""
         return self.limits.threads or 0, self.limits.memory_bytes
 
     def _situation(self) -> Situation:
@@ -224,7 +224,7 @@ class Controller:
         return None if self.limits.runs_on_battery else bool(sensors.is_on_battery())
 
     def _take_power(self, reading: bool | None) -> None:
-        """The first reading counts at once."""
+        """Debounces a battery reading. The first one counts at once."""
         if reading is None:
             self._power = None
         else:
@@ -243,7 +243,7 @@ class Controller:
             self._stop("above the memory limit: starting anew in the way that takes least")
 
     async def _save(self, usage_every_s: float) -> None:
-        """What the disk refuses stays in force, and is tried again at the next look."""
+        """Saves changes. One that the disk refuses stays in force, and is tried again."""
         state, record = self.state, self.state.record
         try:
             if not state.is_record_saved:

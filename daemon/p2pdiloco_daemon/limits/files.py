@@ -1,4 +1,6 @@
-"""The files of pause and limits. Only the holder of the directory's lock writes them. All block.
+"""Reads and writes the files of pause and limits. All calls block.
+
+Only the holder of the directory's lock writes them.
 
 DIR/node-control.json   the limits, the pause, the node's name, and whether it has left
 DIR/node-traffic.json   the bytes sent and received on each of the last days
@@ -54,7 +56,7 @@ def _read_limits(texts: object) -> Limits:
 @with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What a person has said to a node. No field has a default, so none can get lost unseen."""
+    """A person's settings for a node. No field has a default, so none can get lost unseen."""
 
     limits: Annotated[Limits, PlainValidator(_read_limits), PlainSerializer(Limits.texts)]
     standing: PauseState
@@ -91,7 +93,7 @@ class ControlState:
 
 
 def load_kept(directory: Path) -> ControlState:
-    """UserError for a damaged file that a limit may depend on."""
+    """Loads record and traffic. Raises UserError for damage that a limit may depend on."""
     record = load_record(directory)
     try:
         advice = "remove it, and the traffic is counted from zero"

@@ -15,7 +15,7 @@ from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
-    """What a person decides about a node for one `join`. Limits are in `control`."""
+    """The options of one `join`. Limits are in `controller`."""
 
     directory: Path
     listen: tuple[str, int]
@@ -52,7 +52,7 @@ class NodeOptions:
     """Shows lines to the person."""
 
     def require_suitable(self, spec: RunSpec) -> None:
-        """UserError for an option that this run cannot honour."""
+        """Raises UserError for an option that this run cannot honour."""
         if self.more_devices and spec.rl:
             raise UserError(
                 f"the run {spec.name} learns from rollouts, which takes one device for each node; "

@@ -1,4 +1,4 @@
-"""What limits are held against: cores, memory in use, and the battery. All calls block."""
+"""Reads cores, memory in use and the battery. All calls block."""
 
 import math
 import os
@@ -19,7 +19,7 @@ def this_machine() -> Machine:
 
 
 def usable_cores(root: Path = _ROOT) -> int:
-    """The physical cores that the affinity and the quotas of our cgroups allow."""
+    """Counts the physical cores that the affinity and the quotas of our cgroups allow."""
     cores = [psutil.cpu_count(logical=False) or os.cpu_count() or 1, *_quotas(root)]
     if hasattr(os, "sched_getaffinity"):
         cores.append(len({_core_of(cpu, root) for cpu in os.sched_getaffinity(0)}))
@@ -27,7 +27,7 @@ def usable_cores(root: Path = _ROOT) -> int:
 
 
 def tree_bytes(pid: int | None = None) -> int:
-    """The memory of a process and its descendants. On Linux, shared pages count once (PSS)."""
+    """Measures a process and its descendants. On Linux, shared pages count once (PSS)."""
     leader, total = psutil.Process(pid), 0
     for process in (leader, *leader.children(recursive=True)):
         with suppress(psutil.Error):  # it has just ended
@@ -36,7 +36,7 @@ def tree_bytes(pid: int | None = None) -> int:
 
 
 def is_on_battery() -> bool | None:
-    """None if there is no battery, or the system does not say."""
+    """Returns None if there is no battery, or the system does not say."""
     with suppress(OSError, ValueError, AttributeError, NotImplementedError):
         if (battery := psutil.sensors_battery()) and battery.power_plugged is not None:
             return not battery.power_plugged
@@ -44,13 +44,13 @@ def is_on_battery() -> bool | None:
 
 
 def _core_of(cpu: int, root: Path) -> str:
-    """The same text for all hardware threads of a core."""
+    """Returns a key that all hardware threads of a core share."""
     siblings = root / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list"
     return _read(siblings) or str(cpu)
 
 
 def _quotas(root: Path) -> Iterator[float]:
-    """In cores, of our cgroup (v2 or v1) and its ancestors."""
+    """Yields the quotas, in cores, of our cgroup (v2 or v1) and its ancestors."""
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if controllers and "cpu" not in controllers.split(","):

@@ -1,4 +1,4 @@
-"""A node's own membership: its certificate on disk, and the end of the node when that is void."""
+"""Stores a node's certificate, and stops the node when it becomes void."""
 
 import asyncio
 import logging
@@ -108,8 +108,11 @@ def _read_certificate(path: Path, node_dir: NodeDirectory, peer: str) -> Certifi
     return certificate
 
 
-def _replaces(new: Certificate, kept: Certificate, orders: OrderLog) -> bool:
-    """A member may be restarted with its old command line, or with a useless invite."""
+def _replaces(new: Certificate, saved: Certificate, orders: OrderLog) -> bool:
+    """Returns whether the new certificate is to replace the saved one.
+
+    A member may be restarted with its old command line, or with a useless invite.
+    """
     peer, grant, _ = new.credential
     is_usable = grant.expires_at > time.time() and not orders.revocation_of(peer, grant.invite)
-    return is_usable and grant != kept.credential.grant
+    return is_usable and grant != saved.credential.grant

@@ -139,7 +139,10 @@ def first_peers(node_dir: NodeDirectory) -> list[str]:
 
 @asynccontextmanager
 async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncIterator[asyncio.Event]:
-    """An event of its own, so that a first Ctrl-C during a pause's goodbye is not a second."""
+    """Yields an event that is set on a signal, or when the controller stops the node.
+
+    It is not `signalled`, so that a first Ctrl-C during a pause's goodbye is not a second.
+    """
     stop = asyncio.Event()
 
     async def relay() -> None:
@@ -155,7 +158,7 @@ async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncItera
 
 
 def _host_options(options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None) -> HostOptions:
-    """Port 0 reuses the port from before the restart, where peers still look for this node."""
+    """Returns the host's options. Port 0 reuses the last port, where peers look for this node."""
     host, port = options.listen
     if port == 0:
         port = node_dir.listen_port(host)

@@ -1,4 +1,4 @@
-"""What a node holds through a pause, and the exec that sheds everything else.
+"""Hands lock, page and limits to a new process image, for a pause.
 
 Only a new process image gives back all that torch, CUDA and the allocator have taken. It keeps the
 process id, so terminals, service managers and containers see one node throughout.

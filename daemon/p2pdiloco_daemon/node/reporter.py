@@ -234,7 +234,7 @@ class Reporter:
         return self.owner_view.invite_name_of(peer) if self.owner_view else None
 
     def _label(self, peer: PeerId) -> str:
-        """The id comes first, because a member can take the name of another."""
+        """Returns a member's id and names. The id comes first, since a name can be copied."""
         member, invite = self.node.state.membership.members.get(peer), self._invite_name_of(peer)
         name = member.name if member else peer[-8:]
         names = [] if name == peer[-8:] else [repr(name)]
@@ -348,7 +348,7 @@ class Reporter:
         return [me, *others] if self.learner else others
 
     def _observes(self, member: Member) -> bool:
-        """Until it has spoken, a first peer is taken for an observer."""
+        """Returns whether the member is an observer, as a first peer is until it has spoken."""
         if member.heartbeat:
             return member.heartbeat.is_observer
         return member.peer in self.node.state.config.genesis_donors

@@ -61,7 +61,7 @@ class Standby:
         return step
 
     async def _serve(self, importing: "_Import") -> Next | None:
-        """None after a second stop signal."""
+        """Serves the page until the next step is known. Returns None after a second signal."""
         control, name = self.control, self.control.state.record.name
         builder = StatusBuilder.of_member(self.node_dir, self.peer_id, name)
         builder.page_url, builder.sentence = self.inherited.page_url, "Starting: loading torch."

@@ -209,7 +209,7 @@ class _EventStreams:
         return response
 
     def _current_frame(self) -> bytes:
-        """One encoding serves all clients that ask within half an interval."""
+        """Returns the encoded status, which is reused for half an interval."""
         now = asyncio.get_running_loop().time()
         if not self._frame or now - self._frame_time > self._interval_s / 2:
             status = self._read_status()
@@ -223,7 +223,7 @@ class _EventStreams:
 
 @web.middleware
 async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Loopback names only; errors of the router as JSON."""
+    """Refuses hosts other than loopback, and turns the router's errors into JSON."""
     refuse = _api_error if request.path.startswith(API_PREFIX) else _error
     if not _is_loopback(request.headers.get("Host", "")):
         return refuse(403, "this page answers only to 127.0.0.1, localhost and [::1]")

@@ -1,4 +1,4 @@
-"""The part of the status that tells what a person has allowed the node: its pause and limits."""
+"""Status section for a node's pause and limits."""
 
 from dataclasses import dataclass, field
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""Counters as Prometheus defines them: they start at zero with the process, and only rise.
+"""Prometheus counters, which start at zero with the process and only rise.
 
 Many totals of the status do neither. The ledger is restored from disk and revised when the lineage
 changes, and tables forget their rarest rows. A counter adds up the rises of such a total.

@@ -1,4 +1,4 @@
-"""A curve that grows for ever in bounded memory: when full, it halves its resolution."""
+"""A curve in bounded memory, which halves its resolution when full."""
 
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX, CurvePoint
 
@@ -24,7 +24,7 @@ class Curve:
             self._halve()
 
     def points(self) -> tuple[CurvePoint, ...]:
-        """All points, the last one of a bucket that may still be filling."""
+        """Returns all points. The last one's bucket may still be filling."""
         if not self._bucket:
             return tuple(self._points)
         return (*self._points, (self._step, sum(self._bucket) / len(self._bucket)))

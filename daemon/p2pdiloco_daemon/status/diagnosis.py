@@ -1,4 +1,4 @@
-"""Chooses a node's state and its words, from plain facts and in one order of precedence.
+"""Derives a node's state and sentence from facts, in order of precedence.
 
 `RULES` is that order. Each rule answers with a finding if it applies. The first finding is what the
 node says of itself, and the first that has a state gives the state. docs/status.md lists them.
@@ -18,7 +18,7 @@ from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.states import NodeState
 
 REASON_CHARACTERS_MAX = 400
-"""Of a child's last words; `last_error` in the status has all of them."""
+"""Of a child's stderr tail; `last_error` in the status has all of them."""
 
 _DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
 
@@ -37,7 +37,7 @@ class Facts:
     no_spec: str | None = None
     """Why no peer has given the run's spec."""
     stage: tuple[Cause, str] | None = None
-    """What is being done to get the files of the first step."""
+    """The current stage of getting the files of the first step."""
     file_problem: str | None = None
     is_receiving: bool = False
 
@@ -163,7 +163,7 @@ def _learner_dead(facts: Facts) -> Finding | None:
     return Finding.of(
         Cause.LEARNER_DEAD,
         "The learner process ended and is started again.",
-        _last_words(facts.learner_death),
+        _error_summary(facts.learner_death),
         _advice_on_death(facts.learner_death),
     )
 
@@ -185,7 +185,7 @@ def _rollouts_dead(facts: Facts) -> Finding | None:
     return Finding.of(
         Cause.ROLLOUTS_DEAD,
         "The rollout worker ended and is started again.",
-        _last_words(facts.rollouts_death),
+        _error_summary(facts.rollouts_death),
         _advice_on_death(facts.rollouts_death),
     )
 
@@ -212,7 +212,7 @@ def _connection(facts: Facts) -> Finding | None:
 
 
 def _unavailable(facts: Facts) -> Finding | None:
-    """What the node needs cannot be had. A refusal or a full disk is the better explanation."""
+    """Reports an unavailable spec or file, unless a refusal or a full disk explains it."""
     if _connection(facts):
         return None
     come_in = "Ask the owner to start the run's first peer, or join --via another member."
@@ -355,8 +355,11 @@ def _should_train(facts: Facts) -> bool:
     return facts.condition in (Condition.FETCHING, Condition.TRAINING, Condition.ISOLATED)
 
 
-def _last_words(reason: str) -> str:
-    """Of a traceback, only the exception is kept."""
+def _error_summary(reason: str) -> str:
+    """Shortens a child's error text.
+
+    Of a traceback, only the exception is kept.
+    """
     how, _, stderr = re.sub(r"the \w+ \w+ ended: ", "", reason, count=1).partition("; ")
     exceptions = [*re.finditer(r"(?:^|; )([\w.]*(?:Error|Exception)\b.*?)(?=; |$)", stderr)]
     said = stderr[exceptions[-1].start(1) :] if exceptions else stderr

@@ -1,4 +1,4 @@
-"""The episodes that this node's worker has lately ended, as the status shows them."""
+"""Status section for the episodes that this node's worker has ended."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ class Turn:
     number: int
     """From 0. The middle turns of a long episode are left out."""
     prompt: str
-    """What the policy has read since its last answer. Long texts lose their middle."""
+    """The text that the policy has read since its last answer. Long texts lose their middle."""
     answer: str
 
 

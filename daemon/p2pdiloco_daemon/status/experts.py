@@ -1,4 +1,4 @@
-"""The part of the status that says how evenly a mixture of experts uses its experts."""
+"""Status section for the load balance of a mixture of experts."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -39,7 +39,7 @@ class Experts:
     def of(
         cls, counts: Mapping[str, Sequence[int]], num_layers: int, step: int, steps: int
     ) -> Self:
-        """It needs at least one layer, and a token in each."""
+        """Builds the section. It needs at least one layer, and a token in each."""
         rows = counts.values()
         return cls(
             imbalance=max(max(row) * len(row) / sum(row) for row in rows),

@@ -1,4 +1,4 @@
-"""Annotations that publish a field of the status, and the text that people see for it."""
+"""Annotations that publish a status field, and their formatting."""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -51,13 +51,13 @@ class Figure:
 
 
 def in_unit(text: str, unit: str) -> str:
-    """Our own words about tokens, for a run that counts in this `unit`. Field names stay."""
+    """Replaces the word "token" by the run's `unit`, except in field names."""
     text = re.sub(r"\btoken(?=s?\b)", unit, text)
     return re.sub(r"\bToken(?=s?\b)", unit.capitalize(), text)
 
 
 def unit_of(document: JsonObject) -> str:
-    """Older nodes name none, and count tokens."""
+    """Returns the run's unit. Older nodes name none, and count tokens."""
     return str(document.get("run", {}).get("unit", "token"))
 
 

@@ -1,4 +1,4 @@
-"""What a node can find about itself: the causes behind its states, and their words for people."""
+"""The causes behind a node's states, and their texts for people."""
 
 from dataclasses import dataclass
 from enum import Enum

@@ -21,7 +21,7 @@ class MergeRate:
         self._jumps: deque[tuple[float, int]] = deque(maxlen=JUMPS_KEPT_MAX)
 
     def add(self, now: float, total: int | None) -> None:
-        """`total` is None while the node catches up. That and a rollback discard the history."""
+        """Adds a sample. None, while the node catches up, and a rollback discard the history."""
         before, self._total = self._total, total
         if total is None or before is None or total < before:
             self._jumps.clear()

@@ -1,4 +1,4 @@
-"""The status as Prometheus metrics, in base units. A value that is unknown has no sample."""
+"""Exports the known values of the status as Prometheus metrics."""
 
 from collections.abc import Hashable, Iterator
 from dataclasses import asdict, dataclass
@@ -29,12 +29,12 @@ def metrics_text(status: Status) -> str:
 
 
 def totals_of(status: Status) -> Totals:
-    """The values that are exported as counters, as the status has them."""
+    """Returns the status's totals that are exported as counters."""
     return {metric.name: series for metric, series in _series(status) if _is_counter(metric)}
 
 
 def ledger_totals(ledger: TokenLedger) -> Totals:
-    """The part of `totals_of` that comes from the ledger."""
+    """Returns the part of `totals_of` that comes from the ledger."""
     return {
         metric.name: getattr(ledger, name) if metric.by else {(): getattr(ledger, name)}
         for (name,), metric in declared(TokenLedger, Metric)

@@ -1,4 +1,4 @@
-"""The part of the status that says what an adaptive run has chosen on this node, and why."""
+"""Status section for an adaptive run's plan on this node, with its reasons."""
 
 from dataclasses import dataclass
 from typing import Annotated, Self

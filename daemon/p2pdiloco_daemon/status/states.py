@@ -4,7 +4,7 @@ from enum import StrEnum
 
 
 class NodeState(StrEnum):
-    """What the node as a whole is doing; `findings.Cause` says why."""
+    """The state of the node as a whole; `findings.Cause` says why."""
 
     STARTING = "starting"
     FETCHING = "fetching"
@@ -25,7 +25,7 @@ class NodeState(StrEnum):
 
 
 class LearnerState(StrEnum):
-    """What the learner child process is doing."""
+    """The state of the learner process."""
 
     STARTING = "starting"
     WAITING = "waiting"
@@ -41,7 +41,7 @@ class LearnerState(StrEnum):
 
 
 class RolloutState(StrEnum):
-    """What the rollout worker is doing."""
+    """The state of the rollout worker."""
 
     STARTING = "starting"
     WAITING = "waiting"

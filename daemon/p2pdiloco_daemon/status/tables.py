@@ -1,4 +1,4 @@
-"""The parts of the status that the page draws as tables. Use them through `view`."""
+"""Status sections that the page draws as tables; use them through `view`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,7 +9,7 @@ from p2pdiloco_daemon.status.figures import Metric
 
 
 class FragmentSync(StrEnum):
-    """How this node's copy of a fragment stands against the newest the swarm is known to have."""
+    """The state of this node's copy of a fragment, against the newest known version."""
 
     IN_SYNC = "in_sync"
     BEHIND = "behind"
@@ -27,7 +27,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DispatchedWorker:
-    """What one rollout worker has delivered since this node started."""
+    """The deliveries of one rollout worker since this node started."""
 
     peer: str
     turns: int
@@ -99,7 +99,7 @@ class Member:
     """Seconds since it was last heard of; 0 for this node."""
     is_synchronizer: bool = False
     invite_name: str | None = None
-    """What the owner called the invite that admitted it."""
+    """The owner's name for the invite that admitted it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,10 +138,10 @@ class Pacing:
     sentence: str
     """The fragment that is nearest to its next merge, and why it is merged or waits."""
     pressure: Mapping[str, float] = field(default_factory=dict)
-    """What shares this machine ("link", "serving", "checkpoint", "owner"), from 0 to 1."""
+    """The load by source ("link", "serving", "checkpoint", "owner"), from 0 to 1."""
     fragments: Sequence[NextSync] = ()
     target_s: float | None = None
-    """What an answer served here should take at most; None while nothing is served here."""
+    """The latency target of an answer served here; None while nothing is served here."""
     per_token: bool = False
     """Whether the target and the bounds are seconds per token of the node's own completions."""
     quiet: Bound | None = None
@@ -150,4 +150,4 @@ class Pacing:
     """The bound during a transfer or merge."""
     answers_total: int = 0
     relearned: int = 0
-    """How often the latency model was reset because the machine's behaviour changed."""
+    """Resets of the latency model, made when the machine's behaviour changed."""

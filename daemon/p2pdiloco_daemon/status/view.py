@@ -1,4 +1,4 @@
-"""The status of a node: the one declaration behind JSON, metrics, command and page.
+"""The status schema: one declaration for JSON, metrics, command and page.
 
 The fields are the keys of `GET /api/status`; `Metric` exports it and `Figure` shows it to people.
 Fields may be added, but none is renamed or changes its unit. Durations are monotonic seconds (`_s`)
@@ -60,7 +60,7 @@ class Run:
     name: str
     task: str | None = None
     unit: str = "token"
-    """What the fields and metrics that speak of tokens count: "token" or "image"."""
+    """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +84,7 @@ class Files:
     base_source: Annotated[str | None, Figure("Base model", "text", "setup")] = None
     data_source: Annotated[str | None, Figure("Data", "text", "setup")] = None
     data_notes: Sequence[str] = ()
-    """What was read and skipped of this member's own data."""
+    """Notes on the read and skipped parts of this member's own data."""
     shards_held: Annotated[
         int | None,
         Metric("shards_held", "Training shards on this node's disk."),
@@ -155,13 +155,13 @@ class Traffic:
     sent_bytes: Annotated[int, Metric("sent_bytes_total", "Bytes sent to peers.")] = 0
     received_bytes: Annotated[int, Metric("received_bytes_total", "Bytes received from peers.")] = 0
     by_kind: Mapping[str, ByteCount] = field(default_factory=dict)
-    """What the bytes were for ("message", "contribution", "merge", "state", ...)."""
+    """The bytes by purpose ("message", "contribution", "merge", "state", ...)."""
     upload_limit_bytes_per_s: Annotated[
         float | None, Metric("upload_limit_bytes_per_second", "Rate limit for payloads, if any.")
     ] = None
     """Keeps messages from queueing behind payloads; None until the link has been saturated."""
     upload_capacity_bytes_per_s: float | None = None
-    """What the uplink was measured to carry; only in an adaptive run."""
+    """The uplink's measured capacity; only in an adaptive run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,7 +178,7 @@ class Network:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopLag:
-    """How late the daemon's event loop was, over the last minute or so."""
+    """The lag of the daemon's event loop, over the last minute or so."""
 
     p50_ms: float = 0.0
     p99_ms: Annotated[
@@ -243,7 +243,7 @@ class Status:
     run: Run
     state: NodeState
     sentence: str
-    """What this node is doing, and why, in words that a volunteer understands."""
+    """The node's activity and its reason, in words that a volunteer understands."""
     findings: Sequence[Finding] = ()
     """The parts of `sentence`, the foremost first, each with its cause and what to do."""
     control: Control | None = None
@@ -317,10 +317,10 @@ class Status:
     events: Sequence[Event] = ()
     """Newest first."""
     counters: Totals = field(default_factory=dict)
-    """What the metrics export in place of these totals; no key of the document."""
+    """The values that the metrics export in place of these totals; no key of the document."""
 
     def to_json(self) -> JsonObject:
-        """The document of `GET /api/status`: plain types, lists bounded, no NaN or infinity."""
+        """Returns the document of `GET /api/status`: plain types, bounded lists, no NaN."""
         bounded = dataclasses.replace(
             self,
             loss_curve=self.loss_curve[-CURVE_POINTS_MAX:],
@@ -352,7 +352,7 @@ def snapshot(section: type[_T], source: object, **values: object) -> _T:
 
 
 def _plain(value: object) -> Any:
-    """`value` as JSON types. A number that JSON cannot write becomes null, never broken JSON."""
+    """Converts `value` to JSON types. NaN and infinity become null."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Enum):

@@ -9,7 +9,7 @@ from p2pdiloco_daemon.status.figures import Figure, Metric
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Completion:
-    """How far the run is. A token counts once it has gone into every fragment."""
+    """The run's progress. A token counts once it has gone into every fragment."""
 
     tokens_merged: Annotated[int, Metric("run_tokens_merged", "Tokens in every fragment.")]
     end_tokens: Annotated[int | None, Metric("run_end_tokens", "Tokens at which the run ends.")]
@@ -29,7 +29,7 @@ class Access:
     members_only: Annotated[bool, Metric("members_only", "1 if only members are served.")]
     words: str
     addresses: Sequence[str] = ()
-    """What a newcomer can give to `join --via` to come in through this node."""
+    """This node's addresses, for a newcomer's `join --via`."""
     refusals: Annotated[
         Mapping[str, int],
         Metric("admission_refusals_total", "Requests refused for lack of membership.", ["reason"]),
@@ -141,7 +141,7 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Account:
-    """What one member, present or past, has given to the run."""
+    """The contribution of one member, present or past."""
 
     peer: str
     name: str
@@ -154,7 +154,7 @@ class Account:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
-    """What the first peer shows in place of a learner."""
+    """The section that the first peer shows in place of a learner."""
 
     evaluation: Evaluation = field(default_factory=Evaluation)
     tokens_per_s: Annotated[

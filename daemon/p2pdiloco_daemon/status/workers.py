@@ -1,4 +1,4 @@
-"""The parts of the status that tell of the learner and the rollouts. Use them through `view`."""
+"""Status sections for learner and rollouts; use them through `view`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,7 +11,7 @@ from p2pdiloco_daemon.status.tables import DispatchedWorker
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fit:
-    """How the learner computes on this machine."""
+    """The learner's compute settings on this machine."""
 
     precision: str
     micro_batch_size: Annotated[int, Metric("micro_batch_size", "Examples computed at once.")]
@@ -140,7 +140,7 @@ class Dispatching:
     phase: str = "waiting"
     """"waiting", "rolling out" or "sharing"."""
     trajectories: Mapping[str, int] = field(default_factory=dict)
-    """How many trajectories are "waiting", "generating", "acting", "ended", "given up"."""
+    """Trajectories by stage: "waiting", "generating", "acting", "ended", "given up"."""
     groups_waiting: int = 0
     """Groups that no learner has taken yet."""
     workers: Sequence[DispatchedWorker] = ()
@@ -149,7 +149,7 @@ class Dispatching:
 
 @dataclass(kw_only=True)
 class Rollouts:
-    """What this node generates for others; None in the status of a node that does not."""
+    """The text that this node generates for others; None for a node that generates none."""
 
     state: RolloutState = RolloutState.STARTING
     served: Annotated[
