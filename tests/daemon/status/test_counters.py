@@ -69,7 +69,7 @@ def test_a_node_counts_on_through_restarts_revisions_and_forgotten_reasons() -> 
 def test_what_an_earlier_process_counted_is_not_counted_again() -> None:
     run = Reported()
     run.node.state.ledger.step(0, 100)
-    run.reporter = replace(run.reporter)
+    run.reporter.attach(run.network)
     run.reporter.learner.take(learners.Ready(5, "cpu", 4700), 0.0)
     run.node.state.ledger.step(0, 8)
     found = run.metrics()
