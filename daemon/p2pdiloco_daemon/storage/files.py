@@ -24,8 +24,7 @@ import numpy as np
 
 from p2pdiloco.errors import DirectoryInUseError, StoreError, UserError
 from p2pdiloco_daemon.storage.ownership import claim_directory
-from p2pdiloco_daemon.storage.replica import Buffer
-from p2pdiloco_daemon.storage.scratch import Scratch, pieces
+from p2pdiloco_daemon.storage.scratch import Buffer, Scratch, pieces
 
 logger = logging.getLogger(__name__)
 

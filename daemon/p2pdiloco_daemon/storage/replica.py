@@ -12,7 +12,6 @@ import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TypeAlias
 
 import numpy as np
 
@@ -32,6 +31,7 @@ from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import STEERING_PROTOCOL_VERSION, RunSpec
+from p2pdiloco_daemon.storage.scratch import Buffer as Buffer
 from p2pdiloco_daemon.storage.scratch import Scratch, pieces
 from p2pdiloco_daemon.storage.vector_pieces import (
     candidates,
@@ -40,8 +40,6 @@ from p2pdiloco_daemon.storage.vector_pieces import (
     differences,
     measured,
 )
-
-Buffer: TypeAlias = bytes | bytearray | memoryview
 
 NORM_RATIO_MAX = 20.0
 """The largest accepted ratio of an outer gradient's norm to its anchor's. The worst honest case

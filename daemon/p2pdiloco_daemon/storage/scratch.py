@@ -17,12 +17,14 @@ import threading
 import weakref
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.compress.codec import PIECE_VALUES
+
+Buffer: TypeAlias = bytes | bytearray | memoryview
 
 T = TypeVar("T", bound=np.generic)
 

@@ -175,11 +175,20 @@ def test_a_stopped_node_is_not_mistaken_for_the_one_that_has_its_port_now(
     assert load_record(last).standing.is_paused and not other.num_actions
 
 
-@pytest.mark.parametrize("words", [["--help"], ["status"], ["pause", "2h"], ["resume"]])
-def test_the_quick_commands_import_nothing_heavy(words: list[str], other: Page) -> None:
+def imports_of(directory: Path, *words: str) -> set[str]:
     command = [sys.executable, "-X", "importtime", "-m", "p2pdiloco_daemon.cli.main", *words]
     done = subprocess.run(
-        [*command, "--dir", str(other.directory)], capture_output=True, text=True, check=True
+        [*command, "--dir", str(directory)], capture_output=True, text=True, check=True
     )
     imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    assert "argparse" in imported and not imported & HEAVY
+    assert "argparse" in imported
+    return imported
+
+
+@pytest.mark.parametrize("words", [["--help"], ["status"], ["pause", "2h"], ["resume"]])
+def test_the_quick_commands_import_nothing_heavy(words: list[str], other: Page) -> None:
+    assert not imports_of(other.directory, *words) & HEAVY
+
+
+def test_pausing_a_stopped_node_imports_only_what_its_files_need(last: Path) -> None:
+    assert imports_of(last, "pause") & HEAVY <= {"numpy", "pydantic"}
