@@ -1,5 +1,7 @@
-"""Gives the owner's orders to members where no observer does so by gossip: from a first peer that
-does not follow the merges, and from a command while the first peer is down."""
+"""Delivers the owner's orders directly, where no observer gossips them.
+
+A first peer that does not follow the merges does so, and a command while the first peer is down.
+"""
 
 import asyncio
 import logging
@@ -50,14 +52,14 @@ async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> 
         except Expected as error:
             logger.warning("cannot look for members: %s", reason_of(error))
             continue
-        peer.book.take_addresses(found.values())
+        peer.registry.take_addresses(found.values())
         checksums = {member: checksums.get(member, 0) for member in found}
         lacking = [member for member in found if checksums[member] != log.checksum]
         checksum, num_orders = log.checksum, len(log.orders)
         chosen = random.sample(lacking, min(FANOUT, len(lacking)))
         for member in await _deliver(peer.exchange, chosen, log):
             checksums[member] = checksum
-            peer.book.update(member, num_orders=num_orders)
+            peer.registry.update(member, num_orders=num_orders)
 
 
 async def deliver_once(

@@ -1,4 +1,4 @@
-"""Connects the first peer with the owner's commands: orders come in, the members file goes out."""
+"""Reads new orders from owner commands, and writes the members file."""
 
 import asyncio
 import logging
@@ -22,7 +22,7 @@ class OrderWatcher:
         self._saving = threading.Lock()
 
     async def run(self) -> None:
-        """Never returns. It writes the file once more when it is cancelled."""
+        """Runs until it is cancelled, and then writes the file once more."""
         try:
             while True:
                 await asyncio.sleep(WRITE_PERIOD_S)
@@ -37,12 +37,12 @@ class OrderWatcher:
         peer = self._peer
         if peer.gate:
             owner_file = await asyncio.to_thread(peer.options.owner_files.read)
-            peer.book.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
+            peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
         if self._observer:
-            await self._observer.update_book()
-        peer.book.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
+            await self._observer.update_registry()
+        peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
         with self._warning_once("cannot write the members file"):
-            await asyncio.to_thread(self._save, peer.book.file(is_running))
+            await asyncio.to_thread(self._save, peer.registry.file(is_running))
 
     async def _take_orders(self, log: OrderLog) -> None:
         issued = await asyncio.to_thread(self._peer.options.owner_files.issued)
@@ -59,7 +59,7 @@ class OrderWatcher:
 
     @contextmanager
     def _warning_once(self, what: str) -> Iterator[None]:
-        """A failing disk must not keep the first peer from serving."""
+        """Logs a disk error once, so that the first peer goes on serving."""
         try:
             yield
         except (OSError, P2PDilocoError) as error:

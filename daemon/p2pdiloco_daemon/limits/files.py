@@ -1,4 +1,6 @@
-"""The files of pause and limits. Only the holder of the directory's lock writes them. All block.
+"""Reads and writes the files of pause and limits. All calls block.
+
+Only the holder of the directory's lock writes them.
 
 DIR/node-control.json   the limits, the pause, the node's name, and whether it has left
 DIR/node-traffic.json   the bytes sent and received on each of the last days
@@ -8,7 +10,6 @@ DIR/node-page.json      the port of the page, and the process that serves it
 import json
 import logging
 import os
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
@@ -30,10 +31,10 @@ from p2pdiloco.limits.settings import NAMES, Limits
 from p2pdiloco.limits.traffic import Usage
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
+from p2pdiloco_daemon.storage.lock_probe import PAGE_FILE
 
 CONTROL_FILE = "node-control.json"
 TRAFFIC_FILE = "node-traffic.json"
-PAGE_FILE = "node-page.json"
 
 _INSTANT_MAX = 1e11
 """The year 5138; `datetime` ends in 9999."""
@@ -55,7 +56,7 @@ def _read_limits(texts: object) -> Limits:
 @with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What a person has said to a node. No field has a default, so none can get lost unseen."""
+    """A person's settings for a node. No field has a default, so none can get lost unseen."""
 
     limits: Annotated[Limits, PlainValidator(_read_limits), PlainSerializer(Limits.texts)]
     standing: PauseState
@@ -92,7 +93,7 @@ class ControlState:
 
 
 def load_kept(directory: Path) -> ControlState:
-    """UserError for a damaged file that a limit may depend on."""
+    """Loads record and traffic. Raises UserError for damage that a limit may depend on."""
     record = load_record(directory)
     try:
         advice = "remove it, and the traffic is counted from zero"
@@ -125,15 +126,6 @@ def note_page(directory: Path, port: int) -> None:
     with logging_store_errors():
         note = {"pid": os.getpid(), "port": port}
         write_whole(directory / PAGE_FILE, json.dumps(note).encode(), ())
-
-
-def page_port(directory: Path) -> int | None:
-    """The port of the process that has locked the directory last, if that has noted one."""
-    with suppress(OSError, ValueError, RecursionError):
-        match json.loads((directory / PAGE_FILE).read_bytes()):
-            case {"pid": int(pid), "port": int(port)} if 0 < port < 1 << 16:
-                return port if pid == int((directory / "lock").read_bytes()) else None
-    return None
 
 
 def _load(path: Path, adapter: TypeAdapter[T], advice: str) -> T | None:
