@@ -50,9 +50,8 @@ def write_card(
     if origin.repository:
         relation = "adapter" if library == "peft" else "finetune"
         metadata |= {"base_model": origin.repository, "base_model_relation": relation}
-    if spec.task_name != "script":
-        is_vision = spec.data_format == "images"
-        metadata["pipeline_tag"] = "image-classification" if is_vision else "text-generation"
+    if spec.traits.pipeline_tag:
+        metadata["pipeline_tag"] = spec.traits.pipeline_tag
     head = ModelCardData(library_name=library, tags=["p2pdiloco"], **metadata).to_yaml()
     facts = _facts(spec, origin.repository or (base and PurePath(base).name), outcome)
     parts = [
@@ -72,14 +71,13 @@ def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[
     yield "Task", spec.task_name
     yield "Data", _data(spec)
     count = "not counted by this peer" if outcome.tokens is None else f"{outcome.tokens:,}"
-    unit = "Images" if spec.data_format == "images" else "Tokens"
-    yield unit, f"{count}, in {outcome.num_merges:,} merges"
+    yield f"{spec.traits.unit.title()}s", f"{count}, in {outcome.num_merges:,} merges"
     yield "Held-out loss", outcome.held_out
 
 
 def _data(spec: RunSpec) -> str:
     data = spec.data
-    if spec.rl:
+    if spec.traits.rolls_out:
         return "the model's own rollouts"
     if data.source == "own":
         return "each member's own, which stayed on their machines"
@@ -97,7 +95,7 @@ def _settings(spec: RunSpec) -> Iterator[str]:
         rate = ("muon_learning_rate",) if spec.inner.optimizer == "muon" else ()
         inner = ("optimizer", *rate, "learning_rate", "schedule", "batch_size", "autoscale")
         shown = {"inner": inner, **shown}
-        if spec.data_format != "images":
+        if spec.traits.has_sequences:
             shown = {"data": ("sequence_length",), **shown}
     if spec.adapter:
         shown = {"adapter": ("kind", "rank", "alpha", "dropout", "targets"), **shown}

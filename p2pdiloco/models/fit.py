@@ -121,7 +121,7 @@ def learner_bytes(spec: RunSpec, fit: Fit) -> int:
 def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
     """Returns the preferences of an rl run: float32, as in its rollouts, and checkpointing if
     long."""
-    if spec.rl is None:
+    if not spec.traits.rolls_out:
         return wanted
     is_long = spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX
     checkpointing = True if is_long else wanted.gradient_checkpointing
@@ -138,7 +138,7 @@ def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
 def _useful_size(spec: RunSpec, device: Device) -> int:
     if device.cpu_threads is None or spec.footprint is None:
         return spec.inner.batch_size
-    if spec.data_format == "images":
+    if not spec.traits.has_sequences:
         least = BATCH_NORM_IMAGES_MIN if spec.genesis and spec.genesis.has_buffers else 1
         num_bytes = device.cpu_threads * CPU_MICRO_BATCH_BYTES
         return max(least, num_bytes // spec.footprint.activation_bytes_per_token)

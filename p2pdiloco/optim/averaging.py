@@ -23,7 +23,7 @@ VERSIONS_APART_MAX = RECORDS_KEPT // 2
 
 def is_averaged(spec: RunSpec) -> bool:
     """Whether the run keeps an average while it has no end."""
-    return spec.inner.schedule == "linear" and not (spec.rl or spec.model.module)
+    return spec.inner.schedule == "linear" and spec.traits.is_steered
 
 
 @dataclass(frozen=True, slots=True)

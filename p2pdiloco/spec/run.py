@@ -11,7 +11,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pdiloco import registry
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
-from p2pdiloco.spec.data import IMAGE_KEYS, TEXT_KEYS, DataSpec
+from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, RunFile
 from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
@@ -19,6 +19,7 @@ from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.spec.section import Section, added
 from p2pdiloco.spec.sync import SyncSpec
+from p2pdiloco.spec.traits import TRAITS, TaskTraits
 
 DEFAULTS = "0.3"
 """The value of the key `defaults` in a new draft."""
@@ -137,7 +138,7 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _code_is_listed(self) -> Self:
-        if self.genesis and len(self._code_files()) != bool(self.rl and self.rl.code):
+        if self.genesis and len(self._code_files()) != bool(self.task_code):
             raise ValueError(f"a manifest lists {CODE_FILE} once with rl.code, and never without")
         return self
 
@@ -155,7 +156,7 @@ class RunSpec(Section):
                 f"model.preset {preset} is a language model; the task vision takes "
                 f"{' or '.join(VISION_PRESETS)}"
             )
-        for key in TEXT_KEYS if is_vision else IMAGE_KEYS:
+        for key in self.traits.foreign_data_keys:
             if getattr(self.data, key) != DataSpec.model_fields[key].default:
                 whose = "text and chats, not for" if is_vision else "images, and needs"
                 raise ValueError(f'data.{key} is for {whose} task = "vision"; remove the key')
@@ -170,7 +171,7 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _epochs_are_known(self) -> Self:
-        if self.end.epochs and (self.rl or self.data.source == "own"):
+        if self.end.epochs and not self.shares_data:
             why = "an rl run has no data" if self.rl else "the size of the members' data is unknown"
             raise ValueError(f"end.epochs cannot be counted, because {why}; set end.tokens instead")
         return self
@@ -218,10 +219,35 @@ class RunSpec(Section):
         return registry.TASKS[self.task_name].data_format
 
     @property
+    def traits(self) -> TaskTraits:
+        return TRAITS[self.data_format or self.task_name]
+
+    @property
+    def task_code(self) -> str | None:
+        """The path of the owner's rewards and tools, if the run has such code."""
+        return self.rl.code if self.rl else None
+
+    @property
+    def shares_data(self) -> bool:
+        """Whether all members learn from one set of data, which has epochs and a held-out part."""
+        return not self.traits.rolls_out and self.data.source != "own"
+
+    @property
+    def overlaps_merges(self) -> bool:
+        """Whether learners train on while a quorum merges."""
+        return self.sync.strategy == "quorum" and not self.traits.rolls_out
+
+    @property
+    def step_tokens_max(self) -> int:
+        """The most tokens that one inner step of an honest learner has."""
+        rows = self.rl.num_groups * self.rl.group_size if self.rl else self.inner.batch_size
+        row_tokens = self.data.sequence_length if self.traits.has_sequences else 1
+        return self.limits.max_step_tokens or rows * row_tokens
+
+    @property
     def directions_agree(self) -> bool:
-        """Whether honest contributions point the same way, so that screening may compare them. A
-        classifier that has fitted its data follows the few images that it still gets wrong."""
-        return self.data.source != "own" and self.data_format != "images"
+        """Whether honest contributions point the same way, so that screening may compare them."""
+        return self.data.source != "own" and self.traits.directions_agree
 
     @property
     def needs_protocol_3(self) -> bool:
@@ -235,7 +261,7 @@ class RunSpec(Section):
     def can_autoscale(self) -> bool:
         """Whether the periods are free to follow the links, and the learners are ours to steer."""
         sync = self.sync
-        return sync.strategy == "quorum" and not (sync.slack_steps or self.rl or self.model.module)
+        return sync.strategy == "quorum" and not sync.slack_steps and self.traits.is_steered
 
     @property
     def autoscales(self) -> bool:

@@ -5,10 +5,6 @@ from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.spec import RunSpec
 
-RL_GRACE_S = 2.0
-"""An rl round waits at least this long for stragglers: learners are idle, and rollouts take longer.
-"""
-
 
 def sync_times_of(spec: RunSpec) -> SyncTimes:
     return SyncTimes(
@@ -18,7 +14,7 @@ def sync_times_of(spec: RunSpec) -> SyncTimes:
         quorum=spec.sync.quorum,
         grace_factor=spec.sync.grace_factor,
         slack_steps=spec.sync.slack_steps,
-        grace_least_s=RL_GRACE_S if spec.rl else 0.0,
+        grace_least_s=spec.traits.grace_least_s,
     )
 
 
@@ -32,10 +28,3 @@ def payloads_of(spec: RunSpec) -> Payloads:
         num_embedding_values=first.size if all(s.is_embedding for s in first.slots) else 0,
         largest_share=max(p.size for p in fragments) / sum(p.size for p in fragments),
     )
-
-
-def step_tokens_max(spec: RunSpec) -> int:
-    """The most tokens that one inner step of an honest learner has."""
-    rows = spec.rl.num_groups * spec.rl.group_size if spec.rl else spec.inner.batch_size
-    row_tokens = 1 if spec.data_format == "images" else spec.data.sequence_length
-    return spec.limits.max_step_tokens or rows * row_tokens

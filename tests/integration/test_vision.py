@@ -21,7 +21,6 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
-from p2pdiloco.strategies.settings import step_tokens_max
 from p2pdiloco.tasks.vision import VisionTask
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
@@ -68,7 +67,7 @@ class Run:
         set_weights(model, self.spec, genesis_anchors(self.root / "peer", self.spec))
         loop = self.task.trainer(model, "anna", "cpu", fit)
         for _ in range(num_steps):
-            assert loop.step().tokens == self.spec.inner.batch_size == step_tokens_max(self.spec)
+            assert loop.step().tokens == self.spec.inner.batch_size == self.spec.step_tokens_max
         return loop
 
     def export(self, loop: ImageLoop, name: str = "out", *, adapter_only: bool = False) -> Path:

@@ -23,7 +23,6 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_match import require_own_parameters
 from p2pdiloco.models.module_state import unwrapped
 from p2pdiloco.models.sharding import reshard
-from p2pdiloco.strategies.settings import step_tokens_max
 from p2pdiloco_bootstrap.membership.invite import find_invite
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import AttachRequest, Membership
@@ -134,7 +133,7 @@ class Swarm:
             self.close(linger=False)
             raise
         self._tokens = StepTokens(model)
-        self._tokens_max = step_tokens_max(self._membership.spec)
+        self._tokens_max = self._membership.spec.step_tokens_max
         self._removals.append(self._tokens.stop)
         self._steps = OptimizerSteps(self._membership.state.values(), optimizers)
         _watch_optimizers()

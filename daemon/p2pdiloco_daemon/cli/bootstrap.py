@@ -150,11 +150,11 @@ def _show(report: AnyReport) -> None:
 
 
 def _show_code(spec: RunSpec, base: Path) -> None:
-    if not (spec.rl and spec.rl.code):
+    if not spec.task_code:
         return
     lines = [f"members agree to the run's code with: join --allow-code {spec.code_digest}"]
     with suppress(OSError):
-        if (path := locate(spec.rl.code, base)) and sha256_of(path) != spec.code_digest:
+        if (path := locate(spec.task_code, base)) and sha256_of(path) != spec.code_digest:
             lines.append(f"warning: {path} has changed, but the run keeps the code that it signed")
     print(*lines, sep="\n", file=sys.stderr, flush=True)
 

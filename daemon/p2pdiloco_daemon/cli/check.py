@@ -82,7 +82,7 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
     from p2pdiloco_daemon.preflight.inputs import Inputs  # imported late: it takes seconds
 
     inputs = Inputs(draft, base)
-    rows = _image_rows(inputs) if draft.data_format == "images" else _text_rows(inputs)
+    rows = _text_rows(inputs) if draft.traits.has_sequences else _image_rows(inputs)
     for row in islice(rows, count):
         print(json.dumps(row, ensure_ascii=not sys.stdout.isatty()))
     for line in [*inputs.report.lines(), *(f"warning: {each}" for each in inputs.warnings)]:

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from p2pdiloco.recipes.resolve import upgraded, with_defaults
 from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES
-from p2pdiloco.spec import IMAGE_KEYS, TEXT_KEYS, AdapterSpec, DataSpec, RlSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, RlSpec, RunSpec
 
 _HEADER = """\
 # A p2pdiloco run. To set a key, remove its #; the other keys keep their values.
@@ -106,10 +106,10 @@ def _long_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -
 
 def _unread(run: RunSpec) -> set[str]:
     """Returns the keys that this kind of run cannot use."""
-    keys = {f"data.{key}" for key in (TEXT_KEYS if run.data_format == "images" else IMAGE_KEYS)}
+    keys = {f"data.{key}" for key in run.traits.foreign_data_keys}
     if not run.model.module:
         keys |= {"model.module", "limits.max_step_tokens"}
-    if run.rl and run.rl.code:
+    if run.task_code:
         keys |= {"rl.environment", "data.source", "data.paths", "data.dataset"}
     return keys | {"protocol_version"}
 
@@ -124,7 +124,7 @@ def _idle(run: RunSpec) -> set[str]:
         keys |= {"inner.optimizer"}
     if run.model.module:
         keys |= {*inner, "data.paths", "data.sequence_length"}
-    if run.rl:
+    if run.traits.rolls_out:
         keys |= {"data.paths", "inner.batch_size", "sync.strategy"}
     if run.data.dataset:
         keys |= {"data.paths"}

@@ -141,7 +141,7 @@ def _spec_in(directory: Path) -> RunSpec:
 
 def _require_convertible(spec: RunSpec) -> None:
     """Raises for a model that cannot be converted, as far as that is known before loading it."""
-    if spec.data_format == "images":
+    if not spec.traits.has_sequences:
         raise UserError("--gguf is for language models, and this run's classifies images")
     if find_spec("gguf") is None:
         raise UserError(f"--gguf needs the extra `gguf`: {install_command('gguf>=0.19')}")

@@ -40,7 +40,7 @@ def describe_held_out(
     assert spec.genesis
     if scored:
         return _describe_score(scored.loss, scored.accuracy)
-    if spec.rl or spec.data.source == "own":
+    if not spec.shares_data:
         return "none, since the run has no held-out data that its members share"
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
     if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:

@@ -7,7 +7,6 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
-from p2pdiloco_daemon.node.run_status import unit_of
 from p2pdiloco_daemon.preflight.report import sharing_of
 from p2pdiloco_daemon.status.whole_run import Evaluation
 
@@ -53,7 +52,7 @@ def not_following(reason: str) -> list[str]:
 
 
 def farewell(options: FirstPeerOptions, tokens: int, how: str, scores: Evaluation) -> str:
-    unit = unit_of(options.signed.spec)
+    unit = options.signed.spec.traits.unit
     accuracy = "" if scores.accuracy is None else f", accuracy {scores.accuracy:.1%}"
     is_scored = scores.loss and not scores.problem
     loss = f" (held-out loss {scores.loss:.4f}{accuracy})" if is_scored else ""

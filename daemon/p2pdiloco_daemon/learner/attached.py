@@ -58,7 +58,7 @@ def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
 
 def why_not_attachable(spec: RunSpec) -> str | None:
     sync = spec.sync
-    if spec.rl:
+    if spec.traits.rolls_out:
         return "it learns from the swarm's own rollouts"
     if sync.strategy in ("diloco", "factored") or (sync.gossips and sync.mix == "GlobalM1LocalM2"):
         return f"its sync.strategy {sync.strategy} makes learners wait, which a script never does"

@@ -118,7 +118,7 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
     quiet_libraries()
     torch.set_num_threads(start.threads)
     spec = RunSpec.model_validate_json(start.spec)
-    if spec.rl and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
+    if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
         unmap_large_blocks()  # or the heap keeps most of what checkpointing frees
     return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))
 

@@ -53,13 +53,13 @@ class NodeOptions:
 
     def require_suitable(self, spec: RunSpec) -> None:
         """Raises UserError for an option that this run cannot honour."""
-        if self.more_devices and spec.rl:
+        if self.more_devices and spec.traits.rolls_out:
             raise UserError(
                 f"the run {spec.name} learns from rollouts, which takes one device for each node; "
                 "leave out --devices, and start a node on each with its own --device, --dir and "
                 "--port"
             )
-        if self.rollouts and spec.task_name in ("script", "vision"):
+        if self.rollouts and not spec.traits.generates_text:
             raise UserError(
                 f"--rollouts generates text, which a node cannot do with the model of the run "
                 f"{spec.name}; leave out --rollouts"

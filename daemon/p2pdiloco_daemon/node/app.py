@@ -41,7 +41,6 @@ from p2pdiloco_daemon.node.admission import NEEDS_INVITE
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.node.context import NodeContext, find_spec, first_peers, node_context
 from p2pdiloco_daemon.node.handover import InheritedFds
-from p2pdiloco_daemon.node.run_status import unit_of
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
 from p2pdiloco_daemon.provision.provisioner import Provisioner
@@ -163,7 +162,7 @@ async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) 
 
 async def _train(context: NodeContext, signed: SignedSpec) -> None:
     """Trains in the run until the node is stopped."""
-    generates = bool(context.options.rollouts or signed.spec.rl)
+    generates = bool(context.options.rollouts or signed.spec.traits.rolls_out)
     context.control.num_workers = 1 + len(context.options.more_devices) + generates
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
@@ -176,7 +175,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         shell, report = node.shell, LearnerReport()
         files = RunFiles.in_directory(context.node_dir.directory)
         rl = None
-        if signed.spec.rl:
+        if signed.spec.traits.rolls_out:
             rl_task = stack.enter_context(open_rl_task(signed.spec, files))
             rl = RlService(signed, shell, context.traffic, files, rl_task)
         run = RunContext(signed, node, storage, shell, report, rl, provisioner)
@@ -220,7 +219,7 @@ async def _generating(
     context: NodeContext, run: RunContext, worker: Executor
 ) -> AsyncIterator[Rollouts]:
     """Runs a rollout worker, which also serves completions."""
-    if run.signed.spec.rl:
+    if run.signed.spec.traits.rolls_out:
         run.shell.tell("this run learns from rollouts: this node generates, too")
     now, report = asyncio.get_running_loop().time, RolloutReport()
 
@@ -293,7 +292,7 @@ def _background_tasks(
 async def _until_finished(context: NodeContext, run: RunContext) -> None:
     stays = context.options.stays or context.options.attaches  # a script takes the final model
     leave = None if stays else context.stop.set
-    await leave_when_finished(run.shell, context.options.say, leave, unit_of(run.signed.spec))
+    await leave_when_finished(run.shell, context.options.say, leave, run.signed.spec.traits.unit)
     context.control.note_finished()
 
 

@@ -83,7 +83,7 @@ class Reporter:
         self._rate.add(now, self.node.strategy.tokens_merged if is_current else None)
         self._versions.add(now, min(r.version for r in registers) if is_current else None)
         estimate = None
-        if is_current and not self.spec.rl:  # the rule is not for rollouts
+        if is_current and not self.spec.traits.rolls_out:  # the rule is not for rollouts
             num_values = sum(fragment.size for fragment in self.storage.replica.fragments)
             rates = self._rate.tokens_per_s(now), self._versions.tokens_per_s(now)
             estimate = run_status.estimate_gain(self.node, num_values, *rates)
@@ -105,7 +105,7 @@ class Reporter:
             experts=learner.experts,
             reward_curve=learner.shares.rewards.points(),
             recent_episodes=tuple(self.episodes.newest_first),
-            learning=learner.shares.status() if self.spec.rl else None,
+            learning=learner.shares.status() if self.spec.traits.rolls_out else None,
             plan=self._plan(),
             pacing=self._pacing() if state.config.times.slack_steps else None,
         )

@@ -22,11 +22,6 @@ Label = Callable[[PeerId], str]
 """Identifies a member to people."""
 
 
-def unit_of(spec: RunSpec) -> str:
-    """Returns the unit that the run counts in place of tokens."""
-    return "image" if spec.task_name == "vision" else "token"
-
-
 def completion(
     node: Node, rate: MergeRate, now: float, export_command: str, unit: str = "token"
 ) -> whole_run.Completion:

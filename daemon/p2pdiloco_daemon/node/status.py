@@ -119,7 +119,7 @@ class StatusBuilder:
         diagnosis, access = diagnose(facts), None
         run = view.Run(id=self.node_dir.run_id, name="")
         if spec:
-            run = replace(run, name=spec.name, task=spec.task_name, unit=run_status.unit_of(spec))
+            run = replace(run, name=spec.name, task=spec.task_name, unit=spec.traits.unit)
         if spec and network and self._core:
             access = run_status.access(spec, network.addresses(), network.refusals())
         return view.Status(
@@ -159,7 +159,7 @@ class StatusBuilder:
         return self._core.add_facts(facts) if self._core else facts
 
     def _tokens(self) -> view.TokenLedger:
-        unit = run_status.unit_of(self.spec) if self.spec else "token"
+        unit = self.spec.traits.unit if self.spec else "token"
         return view.snapshot(view.TokenLedger, self.ledger.totals(), unit=f"{unit}-fragments")
 
 

@@ -63,7 +63,7 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
 
 def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     draft, files = inputs.draft, RunFiles.in_directory(directory)
-    if draft.rl and draft.rl.code:
+    if draft.task_code:
         write_task(inputs, files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     comes_4bit = is_4bit(architecture)

@@ -50,7 +50,7 @@ class Inputs:
     def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
         """Returns the data format, detected if no task is set, and the examples in file order."""
         draft = self.draft
-        if draft.rl:
+        if draft.traits.rolls_out:
             raise UserError("an rl run has no examples: it learns from its own rollouts")
         if draft.data.source == "own" and not draft.data.paths:
             raise UserError("members bring their own data; name a sample of it in data.paths")

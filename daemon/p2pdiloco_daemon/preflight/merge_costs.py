@@ -35,8 +35,7 @@ class MergeCost(BaseModel):
 
 def adapts(spec: RunSpec) -> bool:
     """Returns whether `sync.adaptive` is set and has an effect."""
-    has_quorum = spec.sync.strategy == "quorum" and not spec.rl
-    return (spec.sync.adaptive and has_quorum) or follows_links(spec)
+    return (spec.sync.adaptive and spec.overlaps_merges) or follows_links(spec)
 
 
 def merge_costs(

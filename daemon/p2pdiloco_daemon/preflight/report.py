@@ -200,7 +200,7 @@ def sharing_of(spec: RunSpec) -> str:
         return "there is none to share: the run learns from its own rollouts"
     if spec.data.source == "own":
         return "each member brings its own (join --data FOLDER), which never leaves its machine"
-    if spec.data.source == "kjv" and not spec.rl:
+    if spec.data.source == "kjv" and spec.shares_data:
         return "the King James Bible, which is public"
     if spec.manifest is None:
         return "not sent: each member must have it where the spec says"

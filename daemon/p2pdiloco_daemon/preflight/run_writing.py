@@ -93,7 +93,7 @@ def finish_files(
 
 def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
     """Completes the draft. Older nodes refuse an epoch, so only runs with orders state one."""
-    if not draft.takes_orders or draft.rl or draft.data.source == "own":
+    if not (draft.takes_orders and draft.shares_data):
         return draft.with_genesis(genesis)
     epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
     return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))
@@ -119,7 +119,8 @@ def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTr
         files,
         None if draft.adapter else model,
         inputs.warnings.append,
-        with_tokenizer=draft.data_format == "images" or inputs.tokenizer.name_or_path == checkpoint,
+        with_tokenizer=not draft.traits.has_sequences
+        or inputs.tokenizer.name_or_path == checkpoint,
         is_private=lambda path: path.resolve() in data_files(),
     )
 

@@ -26,7 +26,6 @@ from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed, training_shards
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
-from p2pdiloco.strategies.settings import step_tokens_max
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
 from p2pdiloco_daemon.limits.estimates import disk_bytes, free_memory_bytes, node_bytes
@@ -159,7 +158,7 @@ def _step_tokens(spec: RunSpec, built: Built) -> float:
     """What a step counts towards the end. Of conversations, only the answers count."""
     if spec.task_name == "chat" and built.data:
         return spec.inner.batch_size * built.data.num_targets / built.data.num_examples
-    return step_tokens_max(spec)
+    return spec.step_tokens_max
 
 
 def _outlook(

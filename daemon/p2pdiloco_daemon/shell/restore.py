@@ -19,7 +19,7 @@ from p2pdiloco.strategies.gossip.settings import (
     gossip_plan,
     mixes_below_quorum,
 )
-from p2pdiloco.strategies.settings import payloads_of, step_tokens_max, sync_times_of
+from p2pdiloco.strategies.settings import payloads_of, sync_times_of
 from p2pdiloco_bootstrap.membership import identity as identities
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -70,7 +70,6 @@ def restore_node(
         if kept is not None:
             logger.warning("the kept ledger is damaged (%.80r); a new one begins", kept)
         kept = {}
-    overlaps = spec.sync.strategy == "quorum" and not spec.rl
     config = NodeConfig(
         run_id=signed.run_id,
         me=PeerId(identity.peer_id),
@@ -88,18 +87,18 @@ def restore_node(
         gossip=plan,
         mixes_below_quorum=mixes_below_quorum(spec),
         blocks=spec.sync.strategy == "diloco",
-        rolls_out=spec.rl is not None,
+        rolls_out=spec.traits.rolls_out,
         protocol_version=spec.protocol_version,
-        adaptive=payloads_of(spec) if overlaps and spec.sync.adaptive else None,
-        keep_in_flight=float(spec.sync.keep_in_flight) if overlaps else 0.0,
+        adaptive=payloads_of(spec) if spec.overlaps_merges and spec.sync.adaptive else None,
+        keep_in_flight=float(spec.sync.keep_in_flight) if spec.overlaps_merges else 0.0,
         follows_progress=spec.sync.adaptive,
         is_observer=is_observer,
         wants_credit=wants_credit,
         is_robust=spec.security.robust,
-        step_tokens_max=step_tokens_max(spec),
+        step_tokens_max=spec.step_tokens_max,
         deck=deck_of(spec, identity.peer_id),
         end_tokens=spec.end_tokens,
-        pretrains=not spec.model.checkpoint and spec.data_format != "images",
+        pretrains=not spec.model.checkpoint and spec.traits.has_sequences,
         decays=spec.inner.schedule == "linear",
         autoscales=spec.autoscales or gossip_autoscales(spec),
     )

@@ -469,7 +469,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         wire=spec.sync.wire,
         merge_rule=spec.sync.merge,
         paced_inner_steps=spec.sync.inner_steps if spec.sync.slack_steps else None,
-        allows_zero=spec.task_name in ("rl", "script")
+        allows_zero=spec.traits.may_send_zero
         or spec.protocol_version >= STEERING_PROTOCOL_VERSION,  # older nodes refuse it
         stores_momentum=spec.stores_momentum,
         density=spec.sync.density,

@@ -1,0 +1,70 @@
+"""The facts about a kind of task that code outside `tasks/` needs.
+
+`tasks.base.Task` has the parts that need torch. A daemon loads no model, so it asks
+`RunSpec.traits` instead of testing which task a run has.
+"""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pdiloco.spec.data import IMAGE_KEYS, TEXT_KEYS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskTraits:
+    """The defaults are those of a causal language model that learns from data."""
+
+    unit: Literal["token", "image"] = "token"
+    """The unit in which the run counts its work."""
+    has_sequences: bool = True
+    """Whether examples are tokenized, and `data.sequence_length` bounds them."""
+    foreign_data_keys: tuple[str, ...] = IMAGE_KEYS
+    """The keys of [data] that belong to other tasks."""
+    pipeline_tag: str | None = "text-generation"
+    """The model's use, as the Hugging Face hub names it."""
+    is_steered: bool = True
+    """Whether the node may scale batch and rates, decay them, and average the merged models."""
+    directions_agree: bool = True
+    """Whether honest outer gradients on shared data point the same way."""
+    may_send_zero: bool = False
+    """Whether an honest outer gradient can be zero, so that every release accepts one."""
+    rolls_out: bool = False
+    """Whether every node generates, and learners step on the swarm's episodes instead of data.
+    They then wait for each merge."""
+    grace_least_s: float = 0.0
+    """The shortest time for which a round waits for stragglers."""
+    why_unscored: str | None = None
+    """The reason why no first peer can compute a held-out loss, if there is one."""
+
+    @property
+    def generates_text(self) -> bool:
+        return self.pipeline_tag == "text-generation"
+
+
+_LANGUAGE = TaskTraits()
+
+TRAITS = {
+    "text": _LANGUAGE,
+    "chat": _LANGUAGE,
+    "images": TaskTraits(
+        unit="image",
+        has_sequences=False,
+        foreign_data_keys=TEXT_KEYS,
+        pipeline_tag="image-classification",
+        directions_agree=False,  # a fitted classifier follows the few images that it gets wrong
+    ),
+    "rl": TaskTraits(
+        is_steered=False,
+        may_send_zero=True,  # all rollouts may have the same reward
+        rolls_out=True,
+        grace_least_s=2.0,  # learners are idle, and rollouts take longer
+        why_unscored="an rl run has no held-out loss; the members' pages show the reward",
+    ),
+    "script": TaskTraits(
+        pipeline_tag=None,
+        is_steered=False,
+        may_send_zero=True,  # the data may not reach some layers
+        why_unscored="only the members' scripts can run the model",
+    ),
+}
+"""By a task's data format, or by its name if it reads no data."""
