@@ -16,7 +16,7 @@ from benchmarks.faults.chaos_swarm import running_chaos_swarm
 from benchmarks.faults.chaos_watch import Watch
 from benchmarks.harness.small_run import SPEC, SPEC_0_1, SPEC_0_2
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 SEEDS = range(20)
 

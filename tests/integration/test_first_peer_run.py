@@ -87,7 +87,8 @@ def steps_at_amended_rate(node: NodeProcess, restarts: int = 0) -> bool:
     learner = status["learner"] if status else None
     if not learner or (learner["state"], learner["restarts"]) != ("training", restarts):
         return False
-    return learner["learning_rate"] == AMENDED_RATE
+    factors = (1.0, 1.1, 1.2)  # of `scaling.rate_factor`, for up to three members
+    return round(learner["learning_rate"] / AMENDED_RATE, 6) in factors
 
 
 def rolls_out(node: NodeProcess) -> bool:
