@@ -12,8 +12,8 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
-from forked_module import fork_module
 
+from benchmarks.harness.launchers import Forked
 from p2pdiloco_daemon.system.processes.bound import bind_to
 
 PATIENCE = timedelta(seconds=120)
@@ -32,7 +32,7 @@ def on_two_ranks(function: Callable[..., None], *arguments: object) -> None:
         module = Path(function.__code__.co_filename).stem
         job.write(json.dumps([module, function.__name__, arguments, folder]).encode())
         job.seek(0)
-        first = fork_module(__name__, [output.fileno(), job.fileno()])
+        first = Forked().fork(__name__, [output.fileno(), job.fileno()])
         try:
             code = first.wait()
         finally:
