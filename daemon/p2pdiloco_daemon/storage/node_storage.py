@@ -61,9 +61,9 @@ T = TypeVar("T")
 PAYLOADS_IN_MEMORY = 2
 """Newest merge payloads of each fragment that are served without the disk. Of all large fragments
 together only the newest payload is, as long as the disk works and payloads are dense."""
-LEASE_S = 120.0
-"""After its last reader asked for a part of it, an old snapshot is kept for so long: eight chunks
-of 1 MiB share a link of 1 Mbit/s for 67 s."""
+LEASE_S = 300.0
+"""After its last reader asked for a part of it, an old snapshot is kept for so long. Eight chunks
+of 1 MiB share a link of 1 Mbit/s for 67 s, and a joiner's four states take turns at each donor."""
 FAR_BEHIND = 8
 """The log always has this many merges; a peer that reads older ones gets a lease on them."""
 LEASE_MERGES_MAX = 128
