@@ -16,6 +16,13 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.harness.drifting_trainer import (
+    NEW_RUN,
+    TOKENS_PER_STEP,
+    DriftingTrainer,
+    Step,
+    drifting_swarm,
+)
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.shards import Shard
@@ -26,13 +33,6 @@ from p2pdiloco.spec import InnerSpec, SecuritySpec
 from p2pdiloco.spec.files import SHARDS_AHEAD, first_shard, shard_name
 from p2pdiloco.spec.genesis import Manifest, RunFile
 from p2pdiloco_daemon.shell.node_shell import NodeShell
-from tests.support.drifting_trainer import (
-    NEW_RUN,
-    TOKENS_PER_STEP,
-    DriftingTrainer,
-    Step,
-    drifting_swarm,
-)
 
 BATCH = 4
 LOOK_S = 0.25

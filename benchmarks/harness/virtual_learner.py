@@ -1,4 +1,4 @@
-"""A learner without a process: it steps a real trainer at a fixed pace on a virtual clock.
+"""A learner without a process, which steps a trainer on a virtual clock.
 
 It follows `p2pdiloco_daemon.learner.process`: after each step it installs what has arrived, ends
 rounds of gossip, and then answers snapshots.
@@ -57,43 +57,43 @@ class VirtualLearner:
         trainer: Trainer,
         step_s: float,
         on_event: Callable[[learners.LearnerEvent], None],
-        autoscales: bool,
+        autoscales: bool = False,
     ) -> None:
         self._autoscales = autoscales
-        self._trainer, self._step_s, self._on_event = trainer, step_s, on_event
+        self.trainer, self.step_s, self._on_event = trainer, step_s, on_event
         self._versions: dict[int, int] = {}
         self._starts: dict[int, Weights] = {}
-        self._arrivals: dict[int, Delivery] = {}
-        self._requests: dict[int, tuple[int, int, bool]] = {}
+        self.arrivals: dict[int, Delivery] = {}
+        self.requests: dict[int, tuple[int, int, bool]] = {}
         """Fragment -> request id, base version, and whether to stand still afterwards."""
         self._endings: dict[int, tuple[int, Continuation]] = {}
         self._held: set[int] = set()
         self._num_requests = 0
-        self._is_paused = False
+        self.is_paused = False
         self._steering = (1.0, 1)
         self._commanded = asyncio.Event()
 
     async def run(self) -> None:
-        trainer = self._trainer
+        trainer = self.trainer
         self._on_event(learners.Ready(0, "cpu", trainer.num_steps))
         while True:
             self._commanded.clear()
             self._take_arrivals()
             self._end_rounds()
             self._answer_snapshots()
-            if self._is_paused or self._held or len(self._versions) < len(trainer.fragments):
+            if not self._can_step():
                 await self._commanded.wait()
                 continue
             trainer.steer(*self._steering)
             _, steps = self._steering
-            await asyncio.sleep(steps * self._step_s)
+            await asyncio.sleep(steps * self.step_s)
             result = trainer.step()
             self._on_event(
                 learners.StepsDone(
                     step=trainer.num_steps,
                     steps=steps,
                     tokens=result.tokens,
-                    step_s=steps * self._step_s,
+                    step_s=steps * self.step_s,
                     stall_s=0.0,
                     loss=result.loss,
                     blocks=packed(result.blocks),
@@ -111,7 +111,7 @@ class VirtualLearner:
         keep: float,
         offered: learners.Snapshot | None,
     ) -> bool:
-        waiting = self._arrivals.get(fragment)
+        waiting = self.arrivals.get(fragment)
         if not keep or fragment not in self._starts:
             delivery = Delivery(Install(fragment, version, 0), start)
         elif waiting and isinstance(waiting.command, Install):
@@ -124,13 +124,13 @@ class VirtualLearner:
             delivery = Delivery(
                 Install(fragment, version, 0, keep, *counters, self._autoscales), start, since
             )
-        self._starts[fragment], self._arrivals[fragment] = start, delivery
+        self._starts[fragment], self.arrivals[fragment] = start, delivery
         self._endings.pop(fragment, None)
         self._commanded.set()
         return True
 
     def blend(self, fragment: int, version: int, change: Vector) -> bool:
-        self._arrivals.setdefault(fragment, Delivery(Blend(fragment, version), Weights(change)))
+        self.arrivals.setdefault(fragment, Delivery(Blend(fragment, version), Weights(change)))
         self._commanded.set()
         return True
 
@@ -141,16 +141,16 @@ class VirtualLearner:
 
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int:
         self._num_requests += 1
-        self._requests[fragment] = (self._num_requests, base_version, hold)
+        self.requests[fragment] = (self._num_requests, base_version, hold)
         self._commanded.set()
         return self._num_requests
 
     def last_snapshot(self, fragment: int, base_version: int) -> learners.Snapshot | None:
-        is_current = self._versions.get(fragment) == base_version and fragment not in self._arrivals
-        return self._snapshot(0, fragment) if is_current and self._trainer.steps[fragment] else None
+        is_current = self._versions.get(fragment) == base_version and fragment not in self.arrivals
+        return self._snapshot(0, fragment) if is_current and self.trainer.steps[fragment] else None
 
     def follow(self, step: int) -> None:
-        self._trainer.follow(step)
+        self.trainer.follow(step)
 
     def amend(self, amendment: Amendment) -> None:
         """The inner learning rates stay as they are."""
@@ -159,18 +159,22 @@ class VirtualLearner:
         self._steering = (rate_factor, batch_factor)
 
     def deal(self, spans: Sequence[Span]) -> None:
-        self._trainer.deal(spans)
+        self.trainer.deal(spans)
 
     def pause(self) -> None:
-        self._is_paused = True
+        self.is_paused = True
 
     def resume(self) -> None:
-        self._is_paused = False
+        self.is_paused = False
         self._commanded.set()
 
+    def _can_step(self) -> bool:
+        has_model = len(self._versions) == len(self.trainer.fragments)
+        return has_model and not (self.is_paused or self._held)
+
     def _take_arrivals(self) -> None:
-        trainer = self._trainer
-        for p, delivery in sorted(self._arrivals.items()):
+        trainer = self.trainer
+        for p, delivery in sorted(self.arrivals.items()):
             command, values = delivery.command, np.empty(trainer.fragments[p].size, np.float32)
             delivery.write(values)
             if isinstance(command, Install):
@@ -184,31 +188,31 @@ class VirtualLearner:
                 if is_current := self._versions[p] == command.version:
                     trainer.add_to_fragment(p, values)
                 self._on_event(learners.Blended(p, is_current))
-        self._arrivals.clear()
+        self.arrivals.clear()
 
     def _end_rounds(self) -> None:
         for p, (version, continuation) in sorted(self._endings.items()):
-            if self._trainer.steps[p]:
+            if self.trainer.steps[p]:
                 left = self._snapshot(0, p)
-                self._trainer.rebase_fragment(p, continuation.start(left.values), 0.0, 0, 0)
+                self.trainer.rebase_fragment(p, continuation.start(left.values), 0.0, 0, 0)
                 self._versions[p] = version
                 del self._endings[p]
                 self._on_event(learners.RoundLeft(p, version, left.steps, left.tokens, left.values))
 
     def _answer_snapshots(self) -> None:
-        for p, (request_id, base_version, hold) in sorted(self._requests.items()):
+        for p, (request_id, base_version, hold) in sorted(self.requests.items()):
             version = self._versions.get(p, -1)
-            if version == base_version and self._trainer.steps[p]:
+            if version == base_version and self.trainer.steps[p]:
                 self._held |= {p} if hold else set()
                 self._on_event(self._snapshot(request_id, p))
-            elif version > base_version or self._is_paused:
+            elif version > base_version or self.is_paused:
                 self._on_event(learners.SnapshotRefused(request_id, p, "no step on that version"))
             else:
                 continue
-            del self._requests[p]
+            del self.requests[p]
 
     def _snapshot(self, request_id: int, p: int) -> learners.Snapshot:
-        trainer = self._trainer
+        trainer = self.trainer
         trainer.read_fragment(p, values := np.empty(trainer.fragments[p].size, np.float32))
         counters = trainer.steps[p], trainer.tokens[p]
         return learners.Snapshot(request_id, p, self._versions[p], *counters, values)

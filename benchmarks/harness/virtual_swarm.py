@@ -1,26 +1,28 @@
 """Runs the nodes of a spec in one process, on a virtual clock.
 
 Core, shell, handlers, storage, disk and signatures are the daemon's. Peers call each other without
-HTTP, over the links of `virtual_links` with 20 ms of latency each way. Nothing runs in a thread, so
-a seed gives one history.
+HTTP, over the links of `virtual_network`. Nothing runs in a thread, so a seed gives one history.
+The tests of the shell run on it too.
 """
 
 import asyncio
 import hashlib
 import math
-from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import ParamSpec, TypeVar, cast
+from typing import TypeVar, cast
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 from benchmarks.harness.virtual_learner import Trainer, VirtualLearner
-from benchmarks.harness.virtual_links import GOODPUT, Link, ShapedExchange
+from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualExchange, VirtualNetwork
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+from p2pdiloco.node import Node
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import events
@@ -29,18 +31,17 @@ from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, verify
+from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.restore import restore_node
+from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.shell.strategies.selection import handlers_of
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import genesis, replica_of
+from p2pdiloco_daemon.storage.replica import FragmentState, Replica, genesis, replica_of
 from p2pdiloco_daemon.storage.store import Store
-from tests.support.memory_network import MemoryNetwork
-from tests.support.virtual_clock import run_virtual
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 SAVE_PERIOD_S = 5.0
@@ -49,19 +50,95 @@ SETTLE_S = 8.0
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """Without a `trainer` it follows the merges, as a first peer does. `step_s` is the time for the
-    spec's batch. `tamper` is given the node's shell before it runs. The node knows its uplink as if
-    it had measured it; one of 0 is unknown and unlimited."""
+    """The settings of one node of a `VirtualSwarm`."""
 
     name: str
     trainer: Trainer | None
+    """Without one the node follows the merges, as a first peer does."""
     step_s: float = 1.0
+    """The time for the spec's batch."""
     tamper: Callable[[NodeShell], None] = lambda shell: None
+    """Is given the node's shell before it runs."""
     uplink_mbit_s: float = 0.0
+    """The node knows it as if it had measured it; 0 is unknown and unlimited."""
+    has_genesis: bool = True
+    """Whether version 0 is put on its disk. If not, it fetches what its directory lacks."""
+
+
+@dataclass(frozen=True, repr=False)
+class VirtualNode:
+    """A running node. It has no repr, because a failed assertion would print all of it."""
+
+    shell: NodeShell
+    tasks: asyncio.TaskGroup
+
+    def start_learner(self, learner: VirtualLearner) -> None:
+        self.shell.learner = learner
+        self.tasks.create_task(learner.run(), name="learner")
+
+    @property
+    def node(self) -> Node:
+        return self.shell.node
+
+    @property
+    def storage(self) -> NodeStorage:
+        return self.shell.storage
+
+    @property
+    def learner(self) -> VirtualLearner:
+        assert isinstance(self.shell.learner, VirtualLearner)
+        return self.shell.learner
+
+    @property
+    def versions(self) -> list[int]:
+        return [register.version for register in self.node.state.registers]
+
+    @property
+    def states(self) -> list[FragmentState | None]:
+        replica = self.storage.replica
+        return [replica.state(fragment.index) for fragment in replica.fragments]
+
+    @property
+    def digests(self) -> list[str | None]:
+        return [state.digest if state else None for state in self.states]
+
+
+@contextmanager
+def virtual_storage(directory: Path, replica: Replica) -> Iterator[NodeStorage]:
+    loop = asyncio.get_running_loop()
+    with (
+        Store(directory, len(replica.fragments)) as store,
+        VirtualExecutor(loop) as worker,
+        VirtualExecutor(loop) as disk,
+    ):
+        yield NodeStorage(replica, store, worker, disk)
+
+
+@asynccontextmanager
+async def virtual_node(
+    node: Node,
+    storage: NodeStorage,
+    network: VirtualNetwork,
+    handlers: Callable[[Shell], StrategyHandlers],
+) -> AsyncIterator[VirtualNode]:
+    """Runs a shell around `node`, and serves it on the network."""
+    me = node.state.me
+    async with asyncio.TaskGroup() as tasks:
+        shell = NodeShell(node, storage, VirtualExchange(me, network), tasks, handlers)
+        network.contents[me] = NodeContent(b"", node, storage)
+        network.inboxes[me] = shell.take_message
+        if shell.strategy.served:
+            network.gossip[me] = shell.strategy.served
+        owner = tasks.create_task(shell.run(), name="owner of the core")
+        try:
+            yield VirtualNode(shell, tasks)
+        finally:
+            del network.contents[me], network.inboxes[me]
+            owner.cancel()
 
 
 class VirtualSwarm:
-    """Each member has a directory, which survives it. All begin with the `anchors` on disk."""
+    """Starts and kills nodes by name. Each has a directory, which survives it."""
 
     def __init__(
         self, directory: Path, spec: RunSpec, anchors: Sequence[Vector], seed: int = 0
@@ -74,22 +151,27 @@ class VirtualSwarm:
         self.owner, packed = self.identity("owner"), canonical_bytes(self.spec)
         signature = self.owner.sign(bytes_to_sign(packed))
         self._signed = SignedSpec(packed, self.owner.public_key, signature)
-        self.network = MemoryNetwork()
-        self.shells: dict[str, NodeShell] = {}
-        self.links: dict[str, Link] = {}
-        """By peer id."""
+        self.network = VirtualNetwork()
+        self.nodes: dict[str, VirtualNode] = {}
+        self.links = self.network.links
         self._names: dict[str, str] = {}
         self._lives: dict[str, asyncio.Task[None]] = {}
 
     def play(self, scenario: Callable[[], Awaitable[T]]) -> T:
         async def main() -> T:
-            asyncio.get_running_loop().set_default_executor(_AtOnce())
             try:
                 return await scenario()
             finally:
                 await self.kill(*self._lives)
 
         return run_virtual(main())
+
+    @property
+    def shells(self) -> dict[str, NodeShell]:
+        return {name: node.shell for name, node in self.nodes.items()}
+
+    def peer(self, name: str) -> PeerId:
+        return PeerId(self.identity(name).peer_id)
 
     def identity(self, name: str) -> Identity:
         secret = hashlib.sha256(f"{self._seed}/{name}".encode()).digest()
@@ -118,47 +200,45 @@ class VirtualSwarm:
         for life in done:
             life.result()
 
-    async def settle(self) -> None:
+    async def settle(self, seconds: float = SETTLE_S) -> None:
         """Stops the learners, and lets all nodes reach the newest heads."""
-        for shell in self.shells.values():
-            assert shell.learner
-            shell.learner.pause()
-            shell.post(events.SettleAsked())
-        await self.train(SETTLE_S)
+        for node in self.nodes.values():
+            node.learner.pause()
+            node.shell.post(events.SettleAsked())
+        await self.train(seconds)
 
     def named_by(self, name: str) -> dict[str, str]:
-        """The members that this one takes to be faulty, with the reasons."""
-        named = self.shells[name].node.state.named
+        """Returns the members that this one takes to be faulty, with the reasons."""
+        named = self.nodes[name].node.state.named
         return {self._names[peer]: why.reason for peer, why in named.items()}
 
+    def versions(self) -> list[int]:
+        """Returns the newest version of each fragment."""
+        return [max(each) for each in zip(*(n.versions for n in self.nodes.values()), strict=True)]
+
     def digests(self, name: str) -> tuple[str | None, ...]:
-        states = map(self.shells[name].storage.replica.state, range(len(self._genesis)))
-        return tuple(state.digest if state else None for state in states)
+        return tuple(self.nodes[name].digests)
 
     def anchors(self, name: str) -> list[Vector]:
-        states = map(self.shells[name].storage.replica.state, range(len(self._genesis)))
-        return [state.anchor for state in states if state]
+        return [state.anchor for state in self.nodes[name].states if state]
 
     async def _live(self, member: Member) -> None:
-        fragments = fragments_of(self.spec)
-        with Store(self.directory / member.name, len(fragments)) as store:
-            for state in self._genesis:
-                if not store.snapshots(state.fragment):
-                    store.save_snapshot(state, None)
-            storage = NodeStorage(replica_of(self.spec, fragments), store, _AtOnce(), _AtOnce())
-            async with asyncio.TaskGroup() as tasks:
-                shell = self.shells[member.name] = self._shell(member, storage, tasks)
-                me, network = shell.node.state.me, self.network
-                network.shelves[me] = NodeContent(b"", shell.node, storage)
-                network.inboxes[me] = shell.take_message
-                if shell.strategy.served:
-                    network.gossip[me] = shell.strategy.served
+        """Runs a node until it is cancelled, which is its `kill -9`."""
+        replica = replica_of(self.spec, fragments_of(self.spec))
+        handlers = partial(handlers_of, self.spec)
+        with virtual_storage(self.directory / member.name, replica) as storage:
+            core = self._restore(member, storage)
+            async with virtual_node(core, storage, self.network, handlers) as node:
+                self.nodes[member.name] = node
                 try:
-                    await self._run(member, shell, tasks)
+                    await self._run(member, node)
                 finally:
-                    del network.shelves[me], network.inboxes[me], self.shells[member.name]
+                    del self.nodes[member.name]
 
-    def _shell(self, member: Member, storage: NodeStorage, tasks: asyncio.TaskGroup) -> NodeShell:
+    def _restore(self, member: Member, storage: NodeStorage) -> Node:
+        for state in self._genesis:
+            if member.has_genesis and not storage.store.snapshots(state.fragment):
+                storage.store.save_snapshot(state, None)
         identity, now = self.identity(member.name), asyncio.get_running_loop().time()
         self._names[identity.peer_id] = member.name
         no_first_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
@@ -170,33 +250,16 @@ class VirtualSwarm:
         rate = member.uplink_mbit_s * 1e6 / 8
         node.state.uplink_mb_s = min(CAPACITY_MAX, GOODPUT * rate) / 1e6
         self.links[identity.peer_id] = Link(rate or math.inf)
-        exchange = ShapedExchange(identity.peer_id, self.network, self.links)
-        shell = NodeShell(node, storage, exchange, tasks, partial(handlers_of, self.spec))
-        member.tamper(shell)
-        return shell
+        return node
 
-    async def _run(self, member: Member, shell: NodeShell, tasks: asyncio.TaskGroup) -> None:
-        tasks.create_task(shell.run(), name="owner of the core")
+    async def _run(self, member: Member, node: VirtualNode) -> None:
+        shell = node.shell
+        member.tamper(shell)
         if member.trainer:
-            learner = VirtualLearner(
-                member.trainer, member.step_s, shell.strategy.on_learner, self.spec.autoscales
-            )
-            shell.learner = learner
-            tasks.create_task(learner.run(), name="learner")
+            on_event, autoscales = shell.strategy.on_learner, self.spec.autoscales
+            node.start_learner(VirtualLearner(member.trainer, member.step_s, on_event, autoscales))
         await asyncio.sleep(0)  # the others that start now are listed too
-        shell.post(events.PeersFound(tuple(map(PeerId, self.network.shelves))))
+        shell.post(events.PeersFound(tuple(map(PeerId, self.network.contents))))
         while True:
             await asyncio.sleep(SAVE_PERIOD_S)
             shell.save()
-
-
-class _AtOnce(ThreadPoolExecutor):
-    """Runs each call in the thread that submits it."""
-
-    def submit(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        answer: Future[T] = Future()
-        try:
-            answer.set_result(call(*args, **kwargs))
-        except Exception as error:
-            answer.set_exception(error)
-        return answer

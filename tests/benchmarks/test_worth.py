@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from virtual_clock import run_virtual
 
 from benchmarks.harness.reporting import RESULTS, read_json
-from benchmarks.harness.virtual_links import GOODPUT, Link
+from benchmarks.harness.virtual_clock import run_virtual
+from benchmarks.harness.virtual_network import GOODPUT, Link
 from benchmarks.worth import report, worth, worth_of
 
 LADDER = {1: 1.4, 2: 1.3, 4: 1.24}

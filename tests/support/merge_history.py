@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 import numpy as np
-from memory_swarm import FRAGMENTS, GENESIS, RUN, A, B, new_replica
+from tiny_run import FRAGMENTS, GENESIS, RUN, A, B, new_replica
 
 from p2pdiloco.compress.codec import decode
 from p2pdiloco.optim.merge import norm

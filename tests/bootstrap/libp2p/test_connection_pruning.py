@@ -4,8 +4,8 @@ import asyncio
 import errno
 
 import pytest
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p import connection_pruning
 from p2pdiloco_bootstrap.libp2p.control import Control
 

@@ -5,8 +5,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from virtual_clock import run_virtual
-
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p.control import Control
 from p2pdiloco_bootstrap.libp2p.neighbours import ALONE_RETRY_S_MAX, POLL_S, RETRY_S, Neighbours
 from p2pdiloco_bootstrap.membership.identity import Identity

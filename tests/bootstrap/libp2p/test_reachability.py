@@ -6,8 +6,8 @@ from functools import cached_property
 from typing import Any
 
 import pytest
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p import reachability
 from p2pdiloco_bootstrap.libp2p.control import Control
 from p2pdiloco_bootstrap.libp2p.reachability import (

@@ -4,8 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from virtual_clock import run_virtual
-
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p.redial import FORGET_S, HEALTHY_S, PEERS_MAX, Redialer
 
 

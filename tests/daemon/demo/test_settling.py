@@ -2,8 +2,7 @@
 
 from typing import cast
 
-from virtual_clock import run_virtual
-
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.demo import supervisor
 from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.supervisor import SETTLE_TIMEOUT_S, StopRequests

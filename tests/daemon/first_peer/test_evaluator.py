@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco.protocol.lineage import Chain

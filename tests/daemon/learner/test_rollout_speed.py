@@ -5,8 +5,8 @@ from types import SimpleNamespace as Stub
 
 import pytest
 from protocol_builders import Script, make_node
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 

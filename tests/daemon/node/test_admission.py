@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from admission_builders import Owner, meet
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Revocation

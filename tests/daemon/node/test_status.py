@@ -9,24 +9,13 @@ from typing import Any
 
 import msgpack
 import pytest
-from memory_swarm import (
-    BOOT,
-    TIMES,
-    TOKENS_PER_STEP,
-    A,
-    B,
-    Living,
-    Network,
-    Swarm,
-    open_node,
-    play_swarm,
-    rot,
-)
-from virtual_clock import run_virtual
+from tiny_run import A, B, Swarm, new_run, open_node, play_swarm, rot
 
-from p2pdiloco.protocol.mixing_plan import GossipPlan
+from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from benchmarks.harness.virtual_clock import run_virtual
+from benchmarks.harness.virtual_network import VirtualNetwork
+from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.strategies.gossip.topology import PAIRS
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
@@ -56,7 +45,7 @@ class FakeNetwork:
         return "other nodes can dial this one"
 
 
-def report_of(living: Living, problem: Callable[[], str | None] = lambda: None) -> Reporter:
+def report_of(living: VirtualNode, problem: Callable[[], str | None] = lambda: None) -> Reporter:
     return Reporter(
         spec=RunSpec(name="first"),
         run_id="run",
@@ -117,7 +106,7 @@ def test_too_few_for_a_merge_say_so(tmp_path: Path) -> None:
         sentence = report_of(swarm.nodes[A]).status().sentence
         assert sentence.startswith("Training with 1 other node; 3 nodes are needed for a merge")
 
-    play_swarm(tmp_path, scenario, times=replace(TIMES, quorum=3))
+    play_swarm(tmp_path, scenario, new_run(sync={"quorum": 3}))
 
 
 def test_a_learner_without_rollouts_says_that_it_waits_for_them(tmp_path: Path) -> None:
@@ -146,7 +135,7 @@ def test_a_node_that_gossips_says_so_and_how_far_apart_it_is(tmp_path: Path) -> 
         assert status.disagreement and 0 < (status.disagreement.parameters_share or 0) < 0.1
         assert {r.outcome for r in status.rounds} == {"mixed"}
 
-    play_swarm(tmp_path, scenario, gossip=GossipPlan(mix1=PAIRS, mix2=None, seed="test"))
+    play_swarm(tmp_path, scenario, new_run(sync={"strategy": "gossip"}))
 
 
 def test_a_dead_bootstrap_peer_worries_nobody_who_trains(tmp_path: Path) -> None:
@@ -176,8 +165,8 @@ def test_a_node_alone_says_so_and_why(tmp_path: Path) -> None:
     ("changes", "words"),
     [
         ({}, "merging only with itself"),
-        ({"times": replace(TIMES, quorum=2)}, "2 are needed for a merge"),
-        ({"gossip": GossipPlan(mix1=PAIRS, mix2=None, seed="test")}, "mixing with nobody"),
+        ({"quorum": 2}, "2 are needed for a merge"),
+        ({"strategy": "gossip"}, "mixing with nobody"),
     ],
 )
 def test_a_node_alone_says_what_becomes_of_its_steps(
@@ -189,13 +178,12 @@ def test_a_node_alone_says_what_becomes_of_its_steps(
         sentence = await still(swarm, report_of(swarm.nodes[A]))
         assert sentence == f"Training locally, {words}. No other node trains in this run just now."
 
-    play_swarm(tmp_path, scenario, **changes)
+    play_swarm(tmp_path, scenario, new_run(sync=changes))
 
 
 def test_a_node_that_holds_nothing_is_fetching(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
-        swarm.network.shelves.pop(BOOT)
-        swarm.start(A)
+        swarm.start(A, has_genesis=False)
         await swarm.train(60)
         reporter = report_of(swarm.nodes[A])
         assert reporter.status().state is view.NodeState.FETCHING
@@ -234,7 +222,7 @@ def test_settling_is_told_until_it_is_done(tmp_path: Path) -> None:
 
 def test_a_node_that_leaves_says_so(tmp_path: Path) -> None:
     async def main() -> None:
-        async with open_node(Network(), tmp_path) as living:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
             reporter = report_of(living)
             reporter.stopping = True
             assert reporter.status().state is view.NodeState.STOPPING
@@ -248,7 +236,7 @@ def test_a_node_that_leaves_says_so(tmp_path: Path) -> None:
 
 def test_a_disk_that_refuses_is_in_the_sentence(tmp_path: Path) -> None:
     async def main() -> None:
-        async with open_node(Network(), tmp_path) as living:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
             living.storage.save_json("node", {"no JSON": object()})
             await living.storage.disk.run(lambda: None)
             await asyncio.sleep(0)
@@ -283,8 +271,8 @@ def test_the_parts_of_the_status_agree_with_the_swarm(tmp_path: Path) -> None:
         status = report_of(swarm.nodes[A]).status()
         assert status.tokens.adds_up and status.tokens.processed % TOKENS_PER_STEP == 0
         assert status.tokens.merged > 0 and status.merges_total > 10
-        assert [m.peer for m in status.members if m.is_self] == [A]
-        assert BOOT not in [m.peer for m in status.members]
+        assert [m.peer for m in status.members if m.is_self] == [swarm.peer(A)]
+        assert {m.peer for m in status.members} == {swarm.peer(A), swarm.peer(B)}
         assert all(re.fullmatch("[0-9a-f]{12}", str(f.digest)) for f in status.fragments)
         assert status.first_merge_s is not None and 5 < status.first_merge_s < 20
         assert status.rounds[0].seconds_ago <= status.rounds[-1].seconds_ago
@@ -456,9 +444,9 @@ def test_a_node_whose_partner_has_gone_silent_is_isolated(tmp_path: Path) -> Non
         swarm.start(A, B)
         await swarm.train(30)
         state = swarm.nodes[A].node.state
-        state.membership.members[B].alive_until = 0.0
+        state.membership.members[swarm.peer(B)].alive_until = 0.0
         assert report_of(swarm.nodes[A]).status().findings[0].cause is Cause.ISOLATED
-        state.membership.members[B].left = True
+        state.membership.members[swarm.peer(B)].left = True
         assert report_of(swarm.nodes[A]).status().findings[0].cause is Cause.ALONE
 
     play_swarm(tmp_path, scenario)

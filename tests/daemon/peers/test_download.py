@@ -5,8 +5,8 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import PeerError
 from p2pdiloco_daemon.peers.download import DonorSlots, Download, NotGathered, gather_chunks
 

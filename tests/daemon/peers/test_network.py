@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import cast
 
 import pytest
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import NetworkError, UserError
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded

@@ -3,8 +3,7 @@
 import asyncio
 from types import SimpleNamespace as Stub
 
-from virtual_clock import run_virtual
-
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.http.peer_api import state_path
 from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.provision.report import ProvisionReport

@@ -9,19 +9,19 @@ import asyncio
 import errno
 import os
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
 import pytest
-from memory_swarm import BOOT, RUN, A, B, C, MemoryExchange, Swarm, play_swarm
 from seeds import seeds
+from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm
 
+from benchmarks.harness.virtual_network import VirtualExchange
 from p2pdiloco.protocol import wire
-from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Chain, check_record, unpack_record
-from p2pdiloco.simulation.machine import KeyedSigner
+from p2pdiloco.protocol.lineage import Chain, unpack_record
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 
 SEEDS = 50
@@ -119,9 +119,8 @@ class Told:
                 pass
 
     def page(self, donor: str, fragment: int, page: RecordsPage) -> None:
-        if page.records and donor != BOOT:
+        if page.records:
             record = unpack_record(page.records[-1])
-            check_record(record, RUN, KeyedSigner(A))
             head = wire.Head(record.version, record.digest, record.tokens_total)
             self._head(donor, fragment, head)
 
@@ -135,21 +134,21 @@ class Told:
 @pytest.fixture
 def told(fuse: Fuse, monkeypatch: pytest.MonkeyPatch) -> Told:
     told = Told(fuse)
-    send, records = MemoryExchange.send, MemoryExchange.records
+    send, records = VirtualExchange.send, VirtualExchange.records
 
-    async def send_and_note(exchange: MemoryExchange, peer: str, message: bytes) -> None:
-        told.message(exchange._me, message)
+    async def send_and_note(exchange: VirtualExchange, peer: str, message: bytes) -> None:
+        told.message(exchange.me, message)
         await send(exchange, peer, message)
 
     async def records_noted(
-        exchange: MemoryExchange, peer: str, fragment: int, since: int
+        exchange: VirtualExchange, peer: str, fragment: int, since: int
     ) -> RecordsPage:
         page = await records(exchange, peer, fragment, since)
         told.page(peer, fragment, page)
         return page
 
-    monkeypatch.setattr(MemoryExchange, "send", send_and_note)
-    monkeypatch.setattr(MemoryExchange, "records", records_noted)
+    monkeypatch.setattr(VirtualExchange, "send", send_and_note)
+    monkeypatch.setattr(VirtualExchange, "records", records_noted)
     return told
 
 
@@ -160,8 +159,9 @@ def keeps(chain: Chain | None, head: wire.Head) -> bool:
 
 
 @pytest.mark.parametrize("seed", seeds(SEEDS, quick=8))
+@pytest.mark.parametrize("run", [new_run, old_run], ids=["new run", "0.1.0"])
 def test_what_a_node_told_others_of_is_on_its_disk(
-    tmp_path: Path, fuse: Fuse, told: Told, seed: int
+    tmp_path: Path, fuse: Fuse, told: Told, run: Callable[[], RunSpec], seed: int
 ) -> None:
     rng = random.Random(seed)
     back = rng.sample(ALL, rng.randint(1, 3))
@@ -171,7 +171,7 @@ def test_what_a_node_told_others_of_is_on_its_disk(
         await swarm.train(rng.uniform(3, 8))
         alone = rng.choice(ALL)
         if rng.random() < 0.5:  # its lineage forks, and loses or wins
-            swarm.network.hung.add(alone)
+            swarm.network.hung.add(swarm.peer(alone))
         fuse.allowed = rng.randint(50, 400)
         while not fuse.burnt and asyncio.get_running_loop().time() < LONGEST_S:
             await swarm.train(rng.uniform(0, 1))
@@ -180,7 +180,9 @@ def test_what_a_node_told_others_of_is_on_its_disk(
         assert fuse.burnt
 
     async def return_and_go_on(swarm: Swarm) -> None:
-        swarm.start(*back)
+        names = {swarm.peer(name): name for name in back}
+        heads = [(names[peer], p, head) for (peer, p), head in told.heads.items() if peer in names]
+        swarm.start(*back, has_genesis=False)
         await swarm.train(swarm.network.latency_s / 2)  # before they hear of each other
         for node, p, head in heads:
             chain = swarm.nodes[node].node.state.registers[p].chain
@@ -193,7 +195,6 @@ def test_what_a_node_told_others_of_is_on_its_disk(
             for _, p, head in heads:
                 assert keeps(living.node.state.registers[p].chain, head)
 
-    play_swarm(tmp_path, live_and_die)
-    heads = [(PeerId(node), p, head) for (node, p), head in told.heads.items() if node in back]
+    play_swarm(tmp_path, live_and_die, run())
     fuse.allowed, fuse.burnt = float("inf"), False
-    play_swarm(tmp_path, return_and_go_on)
+    play_swarm(tmp_path, return_and_go_on, run())

@@ -4,9 +4,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from drifting_trainer import drifting_swarm
 
 from benchmarks.convergence.dealing import CASES, Case, times_read
+from benchmarks.harness.drifting_trainer import drifting_swarm
 from p2pdiloco.spec import InnerSpec
 from p2pdiloco.spec.files import deck_of
 from p2pdiloco_daemon.shell.node_shell import NodeShell

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 from full_disk import FullDisk
-from memory_swarm import FRAGMENTS, TOKENS_PER_STEP, Swarm, play_swarm
 from protocol_builders import A, B
+from tiny_run import Swarm, new_run, old_run, play_swarm
 
+from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from p2pdiloco_daemon.shell.finish import leave_when_finished
 
 END_TOKENS = 100 * TOKENS_PER_STEP
@@ -23,13 +24,15 @@ def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path) -> None:
         assert said[0].endswith(f"model: p2pdiloco export model --from {tmp_path / A}")
         assert swarm.nodes[A].digests == swarm.nodes[B].digests
         for living in swarm.nodes.values():
-            assert living.learner.paused and not living.node.state.ledger.totals().pending
+            assert living.learner.is_paused and not living.node.state.ledger.totals().pending
 
-    play_swarm(tmp_path, scenario, end_tokens=END_TOKENS)
+    play_swarm(tmp_path, scenario, old_run(END_TOKENS))
 
 
 def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     disk = FullDisk(monkeypatch)
 
@@ -43,7 +46,7 @@ def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
         assert not left.is_set() and "the final model is only in memory" in caplog.text
         disk.is_full = False
         await leaving
-        saved = [living.storage.store.load(fragment.index) for fragment in FRAGMENTS]
+        saved = [living.storage.store.load(fragment.index) for fragment in swarm.fragments]
         assert [each.state.digest for each in saved] == living.digests
 
-    play_swarm(tmp_path, scenario, end_tokens=END_TOKENS)
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))

@@ -3,13 +3,19 @@
 from pathlib import Path
 
 import pytest
-from memory_swarm import BOOT, GENESIS, A, B, C, Swarm, play_swarm, rot
+from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm, rot
 
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.storage.node_storage import LEASE_MERGES_MAX, LEASE_S
 from p2pdiloco_daemon.storage.replica import pack_state
 
 MINUTE = 60.0
+
+
+@pytest.fixture(params=[new_run, old_run], ids=["new run", "0.1.0"])
+def draft(request: pytest.FixtureRequest) -> RunSpec:
+    return request.param()
 
 
 def assert_one_lineage(swarm: Swarm) -> None:
@@ -24,7 +30,7 @@ def assert_ledgers_add_up(swarm: Swarm) -> None:
         assert totals.processed == sum(fates) > 0
 
 
-def test_three_nodes_train_to_the_same_bits(tmp_path: Path) -> None:
+def test_three_nodes_train_to_the_same_bits(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
         await swarm.train(3 * MINUTE)
@@ -32,14 +38,14 @@ def test_three_nodes_train_to_the_same_bits(tmp_path: Path) -> None:
         assert_one_lineage(swarm)
         assert_ledgers_add_up(swarm)
         assert min(swarm.versions()) >= 40
-        assert swarm.nodes[A].distance < 0.3
+        assert swarm.distance(A) < 0.3
         together = [r for r in swarm.nodes[A].node.state.rounds if len(r.contributors) == 3]
         assert len(together) >= 18
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)
 
 
-def test_a_killed_node_comes_back_from_its_directory(tmp_path: Path) -> None:
+def test_a_killed_node_comes_back_from_its_directory(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
         await swarm.train(MINUTE)
@@ -48,25 +54,25 @@ def test_a_killed_node_comes_back_from_its_directory(tmp_path: Path) -> None:
         await swarm.kill(B)
         await swarm.train(MINUTE)
         assert min(swarm.nodes[A].versions) > max(left_at) + 5
-        swarm.network.shelves.pop(BOOT)
-        swarm.start(B)
+        swarm.start(B, has_genesis=False)
         await swarm.train(MINUTE)
         await swarm.settle()
         assert_one_lineage(swarm)
         assert_ledgers_add_up(swarm)
         assert swarm.nodes[B].node.state.ledger.totals().processed > 1.5 * tokens
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)
 
 
-def test_all_nodes_die_and_any_subset_goes_on_from_the_newest_anchors(tmp_path: Path) -> None:
+def test_all_nodes_die_and_any_subset_goes_on_from_the_newest_anchors(
+    tmp_path: Path, draft: RunSpec
+) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
         await swarm.train(MINUTE)
         committed = swarm.versions()
         await swarm.kill(A, B, C)
-        swarm.network.shelves.pop(BOOT)
-        swarm.start(B, C)
+        swarm.start(B, C, has_genesis=False)
         await swarm.train(1)
         assert swarm.versions() >= [v - 1 for v in committed]
         await swarm.train(MINUTE)
@@ -77,15 +83,14 @@ def test_all_nodes_die_and_any_subset_goes_on_from_the_newest_anchors(tmp_path: 
         assert_ledgers_add_up(swarm)
         assert min(swarm.versions()) > max(committed) + 10
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)
 
 
-def test_a_joiner_ends_at_the_head(tmp_path: Path) -> None:
+def test_a_joiner_ends_at_the_head(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
         await swarm.train(MINUTE)
-        swarm.network.shelves.pop(BOOT)
-        swarm.start(C)
+        swarm.start(C, has_genesis=False)
         await swarm.train(5)
         behind = [a - c for a, c in zip(swarm.versions(), swarm.nodes[C].versions, strict=True)]
         assert max(behind) <= 1
@@ -94,15 +99,15 @@ def test_a_joiner_ends_at_the_head(tmp_path: Path) -> None:
         assert_one_lineage(swarm)
         assert swarm.nodes[C].node.state.ledger.totals().merged > 0
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)
 
 
-def test_a_hung_peer_stalls_nobody(tmp_path: Path) -> None:
+def test_a_hung_peer_stalls_nobody(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
         await swarm.train(MINUTE)
         before = swarm.nodes[A].versions
-        swarm.network.hung.add(C)
+        swarm.network.hung.add(swarm.peer(C))
         await swarm.train(MINUTE)
         assert min(a - b for a, b in zip(swarm.nodes[A].versions, before, strict=True)) > 8
         swarm.network.hung.clear()
@@ -111,7 +116,7 @@ def test_a_hung_peer_stalls_nobody(tmp_path: Path) -> None:
         assert_one_lineage(swarm)
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)
 
 
 # -------------------------------------------------------------------- slow links, wrong memory
@@ -120,20 +125,19 @@ def test_a_hung_peer_stalls_nobody(tmp_path: Path) -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
 def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, draft: RunSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The donors keep what it reads, and the merges after that, and no longer."""
-    monkeypatch.setattr(download, "CHUNK_BYTES", 24)
-    packed = [len(pack_state(state)) for state in GENESIS]
-    num_chunks = sum(-(-size // 24) for size in packed)
 
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
         await swarm.train(MINUTE / 3)
-        swarm.network.shelves.pop(BOOT)
+        packed = [len(pack_state(state)) for state in swarm.nodes[A].states]
+        monkeypatch.setattr(download, "CHUNK_BYTES", max(packed) // 9)
+        num_chunks = sum(-(-size // download.CHUNK_BYTES) for size in packed)
         before = swarm.versions()
-        swarm.network.state_chunk_s[C] = 70.0
-        swarm.start(C)
+        swarm.network.state_chunk_s[swarm.peer(C)] = 70.0
+        swarm.start(C, has_genesis=False)
         while min(swarm.nodes[C].versions if C in swarm.nodes else [-1]) < 0:
             await swarm.train(1)
         passed = [a - b for a, b in zip(swarm.versions(), before, strict=True)]
@@ -141,7 +145,8 @@ def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
         await swarm.train(10)
         behind = [a - c for a, c in zip(swarm.versions(), swarm.nodes[C].versions, strict=True)]
         assert max(behind) <= 1
-        assert swarm.network.state_chunks[C] <= 1.5 * num_chunks, "nothing was begun anew"
+        received = swarm.network.state_chunks[swarm.peer(C)]
+        assert received <= 1.5 * num_chunks, "nothing was begun anew"
         merges = [n.storage.store._versions(0, "merge") for n in swarm.nodes.values()]
         assert max(map(len, merges)) <= LEASE_MERGES_MAX + 8
         await swarm.train(LEASE_S + 15)
@@ -150,11 +155,12 @@ def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
         await swarm.settle()
         assert_one_lineage(swarm)
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)
 
 
 def test_a_node_whose_memory_went_wrong_is_healed_before_anybody_builds_on_it(
     tmp_path: Path,
+    draft: RunSpec,
 ) -> None:
     """The synchronizer of a fragment, while it is the synchronizer, for each fragment in turn."""
 
@@ -163,8 +169,8 @@ def test_a_node_whose_memory_went_wrong_is_healed_before_anybody_builds_on_it(
         await swarm.train(MINUTE)
         for p in range(3):
             state = swarm.nodes[A].node.state
-            victim = state.synchronizer_of(state.registers[p])[0]
-            assert victim
+            synchronizer = state.synchronizer_of(state.registers[p])[0]
+            victim = next(name for name in swarm.nodes if swarm.peer(name) == synchronizer)
             register = swarm.nodes[victim].node.state.registers[p]
             rot(swarm.nodes[victim].storage.replica.state(p))
             await swarm.train(10)
@@ -180,14 +186,13 @@ def test_a_node_whose_memory_went_wrong_is_healed_before_anybody_builds_on_it(
             for register in living.node.state.registers:
                 assert register.doubted is register.disbelieved is None
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)
 
 
-def test_a_node_alone_heals_from_its_own_disk(tmp_path: Path) -> None:
+def test_a_node_alone_heals_from_its_own_disk(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A)
         await swarm.train(MINUTE)
-        swarm.network.shelves.pop(BOOT)
         before = swarm.versions()
         for p in range(3):
             rot(swarm.nodes[A].storage.replica.state(p))
@@ -197,4 +202,4 @@ def test_a_node_alone_heals_from_its_own_disk(tmp_path: Path) -> None:
         assert all(a > b + 1 for a, b in zip(swarm.versions(), before, strict=True))
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, draft)

@@ -9,10 +9,13 @@ from typing import Any, TypeVar
 
 import numpy as np
 import pytest
-from memory_swarm import FRAGMENTS, GENESIS, A, B, C, Living, Network, open_node, rot, stalled_disk
 from merge_history import Donor, History, P, make_history
-from virtual_clock import run_virtual
+from tiny_run import FRAGMENTS, GENESIS, A, B, C, TinyTrainer, open_node, rot, stalled_disk
 
+from benchmarks.harness.virtual_clock import run_virtual
+from benchmarks.harness.virtual_learner import VirtualLearner
+from benchmarks.harness.virtual_network import VirtualNetwork
+from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.errors import PeerError
 from p2pdiloco.node import Node
@@ -59,12 +62,14 @@ class ScriptedCore(Node):
 class Bench:
     """A living shell, its core and its network."""
 
-    def __init__(self, living: Living, network: Network) -> None:
+    def __init__(self, living: VirtualNode, network: VirtualNetwork) -> None:
         assert isinstance(living.node, ScriptedCore)
         self.core = living.node
         self.shell = living.shell
         self.storage = living.storage
-        self.learner = living.learner
+        self.learner = VirtualLearner(
+            TinyTrainer(FRAGMENTS, A), 1.0, self.shell.strategy.on_learner
+        )
         self.tasks = living.tasks
         self.network = network
 
@@ -76,7 +81,7 @@ class Bench:
             arrived.append(sender)
             return True
 
-        self.network.shelves |= dict.fromkeys(peers, Donor())
+        self.network.contents |= dict.fromkeys(peers, Donor())
         self.network.inboxes |= dict.fromkeys(peers, take)
         return arrived
 
@@ -100,7 +105,7 @@ Scenario = Callable[[Bench], Coroutine[None, None, None]]
 
 def play(directory: Path, scenario: Scenario) -> None:
     async def main() -> None:
-        network = Network()
+        network = VirtualNetwork()
         async with open_node(network, directory, A, ScriptedCore) as living:
             await scenario(Bench(living, network))
 
@@ -177,9 +182,9 @@ def test_a_node_alone_leaves_at_once(tmp_path: Path) -> None:
 
 def test_leaving_keeps_its_deadline_and_ends_what_is_under_way(tmp_path: Path) -> None:
     async def main() -> float:
-        network = Network()
+        network = VirtualNetwork()
         network.hung.add(B)
-        network.shelves[B] = Donor()
+        network.contents[B] = Donor()
         async with open_node(network, tmp_path, A, ScriptedCore) as living:
             bench = Bench(living, network)
             bench.want(actions.Send(B, LEFT), actions.PullContribution(ROUND, B))
@@ -197,7 +202,7 @@ def hold(bench: Bench, version: int = 0, history: History | None = None) -> None
 
 
 def offer(bench: Bench, payload: bytes) -> None:
-    bench.network.shelves[B] = Donor(offered=Contribution(10, 100, payload))
+    bench.network.contents[B] = Donor(offered=Contribution(10, 100, payload))
 
 
 def test_a_contribution_is_pulled_with_its_counters(tmp_path: Path) -> None:
@@ -235,7 +240,7 @@ def test_a_peer_that_has_not_got_it_is_not_hostile(tmp_path: Path, trouble: str)
     async def scenario(bench: Bench) -> None:
         hold(bench)
         if trouble != "gone":
-            bench.network.shelves[B] = Donor()
+            bench.network.contents[B] = Donor()
         if trouble == "hung":
             bench.network.hung.add(B)
         failed = await bench.answer(actions.PullContribution(ROUND, B), events.PullFailed)
@@ -274,7 +279,7 @@ def test_a_round_is_merged_committed_and_served(tmp_path: Path) -> None:
         await asyncio.sleep(0.1)
         state = bench.storage.replica.state(P)
         assert state and (state.version, state.digest) == (1, merged.state_digest)
-        served = await bench.network.shelves[A].merge(P, 1, merged.payload_digest)
+        served = await bench.network.contents[A].merge(P, 1, merged.payload_digest)
         assert isinstance(served, bytes) and len(served) == merged.payload_bytes
 
     play(tmp_path, scenario)
@@ -314,7 +319,7 @@ def test_a_snapshot_becomes_a_contribution(tmp_path: Path) -> None:
         bench.shell.learner = bench.learner
         bench.want(PREPARE)
         await asyncio.sleep(1)
-        assert bench.learner.asked == {P: (1, 0)}
+        assert bench.learner.requests == {P: (1, 0, False)}
         local = GENESIS[P].anchor - DELTA
         bench.shell.strategy.on_learner(learners.Snapshot(1, P, 0, 3, 30, local))
         prepared = await bench.told(events.ContributionPrepared)
@@ -386,8 +391,9 @@ def test_a_fragment_is_installed_at_the_version_that_is_held(tmp_path: Path) -> 
         bench.shell.learner = bench.learner
         bench.want(actions.InstallFragment(P, 1))
         await asyncio.sleep(1)
-        version, values = bench.learner.arrivals[P]
-        assert version == 2 and values is history.states[2].anchor
+        delivery = bench.learner.arrivals[P]
+        assert delivery.command.version == 2
+        assert delivery.weights.values is history.states[2].anchor
 
     play(tmp_path, scenario)
 
@@ -402,7 +408,7 @@ def test_records_and_snapshots_arrive(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         history = make_history(2)
         packed = tuple(record.pack() for record in history.records)
-        bench.network.shelves[B] = Donor(RecordsPage(packed, ((0, GENESIS[P].digest),)))
+        bench.network.contents[B] = Donor(RecordsPage(packed, ((0, GENESIS[P].digest),)))
         fetched = await bench.answer(FETCH, events.RecordsFetched)
         assert fetched.records == history.records
         assert fetched.snapshots == (events.SnapshotInfo(0, GENESIS[P].digest),)
@@ -423,7 +429,7 @@ def test_records_that_are_none_are_answered(
     tmp_path: Path, page: RecordsPage | None, reason: str
 ) -> None:
     async def scenario(bench: Bench) -> None:
-        bench.network.shelves[B] = Donor(page)
+        bench.network.contents[B] = Donor(page)
         failed = await bench.answer(FETCH, events.RecordsFailed)
         assert reason in failed.reason and len(failed.reason) <= 180
 
@@ -458,7 +464,7 @@ def held_digest(bench: Bench) -> str | None:
 def test_a_joiner_loads_a_snapshot_and_applies_what_followed(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         history = make_history(4)
-        bench.network.shelves[B] = Donor.of(history)
+        bench.network.contents[B] = Donor.of(history)
         bench.want(catch_up(history, 2, history.records[2:], B))
         for version in (2, 3, 4):
             reached = await bench.told(events.StateReached)
@@ -473,8 +479,8 @@ def test_a_liar_among_the_donors_is_named_and_does_no_harm(tmp_path: Path) -> No
     async def scenario(bench: Bench) -> None:
         history = make_history(1)
         hold(bench)
-        bench.network.shelves[B] = Donor(merges={1: bytes(len(history.payloads[0]))})
-        bench.network.shelves[C] = Donor.of(history)
+        bench.network.contents[B] = Donor(merges={1: bytes(len(history.payloads[0]))})
+        bench.network.contents[C] = Donor.of(history)
         bench.want(catch_up(history, None, history.records, B, C))
         assert (await bench.told(events.WrongBytes)).peer == B
         assert (await bench.told(events.StateReached)).version == 1
@@ -488,7 +494,7 @@ def test_the_state_of_another_version_is_not_held(tmp_path: Path) -> None:
 
     async def scenario(bench: Bench) -> None:
         history = make_history(3)
-        donor = bench.network.shelves[B] = Donor.of(history)
+        donor = bench.network.contents[B] = Donor.of(history)
         donor.states[2] = donor.states[3]
         named = events.SnapshotInfo(2, history.states[3].digest)
         bench.want(actions.CatchUp(P, named, (), (), (B,)))
@@ -503,7 +509,7 @@ def test_the_state_of_another_version_is_not_held(tmp_path: Path) -> None:
 def test_only_liars_fail_the_catch_up(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         history = make_history(1)
-        bench.network.shelves[B] = Donor(states={0: bytes(len(Donor.of(history).states[0]))})
+        bench.network.contents[B] = Donor(states={0: bytes(len(Donor.of(history).states[0]))})
         bench.want(catch_up(history, 0, history.records, B))
         assert (await bench.told(events.WrongBytes)).peer == B
         failed = await bench.told(events.CatchUpFailed)
@@ -516,7 +522,7 @@ def test_no_donor_fails_the_catch_up(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         history = make_history(2)
         hold(bench)
-        donor = bench.network.shelves[B] = Donor.of(history)
+        donor = bench.network.contents[B] = Donor.of(history)
         del donor.merges[2]
         bench.want(catch_up(history, None, history.records, B))
         assert (await bench.told(events.StateReached)).version == 1
@@ -541,7 +547,7 @@ def test_a_state_that_comes_out_differently_is_a_divergence(tmp_path: Path) -> N
     async def scenario(bench: Bench) -> None:
         history = make_history(1)
         hold(bench)
-        bench.network.shelves[B] = Donor.of(history)
+        bench.network.contents[B] = Donor.of(history)
         other = replace(history.records[0], state_digest="0" * 64)
         failed = await bench.answer(catch_up(history, None, (other,), B), events.CatchUpFailed)
         assert failed.diverged
@@ -606,7 +612,7 @@ def test_no_merge_is_applied_to_a_damaged_state(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         history = make_history(2)
         hold_rotten(bench, 1, history)
-        bench.network.shelves[B] = Donor.of(history)
+        bench.network.contents[B] = Donor.of(history)
         bench.want(catch_up(history, None, history.records[1:], B))
         assert await bench.told(events.StateDamaged) == events.StateDamaged(P, 1)
         assert not (await bench.told(events.CatchUpFailed)).diverged
@@ -617,11 +623,11 @@ def test_no_merge_is_applied_to_a_damaged_state(tmp_path: Path) -> None:
 def test_our_own_disk_answers_and_heals(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         history = make_history(6)
-        bench.network.shelves[B] = Donor.of(history)
+        bench.network.contents[B] = Donor.of(history)
         bench.want(catch_up(history, 0, history.records, B))
         for _ in range(7):
             await bench.told(events.StateReached)
-        del bench.network.shelves[B]
+        del bench.network.contents[B]
         held = bench.storage.replica.state(P)
         rot(held)
         bench.core.state.registers[P].chain = Chain(0, GENESIS[P].digest, list(history.records))
@@ -663,7 +669,7 @@ def test_what_arrived_of_a_state_is_not_fetched_again(
     num_chunks = -(-len(pack_state(history.states[4])) // 16)
 
     async def begin(bench: Bench) -> None:
-        donor = bench.network.shelves[B] = Fainting.of(history)
+        donor = bench.network.contents[B] = Fainting.of(history)
         assert isinstance(donor, Fainting)
         donor.num_chunks = 5
         failed = await bench.answer(wanted, events.CatchUpFailed)
@@ -673,7 +679,7 @@ def test_what_arrived_of_a_state_is_not_fetched_again(
 
     async def finish(bench: Bench) -> None:
         before = bench.network.state_chunks[A]
-        bench.network.shelves[B] = Donor(RecordsPage((), ()), states=Donor.of(history).states)
+        bench.network.contents[B] = Donor(RecordsPage((), ()), states=Donor.of(history).states)
         fetched = await bench.answer(FETCH, events.RecordsFetched)
         assert fetched.begun == events.SnapshotInfo(4, history.states[4].digest)
         assert (await bench.answer(wanted, events.StateReached)).version == 4
@@ -693,12 +699,12 @@ def test_wrong_chunks_are_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     async def scenario(bench: Bench) -> None:
         history = make_history(4)
         packed = pack_state(history.states[4])
-        bench.network.shelves[B] = Donor(RecordsPage((), ()), states={4: packed[:-1] + b"?"})
+        bench.network.contents[B] = Donor(RecordsPage((), ()), states={4: packed[:-1] + b"?"})
         bench.want(catch_up(history, 4, (), B))
         await bench.told(events.WrongBytes)
         await bench.told(events.CatchUpFailed)
         assert (await bench.answer(FETCH, events.RecordsFetched)).begun is None
-        bench.network.shelves[C] = Donor.of(history)
+        bench.network.contents[C] = Donor.of(history)
         reached = await bench.answer(catch_up(history, 4, (), C), events.StateReached)
         assert reached.version == 4
 
@@ -715,7 +721,7 @@ def test_nobody_is_told_of_a_merge_that_is_being_written(tmp_path: Path) -> None
         with stalled_disk(bench.storage):
             await bench.storage.apply(history.records[0], history.payloads[0])
             bench.want(actions.Send(B, LEFT))
-            page = asyncio.create_task(bench.network.shelves[A].records(P, 0))
+            page = asyncio.create_task(bench.network.contents[A].records(P, 0))
             await asyncio.sleep(disk_queue.DISK_PATIENCE_S / 2)
             assert arrived == [] and not page.done()
         await page
@@ -752,7 +758,7 @@ def test_an_unexpected_exception_ends_the_node_with_its_traceback(
     monkeypatch.setattr("p2pdiloco_daemon.shell.catch_up.unpack_page", broken)
 
     async def scenario(bench: Bench) -> None:
-        bench.network.shelves[B] = Donor(RecordsPage((), ()))
+        bench.network.contents[B] = Donor(RecordsPage((), ()))
         bench.want(FETCH)
         await asyncio.sleep(60)
 

@@ -2,42 +2,24 @@
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
 import pytest
-from memory_swarm import FRAGMENTS, TIMES, A, B, Living, Swarm, play_swarm
+from tiny_run import TIMES, A, B, Swarm, old_run, play_swarm
 
+from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.protocol import events
-from p2pdiloco_daemon.storage.replica import Replica
 from tests.daemon.node.test_status import report_of
 
 H, SLACK = TIMES.inner_steps, 4
 LAG = 2
 """Steps that pass between a learner's word and the snapshot that answers it."""
+PACED = old_run(pacing="pressure-gate", slack_steps=SLACK)
 
 
-@pytest.fixture(autouse=True)
-def paced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("memory_swarm.TIMES", replace(TIMES, slack_steps=SLACK))
-    monkeypatch.setattr("memory_swarm.PACING", "pressure-gate")
-    monkeypatch.setattr("memory_swarm.new_replica", paced_replica)
-
-
-def paced_replica() -> Replica:
-    return Replica(
-        FRAGMENTS,
-        outer_learning_rate=0.7,
-        outer_momentum=0.3,
-        wire="float32",
-        merge_rule="rda",
-        paced_inner_steps=H,
-    )
-
-
-async def press(living: Living, *spells: tuple[float, float]) -> None:
+async def press(living: VirtualNode, *spells: tuple[float, float]) -> None:
     """Other programs use so much of the machine, for so many seconds each, over and over."""
     while True:
         for owner, seconds in spells:
@@ -45,7 +27,7 @@ async def press(living: Living, *spells: tuple[float, float]) -> None:
             await asyncio.sleep(seconds)
 
 
-def periods(living: Living, after_version: int = 3) -> Sequence[int]:
+def periods(living: VirtualNode, after_version: int = 3) -> Sequence[int]:
     """Inner steps of the median contributor, of every merge after the first ones."""
     chains = [register.chain for register in living.node.state.registers]
     return [r.period_steps for chain in chains if chain for r in chain.records[after_version:]]
@@ -65,7 +47,7 @@ def test_periods_stay_in_their_bounds_and_keep_their_mean(tmp_path: Path) -> Non
         assert max(found) <= H + SLACK + LAG
         assert fmean(found) == pytest.approx(H, abs=LAG)
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, PACED)
 
 
 def test_replicas_stay_bit_identical_over_periods_that_vary(tmp_path: Path) -> None:
@@ -85,7 +67,7 @@ def test_replicas_stay_bit_identical_over_periods_that_vary(tmp_path: Path) -> N
         assert len(set(periods(a))) > 2
         assert all(r.mended_at is None for n in (a, b) for r in n.node.state.registers)
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, PACED)
 
 
 def test_a_machine_that_is_always_busy_is_merged_all_the_same(tmp_path: Path) -> None:
@@ -98,7 +80,7 @@ def test_a_machine_that_is_always_busy_is_merged_all_the_same(tmp_path: Path) ->
         assert fmean(periods(swarm.nodes[A])) == pytest.approx(H, abs=LAG)
         assert busy.node.state.ledger.totals().merged > 0
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, PACED)
 
 
 @pytest.mark.parametrize("busy_one", [A, B])
@@ -117,7 +99,7 @@ def test_a_busy_machine_gets_its_time_whoever_is_the_synchronizer(
             offsets.update(map(state.offset, state.registers))
         assert offsets == {SLACK}
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, PACED)
 
 
 def test_the_page_says_what_the_next_sync_waits_for(tmp_path: Path) -> None:
@@ -136,14 +118,10 @@ def test_the_page_says_what_the_next_sync_waits_for(tmp_path: Path) -> None:
             sentences.add(pacing.sentence.partition(" at step ")[2].partition("because ")[2])
         assert "other programs is at 0.90, the limit 0.60" in sentences
 
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, PACED)
 
 
-def test_a_run_without_slack_has_nothing_to_say_of_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("memory_swarm.TIMES", TIMES)
-
+def test_a_run_without_slack_has_nothing_to_say_of_it(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
         await swarm.train(5)

@@ -8,10 +8,10 @@ from typing import cast
 
 import pytest
 from full_disk import FullDisk
-from memory_swarm import A, B, open_storage
 from protocol_builders import training
-from virtual_clock import run_virtual
+from tiny_run import A, B, open_storage
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.discovery import Member

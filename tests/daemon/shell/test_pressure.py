@@ -11,9 +11,10 @@ from typing import Any
 
 import psutil
 import pytest
-from memory_swarm import Network, open_node
-from virtual_clock import run_virtual
+from tiny_run import open_node
 
+from benchmarks.harness.virtual_clock import run_virtual
+from benchmarks.harness.virtual_network import VirtualNetwork
 from p2pdiloco.errors import UserError
 from p2pdiloco.pacing.calibration import LatencySample
 from p2pdiloco.pacing.pacer import Served
@@ -148,7 +149,7 @@ def test_a_machine_that_does_not_tell_is_asked_again(monkeypatch: pytest.MonkeyP
 
 def test_the_core_is_told_every_second(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with open_node(Network(), tmp_path) as living:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
             log = ServedLog()
             telling = living.tasks.create_task(
                 measure_machine(log, living.storage, living.shell, Traffic(), LearnerReport())
@@ -167,7 +168,7 @@ def test_the_core_is_told_every_second(tmp_path: Path) -> None:
 def test_a_checkpoint_that_the_learner_writes_is_pressure(tmp_path: Path) -> None:
     async def scenario() -> None:
         learner = LearnerReport()
-        async with open_node(Network(), tmp_path) as living:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
             telling = living.tasks.create_task(
                 measure_machine(ServedLog(), living.storage, living.shell, Traffic(), learner)
             )
@@ -192,7 +193,7 @@ def rollout_load(running: int, waiting: int = 0) -> messages.Load:
 def test_what_the_own_rollout_worker_answers_is_serving(tmp_path: Path) -> None:
     async def scenario() -> None:
         log, learner, rollouts = ServedLog(), LearnerReport(), RolloutReport()
-        async with open_node(Network(), tmp_path) as living:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
             telling = living.tasks.create_task(
                 measure_machine(log, living.storage, living.shell, Traffic(), learner, rollouts)
             )
@@ -216,7 +217,7 @@ def test_a_short_answer_of_the_worker_adds_to_what_others_serve(tmp_path: Path) 
 
     async def scenario() -> None:
         log, learner, rollouts = ServedLog(), LearnerReport(), RolloutReport()
-        async with open_node(Network(), tmp_path) as living:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
             telling = living.tasks.create_task(
                 measure_machine(log, living.storage, living.shell, Traffic(), learner, rollouts)
             )
@@ -244,7 +245,7 @@ def test_the_node_learns_from_its_own_completions_unless_a_server_reports(
 ) -> None:
     async def scenario() -> None:
         log, rollouts, now = ServedLog(), RolloutReport(), asyncio.get_running_loop().time
-        async with open_node(Network(), tmp_path) as living:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
             parts = living.storage, living.shell, Traffic(), LearnerReport()
             telling = living.tasks.create_task(measure_machine(log, *parts, rollouts, chosen_s))
             pacer = living.node.state.pacer

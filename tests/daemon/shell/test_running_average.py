@@ -6,8 +6,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from drifting_trainer import NEW_RUN, TARGET, drifting_swarm, member
 
+from benchmarks.harness.drifting_trainer import (
+    NEW_RUN,
+    TARGET,
+    DriftingTrainer,
+    drifting_swarm,
+    member,
+)
 from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.protocol.orders import Amendment, Finish
 from p2pdiloco.spec import EndSpec, InnerSpec, SecuritySpec
@@ -64,7 +70,7 @@ def test_the_final_export_is_the_scored_average_and_less_noisy_than_the_newest_m
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large_bytes: int
 ) -> None:
     monkeypatch.setattr(scratch, "LARGE_BYTES", large_bytes)
-    monkeypatch.setattr("drifting_trainer.PULL", 0.3)
+    monkeypatch.setattr(DriftingTrainer, "pull", 0.3)
     run = Run(tmp_path, {"num_fragments": 2})
 
     async def finish() -> None:

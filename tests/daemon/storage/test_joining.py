@@ -6,10 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from memory_swarm import FRAGMENTS, GENESIS, A, B, Network, open_node, open_storage
 from protocol_builders import Script, head_of, make_node, make_record
-from virtual_clock import run_virtual
+from tiny_run import FRAGMENTS, GENESIS, A, B, open_node, open_storage
 
+from benchmarks.harness.virtual_clock import run_virtual
+from benchmarks.harness.virtual_network import VirtualNetwork
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.protocol import events, state_fetcher
@@ -30,7 +31,7 @@ def test_the_zero_momentum_of_version_0_is_not_fetched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(download, "CHUNK_BYTES", 16)
-    network = Network()
+    network = VirtualNetwork()
 
     async def main() -> None:
         async with open_node(network, tmp_path) as living:

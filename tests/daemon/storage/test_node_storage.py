@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 from full_disk import FullDisk
-from memory_swarm import FRAGMENTS, GENESIS, RUN, A, B, open_storage, stalled_disk
 from merge_history import P, make_history
-from virtual_clock import run_virtual
+from tiny_run import FRAGMENTS, GENESIS, RUN, A, B, open_storage, stalled_disk
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor

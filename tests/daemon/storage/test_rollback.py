@@ -5,10 +5,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from memory_swarm import FRAGMENTS, GENESIS, RUN, A, B, open_storage
 from merge_history import P, make_history
-from virtual_clock import run_virtual
+from tiny_run import FRAGMENTS, GENESIS, RUN, A, B, open_storage
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.ids import RoundId

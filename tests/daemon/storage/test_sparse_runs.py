@@ -8,9 +8,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from memory_swarm import RUN, A, B, rot
-from virtual_clock import VirtualExecutor, run_virtual
+from tiny_run import RUN, A, B, rot
 
+from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.compress.error_feedback import error_after
 from p2pdiloco.errors import PayloadError

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from itertools import count
 
 import pytest
-from virtual_clock import VirtualClockLoop, run_virtual
 
+from benchmarks.harness.virtual_clock import VirtualClockLoop, run_virtual
 from p2pdiloco_daemon.system.loop_lag import SLEEP_S, TICK_S, WATCHES_MAX, LagMonitor, Watchdog
 
 

@@ -18,8 +18,8 @@ from rollout_swarm import (
     swarm,
 )
 from seeds import seeds
-from virtual_clock import run_virtual
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.rl.dispatch import step_rollout
 
 ALL = list(range(NUM_TRAJECTORIES))

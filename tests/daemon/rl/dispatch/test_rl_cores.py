@@ -3,16 +3,15 @@ nodes die and come back. Workers and learners play their parts, in virtual time.
 """
 
 import asyncio
+import math
 import random
-from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
-import memory_swarm
 import numpy as np
 import pytest
-from memory_swarm import A, B, C, FakeLearner, Living, Network, open_node
+import tiny_run
 from rollout_swarm import (
     GROUP_SIZE,
     INNER_STEPS,
@@ -24,8 +23,12 @@ from rollout_swarm import (
     rollout_config,
     step_of,
 )
-from virtual_clock import run_virtual
+from tiny_run import A, B, C, TinyTrainer, open_node
 
+from benchmarks.harness.virtual_clock import run_virtual
+from benchmarks.harness.virtual_learner import VirtualLearner
+from benchmarks.harness.virtual_network import VirtualNetwork
+from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import events
@@ -46,45 +49,44 @@ ALL = list(range(NUM_TRAJECTORIES))
 @pytest.fixture(autouse=True)
 def one_fragment(monkeypatch: pytest.MonkeyPatch) -> None:
     """A step's policy is one version of the whole model."""
-    fragments = plan_fragments(memory_swarm.SHAPES, 1, {"embedding"})
+    fragments = plan_fragments(tiny_run.SHAPES, 1, {"embedding"})
     ones = tuple(genesis(f.index, np.full(f.size, 1.0, np.float32)) for f in fragments)
     times = SyncTimes(
         inner_steps=INNER_STEPS, num_fragments=1, overlap_steps=1, quorum=1, grace_factor=0.8
     )
-    monkeypatch.setattr(memory_swarm, "FRAGMENTS", fragments)
-    monkeypatch.setattr(memory_swarm, "GENESIS", ones)
-    monkeypatch.setattr(memory_swarm, "TIMES", times)
+    monkeypatch.setattr(tiny_run, "FRAGMENTS", fragments)
+    monkeypatch.setattr(tiny_run, "GENESIS", ones)
+    monkeypatch.setattr(tiny_run, "TIMES", times)
 
 
-@dataclass(repr=False)
-class ShareLearner(FakeLearner):
+class ShareLearner(VirtualLearner):
     """Makes `INNER_STEPS` steps of each share, and none without one."""
 
-    learnt: list[tuple[int, tuple[int, ...]]] = field(default_factory=list)
-    """(step, trajectories) of each share that it began with."""
-    _shares: deque[tuple[int, tuple[int, ...]]] = field(default_factory=deque)
-    _left: int = 0
+    def __init__(self, me: PeerId, on_event: Callable[[learners.LearnerEvent], None]) -> None:
+        super().__init__(TinyTrainer(tiny_run.FRAGMENTS, me), 0.3, on_event)
+        self._shares: list[tuple[int, tuple[int, ...]]] = []
+
+    @property
+    def learnt(self) -> list[tuple[int, tuple[int, ...]]]:
+        """(step, trajectories) of each share that it has begun."""
+        return self._shares[: math.ceil(self.trainer.num_steps / INNER_STEPS)]
 
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
         self._shares.append((step, tuple(unpack(data).trajectory for data in episodes)))
+        self._commanded.set()
         return True
 
-    def _step(self) -> None:
-        if not self._left and self._shares:
-            self.learnt.append(self._shares.popleft())
-            self._left = INNER_STEPS
-        if self._left:
-            self._left -= 1
-            super()._step()
+    def _can_step(self) -> bool:
+        return super()._can_step() and self.trainer.num_steps < INNER_STEPS * len(self._shares)
 
 
 class RlNode:
-    def __init__(self, me: PeerId, living: Living, swarm: "RlSwarm") -> None:
+    def __init__(self, me: PeerId, living: VirtualNode, swarm: "RlSwarm") -> None:
         self.me = me
         self.living = living
         self.worker = Worker(turn_s=0.5)
         self.view = SwarmView(living.shell)
-        self.learner = ShareLearner(self._on_learner, step_s=0.3)
+        self.learner = ShareLearner(me, self._on_learner)
         self.checker = Checker(
             own=lambda: self.worker,
             rulebook_of=rollout_config,
@@ -121,8 +123,7 @@ class RlNode:
 
     def start(self) -> None:
         living = self.living
-        living.shell.learner = self.learner
-        living.tasks.create_task(self.learner.run(), name="learner")
+        living.start_learner(self.learner)
         living.tasks.create_task(self.install(), name="worker")
         self.dispatching = living.tasks.create_task(self.dispatcher.run(), name="dispatcher")
 
@@ -136,7 +137,7 @@ class RlSwarm:
     """Nodes by name; the dead of them are `dead`."""
 
     def __init__(self, directory: Path) -> None:
-        self.network = Network()
+        self.network = VirtualNetwork()
         self.nodes: dict[PeerId, RlNode] = {}
         self.dead: set[PeerId] = set()
         self.deaf: set[PeerId] = set()
@@ -195,7 +196,7 @@ class RlSwarm:
             node = self.nodes[me] = RlNode(me, living, self)
             self.dead.discard(me)
             node.start()
-            living.shell.post(events.PeersFound(tuple(PeerId(p) for p in self.network.shelves)))
+            living.shell.post(events.PeersFound(tuple(PeerId(p) for p in self.network.contents)))
             await asyncio.Event().wait()
 
 

@@ -11,9 +11,9 @@ import aiohttp
 import msgpack
 import pytest
 from rollout_swarm import GROUP_SIZE, NUM_TRAJECTORIES, Worker, episode_of, rollout_config
-from virtual_clock import run_virtual
 from yarl import URL
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.episodes import pack

@@ -9,8 +9,8 @@ from typing import cast
 
 import numpy as np
 import pytest
-from virtual_clock import VirtualExecutor, run_virtual
 
+from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId

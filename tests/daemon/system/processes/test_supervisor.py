@@ -2,8 +2,7 @@
 
 import asyncio
 
-from virtual_clock import run_virtual
-
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.learner.messages import Ready, Stop
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.supervisor import HEALTHY_S, RESTART_DELAY_MAX_S, Supervisor

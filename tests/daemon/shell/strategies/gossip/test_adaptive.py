@@ -5,8 +5,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from drifting_trainer import TOKENS_PER_STEP, DriftingTrainer, distance, drifting_swarm
 
+from benchmarks.harness.drifting_trainer import (
+    TOKENS_PER_STEP,
+    DriftingTrainer,
+    distance,
+    drifting_swarm,
+)
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
-from memory_swarm import A, B, mix_settings, open_storage
-from virtual_clock import run_virtual
+from tiny_run import A, B, mix_settings, open_storage
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.learn.predictions import BUCKETS, POSITIONS, pack_predictions
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.shell.strategies.gossip.disagreement import COMPARE_S, DisagreementMonitor

@@ -1,20 +1,18 @@
 """Real shells that gossip end with one model, in memory and on disk."""
 
-from functools import partial
 from pathlib import Path
 
 import pytest
-from memory_swarm import A, B, C, Swarm, play_swarm
-from protocol_builders import make_log
+from tiny_run import A, B, C, Swarm, old_run, play_swarm
 
-from p2pdiloco.node import Node
-from p2pdiloco.protocol.mixing_plan import GossipPlan
+from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco.strategies.gossip.topology import everybody, hypercube
 
 
-@pytest.mark.parametrize("mix2", [None, everybody], ids=["gossip", "factored"])
-def test_all_end_with_the_same_model_and_keep_it_after_a_restart(tmp_path: Path, mix2) -> None:
+@pytest.mark.parametrize("strategy", ["gossip", "factored"])
+def test_all_end_with_the_same_model_and_keep_it_after_a_restart(
+    tmp_path: Path, strategy: str
+) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
         await swarm.train(45.0)
@@ -30,6 +28,4 @@ def test_all_end_with_the_same_model_and_keep_it_after_a_restart(tmp_path: Path,
             assert swarm.nodes[peer].digests == final and swarm.nodes[peer].node.state.is_confirmed
             await swarm.kill(peer)
 
-    plan = GossipPlan(mix1=hypercube, mix2=mix2, seed="test", by_quorum=bool(mix2))
-    kind = partial(Node, orders=make_log())
-    play_swarm(tmp_path, scenario, gossip=plan, kind=kind, end_tokens=1000, protocol_version=4)
+    play_swarm(tmp_path, scenario, old_run(100 * TOKENS_PER_STEP, strategy=strategy))

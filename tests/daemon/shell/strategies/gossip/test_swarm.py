@@ -1,46 +1,26 @@
 """Real shells gossip in virtual time: no synchronizer, nobody waits, nobody drifts away."""
 
-from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
-from memory_swarm import (
-    BOOT,
-    FRAGMENTS,
-    OUTER_TENSORS,
-    TARGET,
-    TIMES,
-    TOKENS_PER_STEP,
-    A,
-    B,
-    C,
-    Swarm,
-    play_swarm,
-    rot,
-)
+from tiny_run import FRAGMENTS, OUTER_TENSORS, TARGET, A, B, C, Swarm, old_run, play_swarm, rot
 
-from p2pdiloco.protocol.mixing_plan import GossipPlan
-from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube
+from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from p2pdiloco.spec import RunSpec
 
 MINUTE = 60.0
+GOSSIP = old_run(strategy="gossip")
 
 
-def plan(mix1: str = "hypercube", *, blocks: bool = False, by_quorum: bool = False) -> GossipPlan:
-    named = {"hypercube": hypercube, "everybody": everybody, "pairs": PAIRS}[mix1]
-    blocking = [f.index for f in FRAGMENTS if any(s.name in OUTER_TENSORS for s in f.slots)]
-    return GossipPlan(
-        mix1=named,  # type: ignore[arg-type]
-        mix2=everybody if by_quorum else PAIRS if blocks else None,
-        seed="test",
-        by_quorum=by_quorum,
-        mix2_fragments=frozenset(blocking),
-    )
+def blocking(strategy: str, **sync: Any) -> RunSpec:
+    """Returns a run whose learners wait for the outer gradients of `OUTER_TENSORS`."""
+    return old_run(strategy=strategy, mix2_tensors="ends", **sync)
 
 
 def anchors(swarm: Swarm) -> list[np.ndarray]:
-    states = [[n.storage.replica.state(f.index) for f in FRAGMENTS] for n in swarm.nodes.values()]
-    return [np.concatenate([state.anchor for state in each if state]) for each in states]
+    return [np.concatenate(swarm.anchors(name)) for name in swarm.nodes]
 
 
 def apart(swarm: Swarm) -> float:
@@ -54,19 +34,19 @@ def assert_ledgers_add_up(swarm: Swarm) -> None:
         assert totals.adds_up and totals.processed > 0
 
 
-@pytest.mark.parametrize("mix1", ["hypercube", "everybody", "pairs"])
+@pytest.mark.parametrize("mix1", ["hypercube", "GlobalM1", "pairwise"])
 def test_three_nodes_train_towards_the_same(tmp_path: Path, mix1: str) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
         await swarm.train(2 * MINUTE)
         await swarm.settle()
         assert min(swarm.versions()) >= 25
-        assert max(living.distance for living in swarm.nodes.values()) < 0.3
+        assert max(map(swarm.distance, swarm.nodes)) < 0.3
         assert apart(swarm) < 0.2
         assert sum(swarm.network.mixed.values()) > 100
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, gossip=plan(mix1))
+    play_swarm(tmp_path, scenario, old_run(strategy="gossip", mix=mix1))
 
 
 def test_no_token_is_overwritten_and_no_learner_waits(tmp_path: Path) -> None:
@@ -76,9 +56,9 @@ def test_no_token_is_overwritten_and_no_learner_waits(tmp_path: Path) -> None:
         for living in swarm.nodes.values():
             totals = living.node.state.ledger.totals()
             assert not totals.lost and not totals.rejected and totals.merged > 0
-            assert living.learner.steps_total > 0.9 * MINUTE / living.learner.step_s - 10
+            assert living.learner.trainer.num_steps > 0.9 * MINUTE / living.learner.step_s - 10
 
-    play_swarm(tmp_path, scenario, gossip=plan())
+    play_swarm(tmp_path, scenario, GOSSIP)
 
 
 def test_a_blocking_mix_brings_nodes_nearer_at_the_price_of_standing_still(
@@ -87,7 +67,7 @@ def test_a_blocking_mix_brings_nodes_nearer_at_the_price_of_standing_still(
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
         await swarm.train(MINUTE)
-        steps = [living.learner.steps_total for living in swarm.nodes.values()]
+        steps = [living.learner.trainer.num_steps for living in swarm.nodes.values()]
         await swarm.settle()
         assert max(steps) < 0.95 * MINUTE / 0.5
         assert min(swarm.versions()) >= 8
@@ -98,7 +78,7 @@ def test_a_blocking_mix_brings_nodes_nearer_at_the_price_of_standing_still(
         assert not any("then" in r.reason for r in rounds if r.fragment == norm)
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, gossip=plan("everybody", blocks=True))
+    play_swarm(tmp_path, scenario, blocking("gossip", mix="GlobalM1LocalM2"))
 
 
 def test_a_quorum_that_all_reach_gives_all_the_same_outer_steps(tmp_path: Path) -> None:
@@ -109,9 +89,9 @@ def test_a_quorum_that_all_reach_gives_all_the_same_outer_steps(tmp_path: Path) 
         await swarm.train(1.0)
         for living, step_s in zip(swarm.nodes.values(), (0.4, 0.5, 0.65), strict=True):
             # so that outer gradients are unlike, and some come before one's own is cut
-            living.learner.step_s, living.learner.pull = step_s, step_s**2
+            living.learner.step_s, living.learner.trainer.pull = step_s, step_s**2
         await swarm.train(2 * MINUTE)
-        steps = [living.learner.steps_total for living in swarm.nodes.values()]
+        steps = [living.learner.trainer.num_steps for living in swarm.nodes.values()]
         await swarm.settle()
         assert min(steps) > 0.6 * 2 * MINUTE / 0.65
         assert min(swarm.versions()) >= 12
@@ -130,7 +110,7 @@ def test_a_quorum_that_all_reach_gives_all_the_same_outer_steps(tmp_path: Path) 
         assert max(float(np.abs(m - momenta[0]).max()) for m in momenta) < 0.01
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, gossip=plan(by_quorum=True), times=replace(TIMES, quorum=3))
+    play_swarm(tmp_path, scenario, blocking("factored", quorum=3))
 
 
 def test_a_node_that_hangs_costs_the_others_a_grace_window_until_it_is_gone(
@@ -139,17 +119,17 @@ def test_a_node_that_hangs_costs_the_others_a_grace_window_until_it_is_gone(
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
         await swarm.train(MINUTE)
-        swarm.network.hung.add(C)
-        before = swarm.nodes[A].learner.steps_total, swarm.nodes[A].versions
+        swarm.network.hung.add(swarm.peer(C))
+        before = swarm.nodes[A].learner.trainer.num_steps, swarm.nodes[A].versions
         await swarm.train(MINUTE)
-        steps = swarm.nodes[A].learner.steps_total - before[0]
+        steps = swarm.nodes[A].learner.trainer.num_steps - before[0]
         assert steps > 0.5 * MINUTE / 0.5
         assert min(swarm.nodes[A].versions) >= min(before[1]) + 4
         reasons = " ".join(r.reason for r in swarm.nodes[A].node.state.rounds)
         assert "then 1 of 1" in reasons
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, gossip=plan(by_quorum=True), times=replace(TIMES, quorum=2))
+    play_swarm(tmp_path, scenario, blocking("factored", quorum=2))
 
 
 def test_a_node_that_is_alone_goes_on_and_is_joined(tmp_path: Path) -> None:
@@ -157,14 +137,13 @@ def test_a_node_that_is_alone_goes_on_and_is_joined(tmp_path: Path) -> None:
         swarm.start(A)
         await swarm.train(MINUTE)
         assert min(swarm.versions()) >= 8
-        swarm.network.shelves.pop(BOOT)
-        swarm.start(B)
+        swarm.start(B, has_genesis=False)
         await swarm.train(30)
         assert min(swarm.nodes[B].versions) >= 12  # it began where the other was
-        assert swarm.network.mixed[A] and swarm.network.mixed[B]
+        assert swarm.network.mixed[swarm.peer(A)] and swarm.network.mixed[swarm.peer(B)]
         assert apart(swarm) < 0.2
 
-    play_swarm(tmp_path, scenario, gossip=plan())
+    play_swarm(tmp_path, scenario, GOSSIP)
 
 
 def test_a_killed_node_comes_back_from_its_directory(tmp_path: Path) -> None:
@@ -183,7 +162,7 @@ def test_a_killed_node_comes_back_from_its_directory(tmp_path: Path) -> None:
         assert later.merged >= tokens.merged - tokens.merged // 10
         assert abs(min(swarm.nodes[A].versions) - min(swarm.nodes[B].versions)) <= 1
 
-    play_swarm(tmp_path, scenario, gossip=plan())
+    play_swarm(tmp_path, scenario, GOSSIP)
 
 
 def test_damaged_memory_is_replaced_from_the_own_disk(tmp_path: Path) -> None:
@@ -197,12 +176,10 @@ def test_damaged_memory_is_replaced_from_the_own_disk(tmp_path: Path) -> None:
         assert abs(float(anchors(swarm)[0].mean()) - TARGET) < 0.3
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, gossip=plan())
+    play_swarm(tmp_path, scenario, GOSSIP)
 
 
 # -------------------------------------------------------------------- below the quorum
-
-QUORUM_OF_THREE = replace(TIMES, quorum=3)
 
 
 def test_too_few_for_a_merge_mix_their_values_and_lose_no_token(tmp_path: Path) -> None:
@@ -216,9 +193,8 @@ def test_too_few_for_a_merge_mix_their_values_and_lose_no_token(tmp_path: Path) 
             fallback, totals = living.node.strategy.below_quorum, living.node.state.ledger.totals()
             assert fallback and fallback.active and fallback.mixed > 10
             assert totals.pending == totals.processed > 0
-        learners = [living.learner for living in swarm.nodes.values()]
-        for p in range(len(FRAGMENTS)):
-            assert np.abs(learners[0].values[p] - learners[1].values[p]).max() < 0.2
+        ours, theirs = (living.learner.trainer.values for living in swarm.nodes.values())
+        assert np.abs(ours - theirs).max() < 0.2
         swarm.start(C)
         await swarm.train(MINUTE)
         await swarm.settle()
@@ -233,7 +209,7 @@ def test_too_few_for_a_merge_mix_their_values_and_lose_no_token(tmp_path: Path) 
         assert min(merged[:2]) > 0.5 * 2 * MINUTE / 0.5 * TOKENS_PER_STEP * len(FRAGMENTS)
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, times=QUORUM_OF_THREE, mixes_below_quorum=True)
+    play_swarm(tmp_path, scenario, old_run(quorum=3, gossip_below_quorum=True))
 
 
 def test_without_leave_too_few_train_apart(tmp_path: Path) -> None:
@@ -242,4 +218,4 @@ def test_without_leave_too_few_train_apart(tmp_path: Path) -> None:
         await swarm.train(MINUTE)
         assert not swarm.network.mixed and max(swarm.versions()) == 0
 
-    play_swarm(tmp_path, scenario, times=QUORUM_OF_THREE)
+    play_swarm(tmp_path, scenario, old_run(quorum=3))

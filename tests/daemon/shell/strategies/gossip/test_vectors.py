@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from memory_swarm import FRAGMENTS, GENESIS, A, B, C, mix_settings, open_storage
-from virtual_clock import run_virtual
+from tiny_run import FRAGMENTS, GENESIS, A, B, C, mix_settings, open_storage
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.actions import FinishRound

@@ -5,8 +5,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from drifting_trainer import NEW_RUN, SCALED_RUN, distance, drifting_swarm, member
 
+from benchmarks.harness.drifting_trainer import (
+    NEW_RUN,
+    SCALED_RUN,
+    distance,
+    drifting_swarm,
+    member,
+)
 from benchmarks.harness.faulty_member import FAULTS, Fault
 from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of

@@ -6,11 +6,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import drifting_trainer
 import numpy as np
 import pytest
-from drifting_trainer import SCALED_RUN, TARGET, TOKENS_PER_STEP, drifting_swarm, member
 
+from benchmarks.harness.drifting_trainer import (
+    SCALED_RUN,
+    TARGET,
+    TOKENS_PER_STEP,
+    DriftingTrainer,
+    drifting_swarm,
+    member,
+)
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.pacing.link_budget import DENSE
@@ -127,7 +133,7 @@ def test_a_long_run_ends_without_a_dense_merge(tmp_path: Path) -> None:
 def test_a_member_50_times_as_fast_takes_larger_batches_and_is_counted_in_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(drifting_trainer, "PULL", 1e-4)  # or it has arrived within a period
+    monkeypatch.setattr(DriftingTrainer, "pull", 1e-4)  # or it has arrived within a period
     swarm = scaled(tmp_path, 10**6)
     learners = members(swarm, [0.01, 0.5, 0.5, 0.5 / 3], 0.1)
 

@@ -1,4 +1,4 @@
-"""An event loop whose clock jumps to the next timer, and which has no threads.
+"""An event loop without threads, whose clock jumps to the next timer.
 
 A thread would finish before or after the loop's other callbacks as the machine's load has it, and
 one seed would give many histories.

@@ -3,7 +3,8 @@
 import asyncio
 
 import pytest
-from virtual_clock import VirtualExecutor, run_virtual
+
+from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 
 
 def test_a_day_of_sleep_takes_no_time() -> None:

@@ -1,4 +1,4 @@
-"""A small robust run for `benchmarks.harness.virtual_swarm`, whose learners need no torch."""
+"""A trainer that needs no torch, and a small robust run of such trainers."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -33,7 +33,6 @@ from p2pdiloco.spec import (
 
 SIZE = 16_384
 TARGET = np.random.default_rng(0).standard_normal((2, SIZE), np.float32) / 10
-PULL, NOISE = 0.01, 0.001
 TOKENS_PER_STEP = 100
 NEW_RUN = {**SPARSE, **ERROR_FEEDBACK, **ADAPTIVE}
 """The [sync] of a new run of 0.2.0, and of one that does not scale its settings."""
@@ -52,21 +51,27 @@ class Step(NamedTuple):
 
 
 class DriftingTrainer:
-    """Each step goes a little of the way to `TARGET`, with noise of its own."""
+    """Each step goes the share `pull` of the way to `target`, with noise of its own."""
+
+    target: Vector | float = TARGET.reshape(-1)
+    pull, noise = 0.01, 0.001
 
     def __init__(self, fragments: tuple[Fragment, ...], name: str) -> None:
         self.fragments, self.num_steps = fragments, 0
         self.steps, self.tokens = [0] * len(fragments), [0] * len(fragments)
         self.steerings = [(1.0, 1)]
         """The factors on rate and batch, for each step."""
-        self._values = np.zeros_like(TARGET).reshape(len(fragments), -1)
+        self.progress = 0
+        """The step of the run's schedule that it was last told."""
+        ends = np.cumsum([fragment.size for fragment in fragments])
+        self.values = np.zeros(ends[-1], np.float32)
+        self._parts = np.split(self.values, ends[:-1])
         self._rng = np.random.default_rng(list(name.encode()))
 
     def step(self) -> Step:
-        values = self._values
         rate, steps = self.steerings[-1]
-        values += rate * steps**0.5 * PULL * (TARGET.reshape(values.shape) - values)
-        values += rate * NOISE * self._rng.standard_normal(values.shape, np.float32)
+        self.values += rate * steps**0.5 * self.pull * (self.target - self.values)
+        self.values += rate * self.noise * self._rng.standard_normal(len(self.values), np.float32)
         self.num_steps += steps
         self.steps = [num + steps for num in self.steps]
         self.tokens = [num + steps * TOKENS_PER_STEP for num in self.tokens]
@@ -79,16 +84,16 @@ class DriftingTrainer:
         pass
 
     def follow(self, step: int) -> None:
-        pass
+        self.progress = step
 
     def read_fragment(self, p: int, out: Vector) -> None:
-        out[:] = self._values[p]
+        out[:] = self._parts[p]
 
     def add_to_fragment(self, p: int, values: Vector) -> None:
-        self._values[p] += values
+        self._parts[p] += values
 
     def rebase_fragment(self, p: int, base: Vector, share: float, steps: int, tokens: int) -> None:
-        self._values[p] = base + share * self._values[p]
+        self._parts[p][:] = base + share * self._parts[p]
         self.steps[p], self.tokens[p] = steps, tokens
 
 
@@ -122,6 +127,6 @@ def member(
 
 
 def distance(swarm: VirtualSwarm, name: str) -> float:
-    """From the member's anchors to `TARGET`; 1 at the start."""
+    """Returns the distance from the member's anchors to `TARGET`; 1 at the start."""
     values = np.concatenate(swarm.anchors(name))
     return norm_of_parts([values - TARGET.reshape(-1)]) / norm_of_parts(TARGET)
