@@ -28,7 +28,8 @@ from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco_bootstrap.http.peer_api import exchange_application, state_path
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.libp2p.serving import Body, Traffic
-from p2pdiloco_daemon.peers.client import Check, Exchange
+from p2pdiloco_daemon.peers.checked_fetch import Check
+from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.replica import (

@@ -20,7 +20,8 @@ from yarl import URL
 from p2pdiloco_bootstrap.http.peer_api import state_path
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.peers import download
-from p2pdiloco_daemon.peers.client import Chunk, Exchange, Fetched, FetchFailed
+from p2pdiloco_daemon.peers.checked_fetch import Fetched
+from p2pdiloco_daemon.peers.client import Chunk, Exchange, FetchFailed
 from p2pdiloco_daemon.peers.download import CHUNK_BYTES, WORKERS_PER_DONOR, Download
 
 pytestmark = pytest.mark.loopback

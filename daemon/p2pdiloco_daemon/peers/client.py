@@ -1,4 +1,6 @@
-"""The client of the peer API, which `p2pdiloco_bootstrap.http.peer_api` serves.
+"""The HTTP client of the peer API.
+
+The server is `p2pdiloco_bootstrap.http.peer_api`.
 
 Every call ends: it has a limit for connecting, for silence and for size. What fails because a peer
 is dead, slow, busy or has not got it raises an `ExchangeError` (an OSError: try again or another);
@@ -17,12 +19,11 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from hashlib import blake2b
 
 import aiohttp
 from yarl import URL
 
-from p2pdiloco.errors import PayloadError, PeerError
+from p2pdiloco.errors import PeerError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
 from p2pdiloco_bootstrap.http.peer_api import (
     HELD_HEADER,
@@ -44,7 +45,8 @@ from p2pdiloco_bootstrap.http.probe_route import (
 )
 from p2pdiloco_bootstrap.libp2p.serving import CHUNK_BYTES, Traffic
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
-from p2pdiloco_daemon.peers.download import KEPT, Download, NotGathered, gather_chunks
+from p2pdiloco_daemon.peers.checked_fetch import Check, CheckedFetch, Fetched, check_payload
+from p2pdiloco_daemon.peers.download import Download, gather_chunks
 
 CONNECT_TIMEOUT_S = 8.0
 """A relayed connection takes seconds; a hung peer never answers."""
@@ -75,9 +77,6 @@ _ANSWER_BYTES_MAX = 200
 
 _COUNTER_MAX = 2**50
 
-Check = Callable[[bytearray | memoryview, str], object]
-"""(all bytes, expected digest); PeerError where they do not belong together. Runs in a thread."""
-
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
@@ -95,7 +94,7 @@ class Chunk:
 
 
 class ExchangeError(ConnectionError):
-    """Got nothing from a peer; see the module's tree."""
+    """A request to a peer failed, and may be tried again or elsewhere."""
 
 
 class Unreachable(ExchangeError):
@@ -127,23 +126,6 @@ class FetchFailed(ExchangeError):
         super().__init__(f"none of {len(reasons)} donors gave {path}: {told}")
         self.reasons = dict(reasons)
         self.invalid_senders = tuple(invalid_senders)
-
-
-@dataclass(frozen=True, slots=True)
-class Fetched:
-    """Checked bytes, and how they came."""
-
-    data: bytearray | memoryview
-    bytes_by_donor: Mapping[str, int]
-    invalid_senders: tuple[str, ...]
-    """Donors that sent other bytes than these under this digest."""
-
-
-def check_payload(data: bytearray | memoryview, digest: str) -> None:
-    """PayloadError unless `digest` is the blake2b-256 of the bytes, in hex."""
-    got = blake2b(data, digest_size=32).hexdigest()
-    if got != digest:
-        raise PayloadError(f"expected bytes with digest {digest}, got {got}")
 
 
 class Exchange:
@@ -198,11 +180,11 @@ class Exchange:
         return now() - started
 
     async def spec(self, peer: str) -> bytes:
-        """The signed run spec, unverified."""
+        """Returns the signed run spec, unverified."""
         return bytes(await self.get(peer, "/v1/spec", SPEC_BYTES_MAX))
 
     async def records(self, peer: str, fragment: int, since: int) -> RecordsPage:
-        """The peer's merge records of the fragment after version `since`, unverified."""
+        """Returns the peer's merge records of the fragment after version `since`, unverified."""
         path = f"/v1/records/{fragment}"
         query = {"since": str(since)}
         data, _ = await self._get(peer, path, RECORDS_BYTES_MAX, IDLE_TIMEOUT_S, query)
@@ -230,13 +212,13 @@ class Exchange:
         return MixVector(held if named else None, bytes(data))
 
     async def predictions(self, peer: str) -> bytes:
-        """What the peer's learner predicts on the probe, unchecked."""
+        """Returns the predictions of the peer's learner on the probe, unchecked."""
         return bytes(await self.get(peer, "/v1/predictions", PREDICTIONS_BYTES))
 
     async def get(
         self, peer: str, path: str, max_bytes: int, idle_timeout_s: float = IDLE_TIMEOUT_S
     ) -> bytearray:
-        """The body at `path`, whose size the peer announces; PeerError above `max_bytes`."""
+        """Returns the body at `path`. Raises PeerError if it is above `max_bytes`."""
         data, _ = await self._get(peer, path, max_bytes, idle_timeout_s)
         return data
 
@@ -251,7 +233,7 @@ class Exchange:
         idle_timeout_s: float = IDLE_TIMEOUT_S,
         body: Download | None = None,
     ) -> Fetched:
-        """The `num_bytes` at `path` from several donors at once, checked; else FetchFailed.
+        """Downloads and checks the body at `path` from several donors, or raises FetchFailed.
 
         What `body` has already is not asked for again, and what arrives stays in it. If what came
         together is wrong, each donor is asked for all of it, one after the other, and `body` is of
@@ -259,8 +241,15 @@ class Exchange:
         """
         if not donors and not (body and body.is_whole):
             raise FetchFailed(path, {}, ())
-        attempt = _Attempt(self, path, num_bytes, digest, check, idle_timeout_s)
-        return await attempt.run(donors, body or Download(num_bytes))
+
+        async def gather(some: Sequence[str], into: Download) -> None:
+            await self.gather(some, path, into, idle_timeout_s)
+
+        attempt = CheckedFetch(gather, digest, check)
+        fetched = await attempt.run(donors, body or Download(num_bytes))
+        if fetched is None:
+            raise FetchFailed(path, attempt.reasons, attempt.invalid_senders)
+        return fetched
 
     async def gather(
         self,
@@ -391,87 +380,6 @@ class Exchange:
             raise Unreachable(f"{peer} broke off after {offset} of {len(place)} bytes")
 
 
-class _Attempt:
-    """One `fetch`."""
-
-    def __init__(
-        self,
-        exchange: Exchange,
-        path: str,
-        num_bytes: int,
-        digest: str,
-        check: Check,
-        idle_timeout_s: float,
-    ) -> None:
-        self._exchange = exchange
-        self._path = path
-        self._num_bytes = num_bytes
-        self._digest = digest
-        self._check = check
-        self._idle_timeout_s = idle_timeout_s
-        self._reasons: dict[str, str] = {}
-        self._invalid_senders: list[str] = []
-
-    async def run(self, donors: Sequence[str], together: Download) -> Fetched:
-        if not await self._gather(donors, together):
-            raise self._failed()
-        if await self._is_good(together):
-            return self._fetched(together)
-        for donor in dict.fromkeys(donors):
-            if donor in self._invalid_senders:
-                continue
-            alone = Download(self._num_bytes)
-            if await self._gather([donor], alone) and await self._is_good(alone):
-                for invalid_sender in await asyncio.to_thread(_differing_donors, together, alone):
-                    self._accuse(invalid_sender)
-                return self._fetched(alone)
-        raise self._failed()
-
-    async def _gather(self, donors: Sequence[str], body: Download) -> bool:
-        try:
-            await self._exchange.gather(donors, self._path, body, self._idle_timeout_s)
-        except NotGathered as error:
-            self._reasons |= error.reasons
-            return False
-        return True
-
-    async def _is_good(self, body: Download) -> bool:
-        try:
-            await asyncio.to_thread(self._check, body.data, self._digest)
-        except PeerError as error:
-            givers = set(body.donors.values())
-            if len(givers) == 1 and KEPT not in givers:
-                self._accuse(*givers)
-                self._reasons[body.donors[0]] = str(error)
-            return False
-        return True
-
-    def _accuse(self, donor: str) -> None:
-        if donor not in self._invalid_senders:
-            self._invalid_senders.append(donor)
-            self._reasons.setdefault(donor, "sent wrong bytes")
-
-    def _failed(self) -> FetchFailed:
-        return FetchFailed(self._path, self._reasons, self._invalid_senders)
-
-    def _fetched(self, body: Download) -> Fetched:
-        by_donor: dict[str, int] = {}
-        for chunk, donor in body.donors.items():
-            span = body.span(chunk)
-            by_donor[donor] = by_donor.get(donor, 0) + span.stop - span.start
-        by_donor.pop(KEPT, None)
-        return Fetched(body.data, by_donor, tuple(self._invalid_senders))
-
-
-def _differing_donors(suspect: Download, good: Download) -> list[str]:
-    """Returns the donors whose chunks differ from the verified body."""
-    return [
-        donor
-        for chunk, donor in sorted(suspect.donors.items())
-        if donor != KEPT and suspect.data[(part := suspect.span(chunk))] != good.data[part]
-    ]
-
-
 @asynccontextmanager
 async def asking(peer: str) -> AsyncIterator[None]:
     """Turns aiohttp's connection errors into Unreachable."""
@@ -505,7 +413,7 @@ def _timeout(num_bytes: int, idle_timeout_s: float) -> aiohttp.ClientTimeout:
 
 
 def _kind(path: str) -> str:
-    """ "/v1/merge/3/..." -> "merge"."""
+    """Returns the kind of traffic: "merge" for "/v1/merge/3/..."."""
     return path.split("/")[2]
 
 

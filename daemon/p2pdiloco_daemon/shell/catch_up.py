@@ -7,7 +7,8 @@ from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record, unpack_record
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, state_path
-from p2pdiloco_daemon.peers.client import Check, FetchFailed, check_payload
+from p2pdiloco_daemon.peers.checked_fetch import Check, check_payload
+from p2pdiloco_daemon.peers.client import FetchFailed
 from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
 from p2pdiloco_daemon.storage.part_files import PartInfo

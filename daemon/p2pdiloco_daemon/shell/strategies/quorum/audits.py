@@ -8,7 +8,7 @@ from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Record
 from p2pdiloco_bootstrap.http.peer_api import audit_path
-from p2pdiloco_daemon.peers.client import check_payload
+from p2pdiloco_daemon.peers.checked_fetch import check_payload
 from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.shell.catch_up import fetch_checked
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of

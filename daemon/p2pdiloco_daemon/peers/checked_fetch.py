@@ -1,0 +1,100 @@
+"""Checks a download against its digest, and finds who sent wrong bytes."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+
+from p2pdiloco.errors import PayloadError, PeerError
+from p2pdiloco_daemon.peers.download import KEPT, Download, NotGathered
+
+Check = Callable[[bytearray | memoryview, str], object]
+"""Takes all bytes and the expected digest, and raises PeerError unless they match. It runs in a
+thread."""
+
+Gather = Callable[[Sequence[str], Download], Awaitable[None]]
+"""Fills a download from these donors, or raises NotGathered."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """Checked bytes, and how they came."""
+
+    data: bytearray | memoryview
+    bytes_by_donor: Mapping[str, int]
+    invalid_senders: tuple[str, ...]
+    """Donors that sent other bytes than these under this digest."""
+
+
+def check_payload(data: bytearray | memoryview, digest: str) -> None:
+    """Raises PayloadError unless `digest` is the blake2b-256 of the bytes, in hex."""
+    got = blake2b(data, digest_size=32).hexdigest()
+    if got != digest:
+        raise PayloadError(f"expected bytes with digest {digest}, got {got}")
+
+
+class CheckedFetch:
+    """Fetches one body from all donors together and, if that is wrong, from each alone."""
+
+    def __init__(self, gather: Gather, digest: str, check: Check) -> None:
+        self._gather_from, self._digest, self._check = gather, digest, check
+        self.reasons: dict[str, str] = {}
+        """The last failure of each donor."""
+        self.invalid_senders: list[str] = []
+
+    async def run(self, donors: Sequence[str], together: Download) -> Fetched | None:
+        """Returns None if no donor gave the right bytes."""
+        if not await self._gather(donors, together):
+            return None
+        if await self._is_good(together):
+            return self._fetched(together)
+        for donor in dict.fromkeys(donors):
+            if donor in self.invalid_senders:
+                continue
+            alone = Download(len(together.data))
+            if await self._gather([donor], alone) and await self._is_good(alone):
+                for invalid_sender in await asyncio.to_thread(_differing_donors, together, alone):
+                    self._accuse(invalid_sender)
+                return self._fetched(alone)
+        return None
+
+    async def _gather(self, donors: Sequence[str], body: Download) -> bool:
+        try:
+            await self._gather_from(donors, body)
+        except NotGathered as error:
+            self.reasons |= error.reasons
+            return False
+        return True
+
+    async def _is_good(self, body: Download) -> bool:
+        try:
+            await asyncio.to_thread(self._check, body.data, self._digest)
+        except PeerError as error:
+            givers = set(body.donors.values())
+            if len(givers) == 1 and KEPT not in givers:
+                self._accuse(*givers)
+                self.reasons[body.donors[0]] = str(error)
+            return False
+        return True
+
+    def _accuse(self, donor: str) -> None:
+        if donor not in self.invalid_senders:
+            self.invalid_senders.append(donor)
+            self.reasons.setdefault(donor, "sent wrong bytes")
+
+    def _fetched(self, body: Download) -> Fetched:
+        by_donor: dict[str, int] = {}
+        for chunk, donor in body.donors.items():
+            span = body.span(chunk)
+            by_donor[donor] = by_donor.get(donor, 0) + span.stop - span.start
+        by_donor.pop(KEPT, None)
+        return Fetched(body.data, by_donor, tuple(self.invalid_senders))
+
+
+def _differing_donors(suspect: Download, good: Download) -> list[str]:
+    """Returns the donors whose chunks differ from the verified body."""
+    return [
+        donor
+        for chunk, donor in sorted(suspect.donors.items())
+        if donor != KEPT and suspect.data[(part := suspect.span(chunk))] != good.data[part]
+    ]
