@@ -1,4 +1,4 @@
-"""Carries out the probes that `p2pdiloco.bandwidth.capacity` asks for."""
+"""Measures the uplink, by the probes of `p2pdiloco.bandwidth.capacity`."""
 
 import asyncio
 import logging

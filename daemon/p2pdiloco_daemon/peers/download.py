@@ -1,4 +1,4 @@
-"""One body from several donors at once, chunk by chunk.
+"""Downloads one body from several donors at once, chunk by chunk.
 
 Each donor has two chunks under way, which hides its latency. A donor that fails passes its chunk
 on to the others; a chunk that a slow donor still holds when nothing else is left to do is asked for
@@ -78,10 +78,10 @@ class Download:
         self.begun: dict[int, int] = {}
         """The most bytes that any donor has sent of each chunk that is not here yet."""
         self.on_chunk: Callable[[int], None] = lambda chunk: None
-        """Told of each chunk that has arrived; its bytes do not change any more."""
+        """Is called with each chunk that has arrived; its bytes do not change any more."""
 
     def span(self, chunk: int) -> slice:
-        """Where a chunk lies in `data`."""
+        """Returns the place of a chunk in `data`."""
         return slice(chunk * CHUNK_BYTES, min((chunk + 1) * CHUNK_BYTES, self.num_bytes_wanted))
 
     def add_kept(self, spans: Iterable[tuple[int, int]]) -> None:
@@ -101,7 +101,7 @@ class Download:
 
     @property
     def num_bytes_received(self) -> int:
-        """For a progress bar: on a slow link, whole chunks are a minute apart."""
+        """The bytes so far, with those of unfinished chunks, for a progress bar."""
         return self.num_bytes_here + sum(self.begun.values())
 
 
@@ -216,7 +216,7 @@ class _Download:
         return stalled or slow
 
     async def _wait_for_change(self) -> None:
-        """Until a chunk was done or given back, or long enough to look for late ones again."""
+        """Waits until a chunk is done or given back, or it is time to look for late ones."""
         self._changed.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(PATIENCE_S / 2):

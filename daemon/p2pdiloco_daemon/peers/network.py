@@ -1,4 +1,4 @@
-"""Keeps the node on the network, by starting a new host whenever its p2pd exits.
+"""Keeps the node on the network, with a new host whenever its p2pd exits.
 
 Training continues meanwhile. To its peers the node looks partitioned for a few seconds, and the
 protocol repeats what matters. `app.py` supplies the `work` that runs on each host.
@@ -33,19 +33,19 @@ RESTART_DELAY_MAX_S = 8.0
 """Restarts wait 0, 1, 2, 4, ... seconds, at most this."""
 
 Work = Callable[[Host], Coroutine[Any, Any, None]]
-"""What is done on a host for as long as it lives; it is cancelled when the host ends."""
+"""A task that runs on a host, and is cancelled when the host ends."""
 
 logger = logging.getLogger(__name__)
 
 
 class Deaths:
-    """Counts deaths in a row; bounds how often a thing is started again."""
+    """Counts consecutive early exits, and bounds the restarts."""
 
     def __init__(self) -> None:
         self._in_a_row = 0
 
     def one_more(self, reason: str, lived_s: float) -> float:
-        """Seconds to wait before the next start; NetworkError once there were too many."""
+        """Returns the seconds until the next start. Raises NetworkError after too many."""
         self._in_a_row = 1 if lived_s >= HEALTHY_S else self._in_a_row + 1
         if self._in_a_row >= DEATHS_MAX:
             raise NetworkError(
@@ -57,7 +57,7 @@ class Deaths:
 
 
 def reason_of(error: UserError | OSError) -> str:
-    """In words; a TimeoutError has none."""
+    """Returns the error's message, or its type if it has none."""
     return str(error) or type(error).__name__
 
 
@@ -81,7 +81,7 @@ class _HostSession:
     ended: asyncio.Future[str | None] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )
-    """Why it is over; None if it only makes room for a host with other settings."""
+    """The reason for its end; None if it only makes room for a host with other settings."""
     working: asyncio.Task[None] | None = None
 
     def run(self, call: Awaitable[object], name: str) -> asyncio.Task[None]:
@@ -98,7 +98,7 @@ class _HostSession:
 
 
 class Network:
-    """Made by `running_network`; `session` is good over all hosts."""
+    """The node's connection to its peers. `session` stays valid when the host is replaced."""
 
     def __init__(self, options: Callable[[], HostOptions], traffic: Traffic | None = None) -> None:
         """Without `traffic`, nothing is counted and nothing can be capped."""
@@ -108,7 +108,7 @@ class Network:
         self.session = new_session(self._open_stream, self._on_silence, self._throttle)
         self.restarts = 0
         self.problem: str | None = None
-        """Why there is no host just now."""
+        """The reason why there is no host just now."""
         self.last_error: str | None = None
         self._options = options
         self._current: _HostSession | None = None
@@ -120,7 +120,7 @@ class Network:
 
     @property
     def host(self) -> Host | None:
-        """None while p2pd is started again."""
+        """The current host; None while p2pd restarts."""
         return self._current.host if self._current else None
 
     @property
@@ -147,7 +147,7 @@ class Network:
         return self._throttle.sent_bytes + self._throttle.received_bytes
 
     def isolation_reason(self) -> str | None:
-        """Why we are refused, or no bootstrap peer is connected; None if neither is so."""
+        """Returns why we are refused or no bootstrap peer is connected, if either is so."""
         if self._gate and self._gate.complaint:
             return self._gate.complaint
         bootstraps = self._current.host.bootstraps() if self._current else ()
@@ -156,15 +156,15 @@ class Network:
         return "; ".join(status.sentence() for status in bootstraps)
 
     def refusal(self) -> str | None:
-        """Why a member refused this node in the last handshake, if one did."""
+        """Returns why a member refused this node in the last handshake, if one did."""
         return self._gate.complaint if self._gate else None
 
     def reach(self) -> str | None:
-        """How other nodes reach this one, in a sentence; None where there is nothing to say."""
+        """Returns a sentence on how other nodes reach this one, if that is known."""
         return self._current.host.reach() if self._current else None
 
     def addresses(self) -> Sequence[str]:
-        """The addresses that this node has announced last."""
+        """Returns the addresses that this node has announced last."""
         return self._current.host.last_addresses if self._current else ()
 
     def refusals(self) -> Mapping[str, int]:
@@ -218,7 +218,7 @@ class Network:
             current.ended.set_result(None)
 
     async def _live(self) -> str | None:
-        """One host, from start to end; returns why it ended."""
+        """Runs one host from start to end, and returns why it ended."""
         try:
             options = replace(self._options(), throttle=self._throttle, may_relay=self.may_relay)
             self._gate = options.gate

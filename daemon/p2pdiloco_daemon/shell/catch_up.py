@@ -1,4 +1,4 @@
-"""Fetches records, snapshots and merge payloads from donors, and applies them to the replica."""
+"""Fetches records, snapshots and merges from donors, and applies them."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""What a node does once its run is finished: it makes sure of the model on disk, and leaves."""
+"""Saves the final model of a finished run, and leaves."""
 
 import asyncio
 import logging
@@ -29,7 +29,8 @@ async def leave_when_finished(
     leave: Callable[[], None] | None,
     unit: str = "token",
 ) -> None:
-    """Without `leave` the node stays. An amendment can take the run up again until it has left."""
+    """Reports the end of the run, and calls `leave` if there is one. Until then an amendment can
+    take the run up again."""
     while True:
         await final_model_saved(shell)
         await asyncio.sleep(LAST_LOOK_S)
@@ -78,7 +79,7 @@ def _unsaved(store: Store, states: Sequence[FragmentState]) -> list[FragmentStat
 
 
 def _saved_digest(store: Store, fragment: int) -> str | None:
-    """The digest of the state that a restart or an export would reach."""
+    """Returns the digest of the state that a restart or an export would reach."""
     stored = store.load(fragment)
     if stored and stored.merges:
         return unpack_record(stored.merges[-1].record).state_digest

@@ -1,4 +1,4 @@
-"""What the handlers of actions may use of the `NodeShell` that runs them."""
+"""The interfaces of shell and learner, as the handlers of actions see them."""
 
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol
@@ -16,11 +16,11 @@ from p2pdiloco_daemon.storage.replica import (
 )
 
 Expected = (OSError, TimeoutError, P2PDilocoError)
-"""What a network, a peer or a disk may do to a handler."""
+"""The errors of networks, peers and disks, which a handler turns into events."""
 
 
 class LearnerCommands(Protocol):
-    """What the shell asks of a learner; see `p2pdiloco_daemon.learner.learner.Learner`."""
+    """The shell's commands to a learner; see `p2pdiloco_daemon.learner.learner.Learner`."""
 
     def install(self, fragment: int, version: int, values: Vector) -> bool: ...
     def rebase(

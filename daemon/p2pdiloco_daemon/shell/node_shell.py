@@ -1,4 +1,4 @@
-"""The shell around `p2pdiloco.node`: one task owns the core, and handlers carry out its actions.
+"""Feeds events to the core, and has handlers carry out its actions.
 
 The owner takes an event from the inbox, or wakes at the core's deadline, and starts a task for each
 action that takes time. A handler catches only the `Expected` errors, and posts the event that
@@ -217,5 +217,5 @@ class NodeShell:
 
 
 def saved(node: Node) -> dict[str, Any]:
-    """What is kept of a node, as plain data."""
+    """Returns what a node needs after a restart, as plain data."""
     return {"incarnation": node.state.config.incarnation, "core": node.save()}

@@ -1,4 +1,4 @@
-"""A node's background tasks: discovery, periodic saving, and progress reports."""
+"""A node's background tasks: discovery, saving, and progress reports."""
 
 import asyncio
 import logging

@@ -56,8 +56,8 @@ class ServedAnswer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ServedReport:
-    """What a program that serves on this machine posts, about once a second: how long an answer
-    should take at most, the load now, and the answers since its last report.
+    """The report that a server on this machine posts about once a second: its latency target, the
+    load now, and the answers since its last report.
     """
 
     target_s: Duration
@@ -83,11 +83,11 @@ class ServedLog:
         self._heard_at: float | None = None
         self._reported = False
         self._passed_s = 0.0
-        """Since the pacer was last told of a report."""
+        """The time since the pacer was last told of a report."""
         self._rate = self.busy = 0.0
 
     def take(self, body: bytes) -> None:
-        """A report in JSON; UserError for anything else."""
+        """Takes a report in JSON. Raises UserError for anything else."""
         try:
             report = _REPORT.validate_json(body)
         except ValidationError as error:
@@ -100,7 +100,7 @@ class ServedLog:
         self._answers.extend((now - answer.seconds_ago, answer) for answer in report.answers)
 
     def since_last(self, now: float, spent_s: float, syncs: "SyncSpans") -> Served | None:
-        """What was served in the last `spent_s`; None when nobody serves here."""
+        """Returns what was served in the last `spent_s`; None when nobody serves here."""
         if self._heard_at is None or now > self._heard_at + SILENT_S:
             self._answers.clear()
             self._passed_s = self._rate = self.busy = 0.0
@@ -119,7 +119,7 @@ class ServedLog:
 
 
 class SyncSpans:
-    """When a transfer or merge of this node was in flight, as far as regular looks tell."""
+    """The sampled intervals in which a transfer or merge of this node was in flight."""
 
     def __init__(self) -> None:
         self._spans: deque[tuple[float, float]] = deque(maxlen=SPANS_KEPT)
@@ -127,7 +127,7 @@ class SyncSpans:
         self._looked_at = 0.0
 
     def look(self, now: float, moved: int, computed: int, *, computing: bool) -> None:
-        """`moved` bytes of bodies and `computed` jobs of the worker, in all so far."""
+        """Takes a sample: the totals of `moved` bytes of bodies and of `computed` jobs."""
         seen = moved, computed
         if computing or (self._before is not None and seen != self._before):
             self.add(self._looked_at, now)
@@ -148,7 +148,7 @@ class Processors:
         self._before = self._read()
 
     def share_of_others(self) -> float:
-        """Since the last call; 0 if the machine does not tell."""
+        """Returns the share since the last call; 0 if the machine does not tell."""
         try:
             before, self._before = self._before, self._read()
         except OSError as error:  # no file can be opened

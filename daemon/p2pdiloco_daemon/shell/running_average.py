@@ -1,4 +1,4 @@
-"""Keeps the average of recent merged models on disk while the run has no end.
+"""Keeps the average of recent models on disk while the run has no end.
 
 It is for scores and exports. Training never reads it, and peers never exchange it. Its readers add
 the newest state themselves, so the files may lag, and need no last write when the run ends.
@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 
 class RunningAverage:
-    """For a run that `is_averaged`."""
+    """The average of recent merged models, in a run that `is_averaged`."""
 
     def __init__(self, node: Node, storage: NodeStorage) -> None:
         self._node, self._storage = node, storage
@@ -49,11 +49,11 @@ class RunningAverage:
                 await asyncio.sleep(await self._sample_if_due(p) / DUTY_CYCLE)
 
     def can_add(self, states: Sequence[FragmentState]) -> bool:
-        """False for the moment in which the core has not yet learnt of one of these states."""
+        """Returns whether the core has learnt of all these states yet."""
         return all(map(self._position, states))
 
     async def up_to(self, states: Sequence[FragmentState]) -> list[Averaged] | None:
-        """The average of each fragment with these held states added; None if there is none."""
+        """Returns each fragment's average with these held states added, if there is one."""
         self._drop_if_decaying()
         placed = [(state, position) for state in states if (position := self._position(state))]
         if not self._labels or len(placed) < len(states):
@@ -72,7 +72,7 @@ class RunningAverage:
             self._files.remove(p)
 
     async def _sample_if_due(self, fragment: int) -> float:
-        """Returns the seconds that it took."""
+        """Takes a sample if one is due, and returns the seconds that it took."""
         storage, now = self._storage, asyncio.get_running_loop().time
         state, before = storage.replica.state(fragment), self._labels.get(fragment)
         if self._node.state.end_tokens or storage.disk.is_busy or not (state and state.version):

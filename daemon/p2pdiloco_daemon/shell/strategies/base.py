@@ -1,4 +1,4 @@
-"""What the daemon needs of a strategy: handlers for its actions and for the learner's events."""
+"""The base of a strategy's handlers, for its actions and learner events."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -16,7 +16,7 @@ from p2pdiloco_daemon.status import view
 
 class StrategyHandlers(ABC):
     served: GossipSource | None = None
-    """What peers may fetch of this strategy, beside the node's storage."""
+    """The vectors that peers may fetch, beside the node's storage."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
@@ -24,7 +24,7 @@ class StrategyHandlers(ABC):
         self._offered: dict[int, learners.Snapshot] = {}
         """By fragment, the newest snapshot that a merge may contain. Later work can be kept."""
         self._speed: RolloutSpeed | None = None
-        """Only for a learner that has waited for rollouts."""
+        """The speed of a learner that has waited for rollouts."""
 
     @abstractmethod
     def carry_out(self, action: actions.Action) -> None:
@@ -74,7 +74,7 @@ class StrategyHandlers(ABC):
         """Does the strategy's background work, if it has any, until it is cancelled."""
 
     def disagreement(self) -> view.Disagreement | None:
-        """None where replicas are identical."""
+        """Returns the distance to the partners; None where replicas are identical."""
         return None
 
 

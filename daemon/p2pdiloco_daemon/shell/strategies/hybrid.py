@@ -1,4 +1,4 @@
-"""Adds gossip below the quorum: the learner's values are copied, exchanged and blended."""
+"""Adds gossip below the quorum: learners exchange and blend their values."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""Measures how far this node is from its partners, in predictions and in parameters."""
+"""Measures the distance to partners, in predictions and in parameters."""
 
 import asyncio
 import logging

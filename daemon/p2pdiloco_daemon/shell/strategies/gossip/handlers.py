@@ -1,4 +1,4 @@
-"""Carries out the rounds of gossip: exchanges vectors, and moves the learner to the next round."""
+"""Runs gossip rounds: exchanges vectors, and moves the learner on."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

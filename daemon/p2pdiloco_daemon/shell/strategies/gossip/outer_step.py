@@ -103,8 +103,8 @@ class GossipOuterStep:
         return finished
 
     def average(self, action: FinishRound) -> FragmentState:
-        """The mean of the last mix. Vectors add as decoded and in the order of names, so that all
-        who have the same ones get the same bits."""
+        """Returns the mean of the last mix. Vectors add as decoded and in the order of names, so
+        that all who have the same ones get the same bits."""
         state, wire = self._base(action), self._settings.last_wire
         verify_digest(state)
         assert wire

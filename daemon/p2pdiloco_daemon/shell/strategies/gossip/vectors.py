@@ -96,7 +96,7 @@ class MixSettings:
 
 
 Coded: TypeAlias = tuple[MixVector, Vector]
-"""What is sent, and what the partner holds after that."""
+"""The vector as it is sent, and as the partner holds it after that."""
 
 
 @dataclass(slots=True)
@@ -136,7 +136,7 @@ class Vectors:
             OrderedDict() for _ in self._replica.fragments
         ]
         self.predictions: bytes | None = None
-        """What the learner predicted on the probe when it was last evaluated."""
+        """The learner's predictions on the probe, from its last evaluation."""
 
     def open(self, mix: MixId, partners: Sequence[PeerId], density: float | None = None) -> None:
         state = self._replica.state(mix.fragment)
@@ -148,7 +148,7 @@ class Vectors:
         self._swaps.pop((mix.fragment, "local"), None)
 
     def open_last(self, mix: MixId, partners: Sequence[PeerId]) -> None:
-        """What returning partners hold is forgotten, which makes room for the last mix."""
+        """Opens the last mix, and forgets what returning partners hold to make room for it."""
         state = self._replica.state(mix.fragment)
         assert state, mix
         self._sent[mix.fragment], self._held[mix.fragment] = OrderedDict(), OrderedDict()
@@ -187,7 +187,7 @@ class Vectors:
         return vector
 
     def held(self, mix: MixId, peer: PeerId) -> tuple[int, Vector] | None:
-        """The newest round of which we hold the partner's start, and it."""
+        """Returns the partner's newest start that we hold, with its round."""
         return self._held[mix.fragment].get(peer) if mix.part == "start" else None
 
     def bytes_max(self, mix: MixId) -> int:
@@ -220,7 +220,7 @@ class Vectors:
         return swap if swap and swap.mix == mix else None
 
     def offered(self, mix: MixId) -> Swap:
-        """StaleBaseError if the state that it was of has been replaced meanwhile."""
+        """Returns the swap of this mix. Raises StaleBaseError if its state has been replaced."""
         if swap := self._swap(mix):
             return swap
         raise StaleBaseError(f"the values of {mix} are kept no more")

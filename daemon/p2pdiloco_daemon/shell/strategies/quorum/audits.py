@@ -1,4 +1,4 @@
-"""Fetches the contributions that a merge record names, and recomputes the merge."""
+"""Fetches the contributions that a record names, and recomputes its merge."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Prepares this node's contributions; at the synchronizer, pulls, merges and commits them."""
+"""Prepares contributions; at the synchronizer, pulls and merges them."""
 
 from collections import Counter
 
@@ -121,7 +121,7 @@ class QuorumHandlers(StrategyHandlers):
             )
 
     async def _contribution(self, round_id: RoundId, peer: PeerId) -> Contribution:
-        """Our own does not go over the network."""
+        """Pulls a peer's contribution, or takes our own from storage."""
         if peer == self._shell.node.state.me:
             own = self._storage.contribution(round_id)
             if own is None:
