@@ -274,7 +274,7 @@ def test_the_parts_of_the_status_agree_with_the_swarm(tmp_path: Path) -> None:
         assert [m.peer for m in status.members if m.is_self] == [swarm.peer(A)]
         assert {m.peer for m in status.members} == {swarm.peer(A), swarm.peer(B)}
         assert all(re.fullmatch("[0-9a-f]{12}", str(f.digest)) for f in status.fragments)
-        assert status.first_merge_s is not None and 5 < status.first_merge_s < 20
+        assert 0 < status.first_merge_s == swarm.nodes[A].shell.first_merge_at < 20
         assert status.rounds[0].seconds_ago <= status.rounds[-1].seconds_ago
         assert status.events[0].seconds_ago <= status.events[-1].seconds_ago
         assert status.to_json()["tokens"]["adds_up"]

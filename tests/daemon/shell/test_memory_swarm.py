@@ -5,8 +5,10 @@ from pathlib import Path
 import pytest
 from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm, rot
 
+from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.peers import download
+from p2pdiloco_daemon.storage.lineage_log import PERIODS_PER_STATE, snapshot_period
 from p2pdiloco_daemon.storage.node_storage import LEASE_MERGES_MAX, LEASE_S
 from p2pdiloco_daemon.storage.replica import pack_state
 
@@ -122,6 +124,14 @@ def test_a_hung_peer_stalls_nobody(tmp_path: Path, draft: RunSpec) -> None:
 # -------------------------------------------------------------------- slow links, wrong memory
 
 
+def merges_kept_without_a_lease(living: VirtualNode) -> int:
+    """Returns the bound for fragment 0. A sparse run keeps about a state's worth."""
+    replica, head = living.storage.replica, living.node.state.registers[0].chain.head
+    if not replica.is_sparse:
+        return 8
+    return (PERIODS_PER_STATE + 1) * snapshot_period(replica.state_bytes(0), head.payload_bytes)
+
+
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
 def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
@@ -130,6 +140,7 @@ def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
     """The donors keep what it reads, and the merges after that, and no longer."""
 
     async def scenario(swarm: Swarm) -> None:
+        swarm.network.latency_s = 0.01  # it replays a hundred merges, one after the other
         swarm.start(A, B)
         await swarm.train(MINUTE / 3)
         packed = [len(pack_state(state)) for state in swarm.nodes[A].states]
@@ -151,7 +162,7 @@ def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
         assert max(map(len, merges)) <= LEASE_MERGES_MAX + 8
         await swarm.train(LEASE_S + 15)
         merges = [n.storage.store._versions(0, "merge") for n in swarm.nodes.values()]
-        assert max(map(len, merges)) <= 8
+        assert max(map(len, merges)) <= merges_kept_without_a_lease(swarm.nodes[A])
         await swarm.settle()
         assert_one_lineage(swarm)
 

@@ -65,6 +65,7 @@ def test_a_blocking_mix_brings_nodes_nearer_at_the_price_of_standing_still(
     tmp_path: Path,
 ) -> None:
     async def scenario(swarm: Swarm) -> None:
+        swarm.network.latency_s = 0.1
         swarm.start(A, B, C)
         await swarm.train(MINUTE)
         steps = [living.learner.trainer.num_steps for living in swarm.nodes.values()]
