@@ -32,7 +32,7 @@ from p2pdiloco.spec import (
 )
 
 SIZE = 16_384
-TARGET = np.random.default_rng(0).standard_normal((2, SIZE), np.float32) / 10
+TARGET: Vector = np.random.default_rng(0).standard_normal((2, SIZE), np.float32) / np.float32(10)
 TOKENS_PER_STEP = 100
 NEW_RUN = {**SPARSE, **ERROR_FEEDBACK, **ADAPTIVE}
 """The [sync] of a new run of 0.2.0, and of one that does not scale its settings."""

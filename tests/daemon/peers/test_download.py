@@ -3,12 +3,16 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.state_fetcher import CATCH_UPS_MAX
 from p2pdiloco_daemon.peers.download import DonorSlots, Download, NotGathered, gather_chunks
+from p2pdiloco_daemon.storage.node_storage import LEASE_S
 
 MB = 1 << 20
 DATA = bytes(range(251)) * (12 * MB // 251)
@@ -86,6 +90,28 @@ def test_capped_donors_do_not_keep_a_fast_one_from_several_states() -> None:
     assert (
         run_virtual(seconds_for_four(DonorSlots())) < 8 < 20 < run_virtual(seconds_for_four(None))
     )
+
+
+def test_states_that_take_turns_at_1_mbit_s_are_read_again_within_their_lease() -> None:
+    donors = Donors(dict.fromkeys("abcd", 1e6 / 8 / MB / 8))  # eight chunks share the link
+    read_at, pauses = dict[tuple[int, str], float](), list[float]()
+
+    async def fetch(state: int, donor: str, *chunk: Any) -> None:
+        now = asyncio.get_running_loop().time()
+        pauses.append(now - read_at.get((state, donor), now))
+        read_at[state, donor] = now
+        await donors.fetch(donor, *chunk)
+
+    async def fetch_all() -> None:
+        slots, donor_slots = asyncio.Semaphore(8), DonorSlots()
+        async with asyncio.TaskGroup() as tasks:
+            for state in range(CATCH_UPS_MAX):
+                body = Download(len(DATA))
+                body.slots, body.donor_slots = slots, donor_slots
+                tasks.create_task(gather_chunks("abcd", body, partial(fetch, state)))
+
+    run_virtual(fetch_all())
+    assert 0.5 * LEASE_S < max(pauses) < LEASE_S
 
 
 def test_a_donor_that_breaks_off_is_replaced_by_the_others() -> None:
