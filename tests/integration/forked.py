@@ -72,14 +72,18 @@ def fork_daemon(
     network: Path | None = None,
 ) -> ForkedDaemon:
     """`python -m p2pdiloco_daemon.cli.main ARGUMENTS`, both its outputs in the log."""
+    with written_order(arguments, network, {**os.environ, **environment}) as asked:
+        fds = [log_fd, asked.fileno(), log_fd, supervisor_pipe()]
+        return fork_module("p2pdiloco_daemon.cli.forked", fds)
+
+
+def fork_module(module: str, fds: Sequence[int]) -> ForkedDaemon:
+    """The first of `fds` is its stderr, and the others are its arguments."""
     told, pid_fd = os.pipe()
     with open(told, "rb") as answer:
-        with written_order(arguments, network, {**os.environ, **environment}) as asked:
-            fds = [pid_fd, log_fd, asked.fileno(), log_fd, supervisor_pipe()]
-            order(_server()[1], "p2pdiloco_daemon.cli.forked", fds)
+        order(_server()[1], module, [pid_fd, *fds])
         os.close(pid_fd)
-        readable, _, _ = select.select([answer], [], [], FORK_S)
-        assert readable, f"no daemon was forked within {FORK_S:.0f} s"
+        assert select.select([answer], [], [], FORK_S)[0], f"{module} was not forked"
         return ForkedDaemon(int(answer.read()))
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from forked_module import run_from_forkserver
 from peft import AutoPeftModelForCausalLM
 from safetensors.torch import load_file, save_file
 from tiny_checkpoint import END_OF_TURN, SIZES, tiny_model, write_chats, write_checkpoint
@@ -27,7 +26,6 @@ from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight import launch
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.report import Checked
 from p2pdiloco_daemon.preflight.trial import try_draft
@@ -299,7 +297,6 @@ def test_the_commands_work_from_any_directory(
     assert main(["new", spec, "--model", "base", "--data", "*.jsonl", "--adapter", "LoRA"]) == 0
     tokenizer, chats = AutoTokenizer.from_pretrained(BASE), Path("chats.jsonl").absolute()
     monkeypatch.chdir("/")
-    monkeypatch.setattr(launch, "run_child", run_from_forkserver)
     capsys.readouterr()
 
     assert main(["check", spec, "--examples", "2"]) == 0

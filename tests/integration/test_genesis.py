@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from forked_module import run_from_forkserver
+from forked import shared_forkserver
 from pydantic import JsonValue
 
 from p2pdiloco.errors import UserError
@@ -13,7 +13,6 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
-from p2pdiloco_daemon.preflight import launch
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE, prepare_run
 from p2pdiloco_daemon.preflight.trial import try_draft
@@ -23,11 +22,6 @@ from p2pdiloco_daemon.storage.replica import unpack_state
 pytestmark = pytest.mark.loopback
 
 DRAFT = RunSpec(name="a")
-
-
-@pytest.fixture
-def forked_trial(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launch, "run_child", run_from_forkserver)
 
 
 @pytest.mark.exhaustive
@@ -65,7 +59,6 @@ def test_only_the_owner_needs_the_checkpoint_that_a_run_starts_from(tmp_path: Pa
     assert parameter_shapes(built) == layout
 
 
-@pytest.mark.usefixtures("forked_trial")
 def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -> None:
     draft = RunSpec(
         name="a",
@@ -74,17 +67,16 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
         rl=RlSpec(),
     )
     with pytest.raises(UserError, match="sequence_length 14, of a whole trajectory, leaves no"):
-        prepare_run(draft, Identity.generate(), tmp_path)
+        prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
     roomier = draft.model_copy(update={"data": DataSpec(sequence_length=15)})
     assert try_draft(TrialRequest(draft=roomier, directory=tmp_path)).report.task == "rl"
 
 
-@pytest.mark.usefixtures("forked_trial")
 def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
     draft = RunSpec(name="a", model=ModelSpec(config={"model_type": "no-such-model"}))
     with pytest.raises(UserError, match=r"\Amodel\.config does not describe a .no-such-model"):
-        prepare_run(draft, Identity.generate(), tmp_path)
+        prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
-from forked_module import fork_module
+from forked import fork_module
 
 from p2pdiloco_daemon.system.processes.bound import bind_to
 

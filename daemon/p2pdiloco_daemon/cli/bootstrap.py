@@ -32,6 +32,7 @@ from p2pdiloco_daemon.preflight.signing import (
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.log import configure_logging
+from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 
 PORT = 8600
@@ -137,8 +138,10 @@ def run(arguments: argparse.Namespace) -> int:
         else:
             doing = "checking the run and making its first weights ..."
         print(doing, file=sys.stderr, flush=True)
-        signed = prepare_run(draft, owner, directory, arguments.file.absolute().parent, _show)
-        _show_code(signed.spec, arguments.file.absolute().parent)
+        base = arguments.file.absolute().parent
+        with running_forkserver(preloaded=()) as forkserver:  # a demo's peer has the imports
+            signed = prepare_run(draft, owner, directory, base, _show, forkserver)
+        _show_code(signed.spec, base)
         with logging_store_errors():
             OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
         _serve(arguments, owner, signed, directory)

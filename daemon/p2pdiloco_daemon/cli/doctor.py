@@ -1,13 +1,14 @@
-"""`p2pdiloco doctor [INVITE]`: whether this machine can take part, and what to do if not."""
+"""`p2pdiloco doctor [INVITE]`: checks whether this machine can take part."""
 
 import argparse
 import json
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import get_args
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.fit import Preferences
+from p2pdiloco.models.fit import Precision, Preferences
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
 from p2pdiloco_daemon.cli.directories import (
     data_directory,
@@ -17,6 +18,7 @@ from p2pdiloco_daemon.cli.directories import (
 )
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
 from p2pdiloco_daemon.cli.status import read_status
+from p2pdiloco_daemon.doctor.computing import TorchRequest
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.doctor.examination import JoinChoices, examine
 from p2pdiloco_daemon.doctor.finding import conclusion, document, is_fine
@@ -82,15 +84,29 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Subject
     host, port = arguments.listen or listen
     if subject.run and not subject.is_running:
         require_free(host, port, "--listen")
+    if arguments.device:  # in the place of --device or --devices
+        kept = {name: kept[name] for name in kept.keys() - {"devices", "shard"}}
+        kept["device"] = arguments.device
     return subject, JoinChoices(
-        device=arguments.device or kept.get("device", "auto"),
+        torch=TorchRequest(device=kept.get("device", "auto"), devices=kept.get("devices")),
         listen=(host, port),
-        preferences=Preferences(precision="4bit" if kept.get("precision") == "4bit" else None),
+        preferences=_preferences(kept),
+        is_sharded="shard" in kept,
+        attaches="attach" in kept,
+    )
+
+
+def _preferences(kept: dict[str, str]) -> Preferences:
+    micro_batch, checkpointing = kept.get("micro-batch", ""), kept.get("gradient-checkpointing", "")
+    return Preferences(
+        precision=next((p for p in get_args(Precision) if p == kept.get("precision")), None),
+        micro_batch_size=int(micro_batch) if micro_batch.isdecimal() else None,
+        gradient_checkpointing={"on": True, "off": False}.get(checkpointing),
     )
 
 
 def _default_directory(invite: Invite | None) -> Path | None:
-    """None if this user has no data directory."""
+    """Returns None if this user has no data directory."""
     with suppress(UserError):
         return node_directory(invite.run_id) if invite else last_node()
     with suppress(UserError):

@@ -1,4 +1,4 @@
-"""The entry point of a forked command; its arguments are ORDER_FD OUTPUT_FD SUPERVISOR_FD."""
+"""The entry point of a forked command: ORDER_FD OUTPUT_FD SUPERVISOR_FD."""
 
 import sys
 
@@ -6,11 +6,8 @@ from setproctitle import setproctitle
 
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.demo.forked_command import receive_order
-from p2pdiloco_daemon.preflight import launch
-from p2pdiloco_daemon.system.processes.piped import run_forked
 
 if __name__ == "__main__":
     arguments = receive_order(*map(int, sys.argv[1:]))
     setproctitle(" ".join([sys.executable, "-m", main.__module__, *arguments]))
-    launch.run_child = run_forked
     sys.exit(main(arguments))

@@ -1,8 +1,8 @@
-"""Evaluates the nodes' directories after a demo, in a child process because it loads torch."""
+"""Evaluates a demo's nodes, in a child process because it loads torch."""
 
-import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from types import NoneType
 from typing import TYPE_CHECKING, TypedDict
 
 import numpy as np
@@ -20,7 +20,7 @@ from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import FragmentState, Vector
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.system.processes.one_shot import output_of
+from p2pdiloco_daemon.system.processes.call import ChildFailed, ChildFunction, call_in_child, serve
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -75,17 +75,18 @@ class Findings(BaseModel, frozen=True):
     """The merged tokens in the first node's records, to which all ledgers must add up."""
 
 
+EVALUATE = ChildFunction("p2pdiloco_daemon.demo.evaluation", Request, NoneType, Findings)
+
+
 async def evaluate(request: Request) -> Findings:
-    """Runs the child; it is ended when this is cancelled."""
-    given = request.model_dump_json().encode()
+    """Exports and scores the model in a child, which is killed when this is cancelled."""
     try:
-        output = await output_of("p2pdiloco_daemon.demo.evaluation", given=given)
-    except ChildProcessError as error:
-        raise RuntimeError(f"the evaluation failed:\n{error}") from error
-    return Findings.model_validate_json(output)
+        return await call_in_child(EVALUATE, request)
+    except ChildFailed as error:
+        raise RuntimeError(f"the evaluation failed:\n{error.stderr_tail or error}") from error
 
 
-def examine(request: Request) -> Findings:
+def _evaluate_here(request: Request) -> Findings:
     """Runs in the child process, and imports torch."""
     from p2pdiloco.tasks import open_task
     from p2pdiloco_daemon.export.checkpoint import newest_states
@@ -153,7 +154,7 @@ def _model_with(task: "Task", anchors: Sequence[Vector]) -> "Module":
 
 
 def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scores:
-    """Nats per byte of all that is held out, with each of the models."""
+    """Returns each model's nats per byte on all held-out data, and a sample."""
     from p2pdiloco_daemon.export.generate import Sampler
 
     before, after = (task.score(model, thorough=True) for model in models)
@@ -213,5 +214,4 @@ def _chance(spec: RunSpec) -> float | None:
 
 
 if __name__ == "__main__":
-    findings = examine(Request.model_validate_json(sys.stdin.buffer.read()))
-    sys.stdout.write(findings.model_dump_json())
+    serve(EVALUATE, lambda request, _: _evaluate_here(request))

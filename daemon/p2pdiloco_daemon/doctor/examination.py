@@ -10,19 +10,24 @@ from pathlib import Path
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.doctor.computing import TorchReport, learner_finding, torch_finding, try_torch
+from p2pdiloco_daemon.doctor.computing import (
+    TorchReport,
+    TorchRequest,
+    learner_finding,
+    torch_finding,
+    try_torch,
+)
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.doctor.dialing import dial_all
 from p2pdiloco_daemon.doctor.disk_check import Disk, disk_finding, examine_disk
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.doctor.interpreter import Interpreter, python_finding
-from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding, memory_needs
+from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding
 from p2pdiloco_daemon.doctor.network_findings import CHECKS, network_findings, skipped
 from p2pdiloco_daemon.doctor.subject import Subject, run_finding
 from p2pdiloco_daemon.doctor.visit_report import Visitor, VisitReport
-from p2pdiloco_daemon.limits.estimates import disk_bytes
+from p2pdiloco_daemon.limits.estimates import disk_bytes, estimate_memory, first_files
 from p2pdiloco_daemon.system.memory import container_limit_bytes, free_host_bytes, total_host_bytes
 
 
@@ -30,9 +35,11 @@ from p2pdiloco_daemon.system.memory import container_limit_bytes, free_host_byte
 class JoinChoices:
     """The options of `join` on which the findings depend."""
 
-    device: str
+    torch: TorchRequest
     listen: tuple[str, int]
     preferences: Preferences
+    is_sharded: bool
+    attaches: bool
 
 
 def examine(subject: Subject, choices: JoinChoices) -> Iterator[Finding]:
@@ -40,7 +47,7 @@ def examine(subject: Subject, choices: JoinChoices) -> Iterator[Finding]:
     yield run_finding(subject, time.time())
     yield python_finding(Interpreter.this())
     proof = learner_finding(subject.status)
-    torch = TorchReport() if proof else try_torch(choices.device)
+    torch = TorchReport() if proof else try_torch(choices.torch)
     yield proof or torch_finding(torch)
     spec = subject.spec
     if subject.run is None:
@@ -57,8 +64,8 @@ def examine(subject: Subject, choices: JoinChoices) -> Iterator[Finding]:
         free_device_bytes=torch.free_device_bytes,
         is_held=subject.is_running and not subject.is_paused,
     )
-    has_gpu = torch.free_device_bytes is not None
-    needs = memory_needs(spec, choices.preferences, has_gpu) if spec else None
+    devices = () if choices.attaches else torch.devices or ("cpu",)
+    needs = spec and estimate_memory(spec, devices, choices.preferences, choices.is_sharded)
     yield memory_finding(memory, needs)
     yield _disk(subject.directory, spec)
 
@@ -83,8 +90,8 @@ def _visit(subject: Subject, listen: tuple[str, int], has_torch: bool) -> VisitR
 
 
 def _visitor(subject: Subject, listen: tuple[str, int], scratch: Path) -> Visitor:
-    """A stopped node's own key is used, since the owner may have revoked it. Beside a running
-    node that key would draw its requests away."""
+    """Chooses the identity of the visit: a stopped node's own key, which the owner may have
+    revoked, or else a new one. A running node's key would draw its requests away."""
     run, invite = subject.run, subject.invite
     assert run
     is_node = subject.has_joined and not subject.is_running and run.identity_path.exists()
@@ -124,5 +131,4 @@ def _disk(directory: Path | None, spec: RunSpec | None) -> Finding:
 
 
 def _needed_on_disk(spec: RunSpec) -> int:
-    first_files = set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
-    return disk_bytes(spec) + sum(file.num_bytes for file in first_files)
+    return disk_bytes(spec) + sum(file.num_bytes for file in first_files(spec))

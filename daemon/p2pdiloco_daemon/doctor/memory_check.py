@@ -1,16 +1,18 @@
-"""Whether there is enough memory, by the estimates that `join` uses."""
+"""Checks the free memory against the estimates that `join` uses."""
 
 from dataclasses import dataclass
 
 from rich.filesize import decimal
 
-from p2pdiloco.models.fit import Preferences, learner_bytes, smallest_fit
-from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.doctor.finding import Finding, Level
-from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES, LEARNER_FIXED_BYTES, node_bytes
+from p2pdiloco_daemon.limits.estimates import (
+    DAEMON_FIXED_BYTES,
+    LEARNER_FIXED_BYTES,
+    MemoryEstimate,
+)
 
 LEAST_BYTES = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
-"""What a node takes with the smallest model."""
+"""The memory of a node with the smallest model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,21 +21,14 @@ class Memory:
     total_bytes: int
     is_container: bool = False
     cap_bytes: int | None = None
-    """What `p2pdiloco limit --memory` allows."""
+    """The value of `p2pdiloco limit --memory`."""
     free_device_bytes: int | None = None
     """None unless the learner has a GPU with memory of its own."""
     is_held: bool = False
     """Whether a running node has taken its share already."""
 
 
-def memory_needs(spec: RunSpec, wanted: Preferences, has_gpu: bool) -> tuple[int, int]:
-    """The least bytes on the host, and on the GPU."""
-    fit = smallest_fit(spec, wanted)
-    on_gpu = learner_bytes(spec, fit) if has_gpu else 0
-    return node_bytes(spec, fit) - on_gpu, on_gpu
-
-
-def memory_finding(memory: Memory, needs: tuple[int, int] | None) -> Finding:
+def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
     whose = "the container's " if memory.is_container else ""
     text = f"{decimal(memory.free_bytes)} free of {whose}{decimal(memory.total_bytes)}"
     if memory.free_device_bytes is not None:
@@ -44,10 +39,10 @@ def memory_finding(memory: Memory, needs: tuple[int, int] | None) -> Finding:
         if memory.free_bytes < LEARNER_FIXED_BYTES:
             return Finding("memory", Level.WARNING, text, f"{more}, or the learner may be killed")
         return Finding("memory", Level.OK, text)
-    on_host, on_gpu = needs or (LEAST_BYTES, 0)
+    on_host, on_gpu = (needs.host_bytes, needs.gpu_bytes) if needs else (LEAST_BYTES, 0)
     text += f"; {'this' if needs else 'the smallest'} run needs about {decimal(on_host)}"
     text += f", and {decimal(on_gpu)} on the GPU" if on_gpu else ""
-    if on_gpu > (memory.free_device_bytes or 0):
+    if memory.free_device_bytes is not None and on_gpu > memory.free_device_bytes:
         advice = "close other programs that use the GPU, or join with --device cpu"
         return Finding("memory", Level.PROBLEM, text, advice)
     if on_host > memory.free_bytes:

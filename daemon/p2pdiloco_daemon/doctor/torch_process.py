@@ -1,39 +1,39 @@
-"""Takes a training step on the device that `join` would choose. Its argument is `--device`.
-
-It prints a `TorchReport` after each stage, so that the last tells where it has crashed or hung.
-"""
+"""The child that takes a training step on the device that `join` would use."""
 
 import os
-import sys
+from collections.abc import Callable
 
 import torch
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.doctor.computing import TorchReport
-from p2pdiloco_daemon.learner.device import choose_device, unusable_gpus
+from p2pdiloco_daemon.doctor.computing import TRY_TORCH, TorchReport, TorchRequest
+from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus, unusable_gpus
+from p2pdiloco_daemon.system.memory import free_memory_bytes
+from p2pdiloco_daemon.system.processes.call import serve
 
 _NVIDIA_DRIVER_FILES = ("/dev/nvidia0", "/usr/lib/wsl/lib/nvidia-smi")
 
 
-def main(wanted: str) -> None:
-    report = _tell(TorchReport(), version=torch.__version__)
+def _try(request: TorchRequest, report_progress: Callable[[TorchReport], None]) -> TorchReport:
+    """Reports after each stage, so that the caller knows where it has crashed or hung."""
+
+    def extend(report: TorchReport, **facts: object) -> TorchReport:
+        report_progress(report := report.model_copy(update=facts))
+        return report
+
+    report = extend(TorchReport(), version=str(torch.__version__))
     try:
-        device = choose_device(wanted)
+        if request.devices is None:
+            devices: tuple[str, ...] = (choose_device(request.device),)
+        else:
+            devices = choose_devices(request.devices, count_gpus())
     except UserError as error:
-        _tell(report, refusal=str(error))
-        return
-    report = _tell(report, device=device, idle_gpus=_idle_gpus())
-    if device.startswith("cuda"):
-        name, free = torch.cuda.get_device_name(device), torch.cuda.mem_get_info(device)[0]
-        report = _tell(report, device_name=name, free_device_bytes=free)
-    _tell(report, is_right=_computes_right(device))
-
-
-def _tell(report: TorchReport, **facts: object) -> TorchReport:
-    report = report.model_copy(update=facts)
-    sys.stdout.write(f"\n{report.model_dump_json()}\n")
-    sys.stdout.flush()
-    return report
+        return extend(report, refusal=str(error))
+    report = extend(report, devices=devices, idle_gpus=_idle_gpus())
+    if devices[0].startswith("cuda"):
+        name, free = torch.cuda.get_device_name(devices[0]), min(map(free_memory_bytes, devices))
+        report = extend(report, device_name=name, free_device_bytes=free)
+    return extend(report, is_right=_computes_right(devices[0]))
 
 
 def _idle_gpus() -> tuple[str, ...]:
@@ -55,4 +55,4 @@ def _computes_right(device: str) -> bool:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    serve(TRY_TORCH, _try)

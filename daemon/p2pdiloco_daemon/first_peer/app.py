@@ -28,7 +28,7 @@ from p2pdiloco_daemon.first_peer.order_delivery import carry_orders, first_peer_
 from p2pdiloco_daemon.first_peer.order_watcher import OrderWatcher
 from p2pdiloco_daemon.first_peer.outlasting import outlast
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
-from p2pdiloco_daemon.limits.estimates import require_resources_to_follow
+from p2pdiloco_daemon.limits.resources import require_resources_to_follow
 from p2pdiloco_daemon.node.startup_status import StatusProvider
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.peers.network import running_network

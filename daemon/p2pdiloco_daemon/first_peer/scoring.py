@@ -1,21 +1,36 @@
 """Measures the held-out loss of a model in a child process."""
 
 import asyncio
-import json
 import math
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryFile
+from types import NoneType
 from typing import IO, NamedTuple
 
+import numpy as np
+
 from p2pdiloco.errors import UserError
+from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.estimates import require_resources_to_score
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.first_peer.best_model import split_anchors
+from p2pdiloco_daemon.limits.resources import require_resources_to_score
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.replica import Vector
 from p2pdiloco_daemon.storage.scratch import pieces
-from p2pdiloco_daemon.system.processes.one_shot import output_of
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.background import work_in_background
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+    serve,
+)
 
-SCORE_TIMEOUT_S = 3600.0
+TIMEOUTS = Timeouts(total_s=3600.0)
 """Enough for billions of parameters on one busy core."""
 
 
@@ -23,6 +38,16 @@ class Measured(NamedTuple):
     loss: float
     """In nats per token."""
     accuracy: float | None = None
+
+
+class ScoreRequest(NamedTuple):
+    """The anchors come on the child's stdin."""
+
+    directory: Path
+    is_urgent: bool
+
+
+SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, NoneType, Measured)
 
 
 def why_unscored(spec: RunSpec) -> str | None:
@@ -39,24 +64,16 @@ def why_unscored(spec: RunSpec) -> str | None:
 async def held_out_score(
     spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_final: bool
 ) -> Measured:
-    """Raises UserError or OSError with the reason for a failure. Only the final model is scored at
-    normal priority."""
+    """Scores the anchors, at low priority unless they are final. Raises UserError or OSError."""
     await asyncio.to_thread(require_resources_to_score, spec)
     weights = await asyncio.to_thread(_unnamed_file, directory, anchors)
     try:
-        async with asyncio.timeout(SCORE_TIMEOUT_S):
-            module = "p2pdiloco_daemon.first_peer.score_process"
-            priority = "normal" if is_final else "low"
-            output = await output_of(module, str(directory), priority, given=weights)
-    except TimeoutError:
-        raise UserError(f"it took more than {SCORE_TIMEOUT_S:.0f} s") from None
-    except ChildProcessError as error:
-        raise UserError(str(error).splitlines()[-1]) from error
+        request = ScoreRequest(directory, is_urgent=is_final)
+        measured = await call_in_child(SCORE, request, TIMEOUTS, stdin=weights)
+    except ChildFailed as error:
+        raise UserError(str(error)) from error
     finally:
         await asyncio.to_thread(weights.close)
-    if (numbers := json.loads(output.splitlines()[-1])) is None:
-        raise UserError("the run's task has no held-out score")
-    measured = Measured(*numbers)
     if not math.isfinite(measured.loss):
         raise UserError(f"its loss is {measured.loss}")
     return measured
@@ -71,3 +88,26 @@ def _unnamed_file(directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:
         file.close()
         raise
     return file
+
+
+def _score_here(request: ScoreRequest) -> Measured:
+    if not request.is_urgent:
+        work_in_background()
+    # imported late: this takes seconds, which should be spent at low priority too
+    from p2pdiloco.models.run_model import set_weights
+    from p2pdiloco.tasks import open_task
+
+    quiet_libraries()
+    signed = read_signed_spec(request.directory)
+    assert signed, "the first peer is running"
+    task = open_task(signed.spec, RunFiles.in_directory(request.directory))
+    model, values = task.model(), np.memmap(sys.stdin.buffer, np.float32, "r")
+    sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+    set_weights(model, task.spec, split_anchors(values, sizes))
+    if (score := task.score(model)) is None:
+        raise UserError("the run's task has no held-out score")
+    return Measured(score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy)
+
+
+if __name__ == "__main__":
+    serve(SCORE, lambda request, _: _score_here(request))

@@ -11,7 +11,8 @@ from p2pdiloco.learn.inner_loop import bf16_is_faster
 from p2pdiloco.models.fit import USABLE_SHARE, Device, Fit, Preferences, plan_fit, smallest_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
-from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding, free_memory_bytes
+from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding
+from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 
 def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:

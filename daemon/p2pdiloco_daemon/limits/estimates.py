@@ -1,22 +1,14 @@
-"""The memory and disk that a node needs, and whether this machine has them.
+"""Estimates the memory and disk that a node needs.
 
 The estimates follow from the spec alone, so a node knows before it downloads anything.
 `benchmarks/node/memory.py` compares them with a real node.
 """
 
-import logging
 import math
-import shutil
-import subprocess
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
-
-from rich.filesize import decimal
 
 from p2pdiloco.compress.codec import expected_bytes
-from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import (
     TRAINED_BYTES_PER_PARAMETER,
     Fit,
@@ -29,17 +21,12 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge_payload import merge_density
 from p2pdiloco.pacing.adaptive import DENSITY_MAX, SYNCS_PER_PERIOD_MIN
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX
-from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import SHARDS_AHEAD, RunFiles, listed, training_shards
-from p2pdiloco.strategies.gossip.settings import (
-    mixing_bytes_per_parameter,
-)
+from p2pdiloco.spec import RunFile, RunSpec
+from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards
+from p2pdiloco.strategies.gossip.settings import mixing_bytes_per_parameter
 from p2pdiloco_daemon.limits.backends import trajectory_cache_bytes
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
-from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.system.memory import free_host_bytes
-from p2pdiloco_daemon.system.processes.bound import bound_command
 
 DAEMON_FIXED_BYTES = 500_000_000
 """Daemon, forkserver and p2pd with their libraries, whatever the model."""
@@ -76,10 +63,6 @@ GATHERED_SHARE = 0.15
 """Of a sharded model's state, what a rank holds whole during a pass: the weights and gradients of
 the embeddings and of two blocks. That is the share in a Llama of a billion parameters."""
 
-DEVICE_QUERY_S = 120.0
-
-logger = logging.getLogger(__name__)
-
 
 @dataclass(frozen=True, slots=True)
 class MemoryEstimate:
@@ -95,10 +78,18 @@ class MemoryEstimate:
     def host_bytes(self) -> int:
         return self.other_bytes + self.num_ranks_on_host * self.rank_bytes
 
+    @property
+    def gpu_bytes(self) -> int:
+        """On each GPU. The ranks are either all on GPUs or all on the host."""
+        return 0 if self.num_ranks_on_host else self.rank_bytes
 
-def least_needs(
+
+def estimate_memory(
     spec: RunSpec, devices: Sequence[str], preferences: Preferences, is_sharded: bool
 ) -> MemoryEstimate:
+    """Estimates a node with a rank on each of `devices`. Without any, it starts no learner."""
+    if not devices:
+        return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
     fit = smallest_fit(spec, preferences)
     rank = learner_bytes(spec, fit)
     other = node_bytes(spec, fit) - rank + (len(devices) - 1) * LEARNER_FIXED_BYTES
@@ -114,7 +105,7 @@ def node_bytes(spec: RunSpec, fit: Fit) -> int:
 
 
 def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
-    """How much less than `learner_bytes` each rank takes. Activations are not sharded."""
+    """The part of `learner_bytes` that each rank is spared. Activations are not sharded."""
     return int(_state_bytes(spec, fit) * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
 
 
@@ -175,101 +166,17 @@ def _audit_bytes(spec: RunSpec, num_values: int) -> int:
     return inputs + num_values * _state_width(spec) + MERGES_ON_DISK // 2 * payload
 
 
-def free_memory_bytes(device: str) -> int:
-    """What can still be allocated on a device. For CUDA it creates a context in this process."""
-    if not device.startswith("cuda"):
-        return free_host_bytes()
-    import torch
-
-    return int(torch.cuda.mem_get_info(device)[0])
+def first_files(spec: RunSpec) -> set[RunFile]:
+    """The run's files that a node holds when it starts: all but the later shards."""
+    return set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
 
 
-def require_room(
-    spec: RunSpec,
-    device: str,
-    preferences: Preferences,
-    directory: Path,
-    more_devices: Sequence[str] = (),
-    is_sharded: bool = False,
-) -> None:
-    """UserError if the run cannot fit this machine's memory, or a new node's disk. Blocks."""
-    devices = (device, *more_devices)
-    needs, advice = least_needs(spec, devices, preferences, is_sharded), _advice(spec, preferences)
-    if more_devices and not is_sharded and preferences.precision != "4bit":
-        advice = f"add --shard, {advice}"
-    for each in devices:
-        if each.startswith("cuda"):
-            _require(f"memory on {each}", needs.rank_bytes, _free_bytes_by_child(each), advice)
-    # The caller is the daemon, which has taken its fixed part already.
-    _require("memory", needs.host_bytes, free_memory_bytes("cpu") + DAEMON_FIXED_BYTES, advice)
-    with disk_access(directory):
-        if not any(directory.glob("fragments/*/*.snapshot")):
-            _require_disk(spec, directory.absolute())
-
-
-def _require_disk(spec: RunSpec, directory: Path) -> None:
-    root = RunFiles.in_directory(directory).root
-    needed = set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
-    lacking = sum(file.num_bytes for file in needed if not (root / file.name).exists())
-    existing = next(path for path in (directory, *directory.parents) if path.exists())
-    free = shutil.disk_usage(existing).free
-    advice = "free some space or choose another --dir"
-    _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice)
-
-
-def _require(what: str, needed: int, free: int, advice: str) -> None:
-    figures = f"this run needs about {decimal(needed)} of {what}, {decimal(free)} are free"
-    if needed > free:
-        raise UserError(f"{figures}; {advice}")
-    logger.info("%s", figures)
-
-
-def _advice(spec: RunSpec, wanted: Preferences) -> str:
-    ways = ["close other programs"]
-    least = learner_bytes(spec, smallest_fit(spec, Preferences()))
-    if least < learner_bytes(spec, smallest_fit(spec, wanted)):
-        ways.append("let the node choose precision, micro-batch and gradient checkpointing")
-    if spec.adapter and wanted.precision != "4bit":
-        ways.append("try --precision 4bit")
-    return f"{', '.join(ways)}, or join from a larger machine"
-
-
-def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
-    """Raises UserError. A member's estimates are used, which are upper bounds for an observer."""
-    _require_free("memory", daemon_bytes(spec), free_host_bytes())
-    if not any(directory.glob("fragments/*/*.snapshot")):
-        _require_free("disk space", disk_bytes(spec), shutil.disk_usage(directory).free)
-
-
-def require_resources_to_score(spec: RunSpec) -> None:
-    """Raises UserError unless a learner without gradients and optimizer would fit."""
+def scorer_bytes(spec: RunSpec) -> int:
+    """The memory of the first peer's scorer: a learner without gradients and optimizer."""
     assert spec.genesis
     learner = learner_bytes(spec, Fit("float32", 1, gradient_checkpointing=True))
     spared_per_parameter = TRAINED_BYTES_PER_PARAMETER - VECTOR_BYTES_PER_PARAMETER
-    needed = SCORER_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
-    _require_free("memory", needed, free_host_bytes())
-
-
-def _require_free(what: str, needed: int, free: int) -> None:
-    if needed > free:
-        raise UserError(f"it takes about {decimal(needed)} of {what}, and {decimal(free)} are free")
-
-
-def _free_bytes_by_child(device: str) -> int:
-    """A CUDA context would take hundreds of megabytes for as long as the daemon lives."""
-    command = bound_command("p2pdiloco_daemon.limits.estimates", device)
-    try:
-        child = subprocess.run(command, capture_output=True, text=True, timeout=DEVICE_QUERY_S)
-    except subprocess.TimeoutExpired:
-        cause = f"no answer within {DEVICE_QUERY_S:.0f} s"
-    else:
-        if child.returncode == 0:
-            return int(child.stdout.split()[-1])
-        cause = child.stderr.strip().rpartition("\n")[2]
-    raise UserError(
-        f"the free memory of {device} cannot be read ({cause}); check its driver, "
-        "or choose another --device"
-    )
+    return SCORER_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
 
 
 def _has_error_buffers(spec: RunSpec) -> bool:
@@ -313,7 +220,3 @@ def _strategy_bytes_per_parameter(spec: RunSpec) -> int:
         reference = REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
         return ROLLOUTS_BYTES_PER_PARAMETER + reference
     return mixing_bytes_per_parameter(spec)
-
-
-if __name__ == "__main__":
-    sys.stdout.write(f"{free_memory_bytes(sys.argv[1])}\n")

@@ -31,15 +31,8 @@ from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_le
 from p2pdiloco_daemon.learner.messages import UNLIMITED
 from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.estimates import (
-    DAEMON_FIXED_BYTES,
-    MemoryEstimate,
-    daemon_bytes,
-    least_needs,
-    require_resources_to_follow,
-    require_room,
-)
 from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.limits.resources import memory_to_join, require_resources_to_join
 from p2pdiloco_daemon.node.admission import NEEDS_INVITE
 from p2pdiloco_daemon.node.context import NodeContext, find_spec, first_peers, node_context
 from p2pdiloco_daemon.node.handover import InheritedFds
@@ -118,28 +111,10 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
                 require_attachable(signed.spec, options)
-                if await control.allows_memory(_needs(signed.spec, options).host_bytes):
-                    await asyncio.to_thread(_require_room, signed.spec, options)
+                if await control.allows_memory(memory_to_join(signed.spec, options).host_bytes):
+                    await require_resources_to_join(signed.spec, options)
                     await _take_part(context, signed)
     return control.comes_back and not signalled.is_set()
-
-
-def _needs(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
-    if options.attaches:
-        return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
-    devices = (options.device, *options.more_devices)
-    return least_needs(spec, devices, options.preferences, options.is_sharded)
-
-
-def _require_room(spec: RunSpec, options: NodeOptions) -> None:
-    if not options.attaches:
-        ranks = options.more_devices, options.is_sharded
-        require_room(spec, options.device, options.preferences, options.directory, *ranks)
-        return
-    try:
-        require_resources_to_follow(spec, options.directory)
-    except UserError as error:
-        raise UserError(f"this machine has no room for the node of a script: {error}") from error
 
 
 async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
@@ -412,7 +387,7 @@ def _learner_options(
 def _learner_budget(context: NodeContext, spec: RunSpec) -> int:
     if (limit := context.control.limits.memory_bytes) is None:
         return UNLIMITED
-    left = max(0, limit - _needs(spec, context.options).other_bytes)
+    left = max(0, limit - memory_to_join(spec, context.options).other_bytes)
     return 0 if context.control.kept.use_min_memory else left
 
 

@@ -1,8 +1,10 @@
-"""Runs `trial.py` in a child process, which releases the model's memory when it exits."""
+"""Runs `trial` in a child process, whose exit frees the model's memory."""
 
+import asyncio
 import signal
 from contextlib import suppress
 from pathlib import Path
+from types import NoneType
 
 from pydantic import BaseModel
 from rich.console import Console
@@ -10,19 +12,14 @@ from rich.console import Console
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.report import Checked
-from p2pdiloco_daemon.system.processes.piped import run_executed
+from p2pdiloco_daemon.system.processes.call import ChildFailed, ChildFunction, call_in_child
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
-
-REFUSED = 2
-"""The exit status of a trial that has found the draft at fault."""
 
 OUT_OF_MEMORY = (
     "there is not enough memory for this model; describe a smaller one, close other programs, or "
     "start the run on a larger machine"
 )
-
-run_child = run_executed
-"""How a trial is started. A forked command has the imports already, and forks it instead."""
 
 
 class TrialRequest(BaseModel):
@@ -32,24 +29,24 @@ class TrialRequest(BaseModel):
     directory: Path
     """Where the run is built; it must be ours."""
     base: Path = Path()
-    """What the draft's paths are relative to."""
+    """The directory to which the draft's paths are relative."""
     is_kept: bool = True
     """Whether the run will be served from the directory, and not only checked."""
 
 
-def check_draft(request: TrialRequest) -> Checked:
+TRIAL = ChildFunction("p2pdiloco_daemon.preflight.trial", TrialRequest, NoneType, Checked)
+
+
+def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> Checked:
     """Builds and tries the run in a child process; UserError if it cannot be trained."""
     try:
         with interruptible():
-            given = request.model_dump_json(exclude_unset=True).encode()
-            status, output = run_child("p2pdiloco_daemon.preflight.trial", given)
+            trial = call_in_child(TRIAL, request, forkserver=forkserver, shares_stderr=True)
+            return asyncio.run(trial)
+    except ChildFailed as error:
+        if error.exit_code == -signal.SIGKILL:
+            raise UserError(f"the trial of the run was killed; probably {OUT_OF_MEMORY}") from error
+        raise UserError(f"the trial of the run failed: {error}; see above") from error
     finally:
         with suppress(OSError):  # the terminal is gone
             Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden
-    if status == REFUSED and output:
-        raise UserError(output.decode(errors="replace"))
-    if status == -signal.SIGKILL:
-        raise UserError(f"the trial of the run was killed; probably {OUT_OF_MEMORY}")
-    if status != 0:
-        raise UserError(f"the trial of the run ended with status {status}; see above")
-    return Checked.model_validate_json(output)

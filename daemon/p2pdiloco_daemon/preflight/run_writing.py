@@ -20,19 +20,12 @@ from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
 from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
 from p2pdiloco.registry import TaskName
-from p2pdiloco.spec import (
-    Footprint,
-    GenesisSpec,
-    HubSource,
-    Manifest,
-    RunFile,
-    RunSpec,
-)
+from p2pdiloco.spec import Footprint, GenesisSpec, HubSource, Manifest, RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.limits.estimates import free_memory_bytes
 from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
+from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from p2pdiloco.spec.toml import differences
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
 from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 SIGNED_SPEC_FILE = "run.spec"
 
@@ -34,13 +35,15 @@ def prepare_run(
     directory: Path,
     base: Path = Path(),
     on_checked: Callable[[AnyReport], None] = lambda _: None,
+    forkserver: Forkserver | None = None,
 ) -> SignedSpec:
     """The run of this draft in `directory`: the one that is there, or a new one."""
     existing = read_signed_spec(directory)
     if existing is not None:
         _require_same_run(existing, draft, owner, directory)
         return existing
-    genesis, report = build_draft(TrialRequest(draft=draft, directory=directory, base=base))
+    request = TrialRequest(draft=draft, directory=directory, base=base)
+    genesis, report = build_draft(request, forkserver)
     on_checked(report)
     spec_bytes = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
@@ -48,14 +51,16 @@ def prepare_run(
     return signed
 
 
-def build_draft(request: TrialRequest) -> tuple[GenesisSpec, AnyReport]:
+def build_draft(
+    request: TrialRequest, forkserver: Forkserver | None = None
+) -> tuple[GenesisSpec, AnyReport]:
     """Builds the run in the request's directory; UserError if it cannot be trained."""
     if request.draft.model.module:
         # imported late: torch takes seconds
         from p2pdiloco_daemon.preflight.module_run import build_module_run
 
         return build_module_run(request.draft, request.base, request.directory)
-    checked = check_draft(request)
+    checked = check_draft(request, forkserver)
     return checked.genesis, checked.report
 
 

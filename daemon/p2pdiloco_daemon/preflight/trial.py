@@ -1,4 +1,4 @@
-"""Tries a draft as a node would run it: rebuilds the model, compares logits, and takes a step."""
+"""Tries a draft as a node would run it: same logits, and one training step."""
 
 import gc
 import shutil
@@ -13,7 +13,7 @@ import torch
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import P2PDilocoError, UserError, one_line
+from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
@@ -29,18 +29,20 @@ from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.strategies.settings import step_tokens_max
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
-from p2pdiloco_daemon.limits.estimates import disk_bytes, free_memory_bytes, node_bytes
+from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes
 from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
 from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, REFUSED, TrialRequest
+from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, TRIAL, TrialRequest
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.preflight.own_task import try_task
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.replica import packed_state_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.memory import free_memory_bytes
+from p2pdiloco_daemon.system.processes.call import serve
 
 TRIAL_IMAGES = 8
 """A step on one image says little about the time of a batch, and skips batch normalization."""
@@ -97,7 +99,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
 
 @contextmanager
 def _as_user_errors(directory: Path) -> Iterator[None]:
-    """Model code reports an invalid configuration with many different exception types."""
+    """Converts the many exception types with which model code reports an invalid configuration."""
     try:
         yield
     except (OSError, SafetensorError) as error:
@@ -156,7 +158,7 @@ def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.
 
 
 def _step_tokens(spec: RunSpec, built: Built) -> float:
-    """What a step counts towards the end. Of conversations, only the answers count."""
+    """Returns the tokens that a step counts towards the end; of conversations, only answers."""
     if spec.task_name == "chat" and built.data:
         return spec.inner.batch_size * built.data.num_targets / built.data.num_examples
     return step_tokens_max(spec)
@@ -165,7 +167,7 @@ def _step_tokens(spec: RunSpec, built: Built) -> float:
 def _outlook(
     spec: RunSpec, built: Built, model: report.ModelFacts, step_s: float
 ) -> list[prospects.Prospect]:
-    """For members like this machine, and then for gaming cards."""
+    """Returns forecasts for members like this machine, and then for gaming cards."""
     if spec.rl or not spec.end_tokens:
         return []
     counted = passed = _step_tokens(spec, built)
@@ -212,19 +214,8 @@ def _needs(spec: RunSpec) -> report.NodeNeeds:
     )
 
 
-def _main() -> int:
-    """A `TrialRequest` on stdin; on stdout `Checked`, or the cause of a refusal."""
+if __name__ == "__main__":
     quiet_libraries()
     torch.set_num_threads(1)
-    try:
-        with redirect_stdout(sys.stderr):
-            checked = try_draft(TrialRequest.model_validate_json(sys.stdin.buffer.read()))
-    except P2PDilocoError as error:
-        sys.stdout.buffer.write(str(error).encode(errors="backslashreplace"))
-        return REFUSED
-    sys.stdout.buffer.write(checked.model_dump_json().encode())
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(_main())
+    with redirect_stdout(sys.stderr):
+        serve(TRIAL, lambda request, _: try_draft(request))

@@ -1,7 +1,6 @@
-"""Gets the frozen base by its digests: from a folder, the hub's cache, the hub, or else peers."""
+"""Gets the frozen base from a folder, the hub's cache, the hub, or peers."""
 
 import asyncio
-import json
 from functools import partial
 from pathlib import Path
 
@@ -13,11 +12,12 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.spec import HubSource, RunFile, RunSpec
 from p2pdiloco.spec.files import listed
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
+from p2pdiloco_daemon.provision.child_calls import DOWNLOAD, ByteCount, DownloadRequest
 from p2pdiloco_daemon.provision.peers import PeerFetcher
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
 from p2pdiloco_daemon.status.diagnosis import is_disk_full
-from p2pdiloco_daemon.system.processes.job import Job, JobFailed, run_job
+from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 
 HUB_ANSWER_S = 8.0
 """From the name lookup to the first byte, whatever the hub client's own timeouts are."""
@@ -81,15 +81,15 @@ class BaseFetcher:
 
     async def _download(self, hub: HubSource, file: RunFile) -> str | None:
         """Returns why the hub did not give the file, or None if it did."""
-        what = f"Downloading {_name(file)}"
+        what, target = f"Downloading {_name(file)}", self._store.partial(file)
         if file not in self._differs_on_hub:
             while (offset := await self._store.resume_offset(file)) < file.num_bytes:
                 try:
                     with self._report.working(what, is_transfer=True) as progress:
                         progress(offset, file.num_bytes)
-                        job = _job(hub, file, self._store.partial(file), self._throttle)
-                        await run_job(job, partial(self._on_bytes, progress))
-                except JobFailed as error:
+                        on_bytes = partial(self._on_bytes, progress)
+                        await download(hub, file, target, self._throttle, on_bytes)
+                except (UserError, ChildFailed) as error:
                     if is_disk_full(str(error)):
                         needs = f"it takes {decimal(file.num_bytes)}"
                         raise StoreError(f"Cannot store {file.name}: {error}; {needs}.") from error
@@ -110,16 +110,18 @@ class BaseFetcher:
             self._report.set_base_source(source)
 
 
-def _job(hub: HubSource, file: RunFile, target: Path, throttle: Throttle) -> Job:
-    arguments = [hub.repository, hub.revision, _name(file), str(target), file.num_bytes]
-    return Job(
-        name="the download",
-        module="p2pdiloco_daemon.provision.hub_process",
-        arguments=json.dumps(arguments),
-        first_answer_s=HUB_ANSWER_S,
-        silence_s=HUB_SILENCE_S,
-        pace=throttle.download,
-    )
+async def download(
+    hub: HubSource, file: RunFile, target: Path, throttle: Throttle, progress: Progress
+) -> None:
+    """Appends the rest of the file to `target`, within the upload cap."""
+
+    async def on_progress(count: ByteCount) -> None:
+        progress(count.done, count.total)
+        await throttle.download(count.new)
+
+    request = DownloadRequest(hub, _name(file), file.num_bytes, target)
+    timeouts = Timeouts(first_progress_s=HUB_ANSWER_S, next_progress_s=HUB_SILENCE_S)
+    await call_in_child(DOWNLOAD, request, timeouts, on_progress=on_progress)
 
 
 def _cached(hub: HubSource, file: RunFile) -> list[Path]:

@@ -1,10 +1,10 @@
-"""The job that downloads the rest of one file from the Hugging Face hub.
+"""The child that downloads the rest of one file from the Hugging Face hub.
 
 It uses the hub client's session, with its endpoint, token and proxies, but not `hf_hub_download`,
 which cannot resume after a kill and writes outside the node's directory.
 """
 
-import json
+from collections.abc import Callable
 from pathlib import Path
 
 from huggingface_hub import get_session, hf_hub_url
@@ -12,7 +12,13 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import NetworkError
-from p2pdiloco_daemon.system.processes.job import OnNote, serve_job
+from p2pdiloco_daemon.provision.child_calls import (
+    DOWNLOAD,
+    ByteCount,
+    DownloadRequest,
+    batched_progress,
+)
+from p2pdiloco_daemon.system.processes.call import serve
 
 
 def download(url: str, partial: Path, num_bytes: int, progress: Progress) -> None:
@@ -35,14 +41,14 @@ def download(url: str, partial: Path, num_bytes: int, progress: Progress) -> Non
             raise NetworkError("its file is smaller than the run's")
 
 
-if __name__ == "__main__":
-
-    def _work(arguments: str, progress: Progress, note: OnNote) -> None:
-        repository, revision, name, partial, num_bytes = json.loads(arguments)
+def _work(request: DownloadRequest, report: Callable[[ByteCount], None]) -> None:
+    with batched_progress(report) as progress:
         try:
-            url = hf_hub_url(repository, name, revision=revision)
-            download(url, Path(partial), num_bytes, progress)
+            url = hf_hub_url(request.hub.repository, request.name, revision=request.hub.revision)
+            download(url, request.partial, request.num_bytes, progress)
         except Exception as error:  # whichever HTTP library the hub client uses
             raise NetworkError(str(error) or type(error).__name__) from error
 
-    serve_job(_work)
+
+if __name__ == "__main__":
+    serve(DOWNLOAD, _work)

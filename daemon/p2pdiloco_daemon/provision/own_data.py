@@ -4,18 +4,18 @@ Its shards never enter the `FileStore`, so they cannot be served.
 """
 
 import asyncio
-import json
 from collections.abc import Sequence
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.provision.child_calls import TOKENIZE, ByteCount, TokenizeRequest
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.storage.own_paths import remember_paths, remembered_paths
+from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
-from p2pdiloco_daemon.system.processes.job import Job, JobFailed, run_job
 
-SILENCE_S = 1800.0
+TIMEOUTS = Timeouts(first_progress_s=1800.0, next_progress_s=1800.0)
 """Listing a huge folder and writing the last shards report no progress."""
 
 
@@ -37,19 +37,21 @@ async def tokenize(
     forkserver: Forkserver | None,
 ) -> None:
     """Brings the shards in `files.data` up to date. UserError if the data cannot be used."""
-    data = files.localized(spec).data.model_dump_json()
-    job = Job(
-        name="the tokenizer process",
-        module="p2pdiloco_daemon.provision.tokenize_process",
-        arguments=json.dumps([data, spec.data_format, str(files.root), paths]),
-        first_answer_s=SILENCE_S,
-        silence_s=SILENCE_S,
-        forkserver=forkserver,
-    )
+    request = TokenizeRequest(files.localized(spec).data, spec.data_format, files.root, (*paths,))
     doing = "Reading" if spec.data_format == "images" else "Tokenizing"
-    try:
-        with report.working(f"{doing} this machine's data") as progress:
-            await run_job(job, progress, report.add_data_note)
-    except JobFailed as error:
-        raise UserError(f"--data: {error}") from error
+    with report.working(f"{doing} this machine's data") as progress:
+
+        async def show(count: ByteCount) -> None:
+            progress(count.done, count.total)
+
+        try:
+            lines = await call_in_child(
+                TOKENIZE, request, TIMEOUTS, on_progress=show, forkserver=forkserver
+            )
+        except UserError as error:
+            raise UserError(f"--data: {error}") from error
+        except ChildFailed as error:
+            raise UserError(f"--data: {doing.lower()} failed: {error}") from error
+    for line in lines:
+        report.add_data_note(line)
     await asyncio.to_thread(remember_paths, files, paths)

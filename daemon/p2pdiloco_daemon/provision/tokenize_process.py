@@ -1,8 +1,9 @@
-"""The job that turns a member's own files into shards, unless those on disk are up to date."""
+"""The child that turns a member's files into shards, unless it has already."""
 
 import hashlib
 import json
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,9 +15,15 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.provision.child_calls import (
+    TOKENIZE,
+    ByteCount,
+    TokenizeRequest,
+    batched_progress,
+)
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.system.processes.background import work_in_background
-from p2pdiloco_daemon.system.processes.job import OnNote, serve_job
+from p2pdiloco_daemon.system.processes.call import displayable, serve
 
 RECEIPT_FILE = "own-shards.json"
 """Says which files the shards were made of. It is written last."""
@@ -95,14 +102,14 @@ def _digests(folder: Path) -> dict[str, str]:
     return digests
 
 
-def _work(arguments: str, progress: Progress, note: OnNote) -> None:
-    packed, kind, root, paths = json.loads(arguments)
-    local = {"paths": tuple(paths), "chat_template": None}  # the spec's are the owner's paths
-    data = DataSpec.model_validate_json(packed).model_copy(update=local)
-    for line in update_shards(data, kind, RunFiles(Path(root)), progress):
-        note(line)
+def _work(request: TokenizeRequest, report: Callable[[ByteCount], None]) -> list[str]:
+    local = {"paths": request.paths, "chat_template": None}  # the spec's are the owner's paths
+    data = request.data.model_copy(update=local)
+    with batched_progress(report) as progress:
+        lines = update_shards(data, request.data_format, RunFiles(request.root), progress)
+    return [displayable(line) for line in lines]
 
 
 if __name__ == "__main__":
     work_in_background()
-    serve_job(_work)
+    serve(TOKENIZE, _work)

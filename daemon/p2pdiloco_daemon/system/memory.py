@@ -1,4 +1,4 @@
-"""What the kernel says about this process's memory, in a container as well. All calls block."""
+"""Reads the free memory of the host, a container or a GPU. All calls block."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,6 +24,15 @@ def free_host_bytes(root: Path = _ROOT) -> int:
             with suppress(ValueError):  # the file is missing, or says "max"
                 free.append(int(_read(group / limit)) - int(_read(group / usage)) + cache)
     return max(0, min(free))
+
+
+def free_memory_bytes(device: str) -> int:
+    """The bytes that a device can still allocate. For CUDA it creates a context in this process."""
+    if not device.startswith("cuda"):
+        return free_host_bytes()
+    import torch
+
+    return int(torch.cuda.mem_get_info(device)[0])
 
 
 def container_limit_bytes(root: Path = _ROOT) -> int | None:

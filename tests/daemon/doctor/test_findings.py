@@ -19,6 +19,7 @@ from p2pdiloco_daemon.doctor.interpreter import Interpreter, python_finding
 from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding
 from p2pdiloco_daemon.doctor.subject import Subject, run_finding
 from p2pdiloco_daemon.doctor.visit_report import Upload, VisitReport
+from p2pdiloco_daemon.limits.estimates import MemoryEstimate
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.findings import Finding as Told
@@ -104,11 +105,15 @@ def test_python(facts: dict[str, object], level: Level, words: str) -> None:
 @pytest.mark.parametrize(
     ("facts", "level", "words"),
     [
-        ({"device": "cuda", "device_name": "RTX", "is_right": True}, OK, "on cuda (RTX)"),
-        ({"device": "cpu", "is_right": True, "idle_gpus": ["too old"]}, WARNING, "too old -> to"),
+        ({"devices": ["cuda"], "device_name": "RTX", "is_right": True}, OK, "on cuda (RTX)"),
+        (
+            {"devices": ["cpu"], "is_right": True, "idle_gpus": ["too old"]},
+            WARNING,
+            "too old -> to",
+        ),
         ({"refusal": "--device cuda cannot be used"}, PROBLEM, "another --device"),
-        ({"device": "cuda", "failure": "no kernel image"}, PROBLEM, "or join with --device cpu"),
-        ({"device": "cpu", "is_right": False}, PROBLEM, "result is wrong -> install another"),
+        ({"devices": ["cuda"], "failure": "no kernel image"}, PROBLEM, "or join with --device cpu"),
+        ({"devices": ["cpu"], "is_right": False}, PROBLEM, "result is wrong -> install another"),
         ({"version": None, "failure": "no libcudnn"}, PROBLEM, "no libcudnn -> install torch"),
     ],
 )
@@ -135,7 +140,10 @@ def test_memory(
     facts: dict[str, object], needs: tuple[int, int] | None, level: Level, words: str
 ) -> None:
     memory = replace(Memory(free_bytes=4 * GB, total_bytes=8 * GB), **facts)
-    says(memory_finding(memory, needs), level, words)
+    estimate = needs and MemoryEstimate(
+        other_bytes=needs[0], rank_bytes=needs[1], num_ranks_on_host=0
+    )
+    says(memory_finding(memory, estimate), level, words)
 
 
 @pytest.mark.parametrize(

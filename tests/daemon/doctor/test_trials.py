@@ -2,13 +2,14 @@
 
 import os
 import socket
+import sys
 import threading
 from pathlib import Path
 
 import pytest
 
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.doctor.computing import torch_finding, try_torch
+from p2pdiloco_daemon.doctor.computing import TorchRequest, torch_finding, try_torch
 from p2pdiloco_daemon.doctor.deadline import within
 from p2pdiloco_daemon.doctor.dialing import dial_all
 from p2pdiloco_daemon.doctor.disk_check import examine_disk
@@ -31,8 +32,8 @@ def test_a_broken_torch_is_a_finding(
     source: str, timeout_s: float, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "torch.py").write_text(source)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    finding = torch_finding(try_torch("auto", timeout_s))
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
+    finding = torch_finding(try_torch(TorchRequest(), timeout_s))
     assert finding.level is Level.PROBLEM
     assert finding.text.startswith(f"does not load: {words}")
 

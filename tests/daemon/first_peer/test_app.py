@@ -32,7 +32,7 @@ from p2pdiloco_daemon.first_peer import order_delivery
 from p2pdiloco_daemon.first_peer.app import run_first_peer
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.members_file import read_members
-from p2pdiloco_daemon.limits import estimates
+from p2pdiloco_daemon.limits import resources
 from p2pdiloco_daemon.peers import network
 from p2pdiloco_daemon.peers.client import Exchange, Refused
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
@@ -107,7 +107,7 @@ def test_a_released_run_is_served_as_before(tmp_path: Path) -> None:
 def test_a_small_machine_is_a_first_peer_and_says_what_it_lacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 2)
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: 2)
     assert "of memory, and 2 bytes are free" in welcome_of(options_of(FOLLOWED, tmp_path))
     assert not (tmp_path / "fragments").exists()
 

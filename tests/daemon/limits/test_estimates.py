@@ -1,17 +1,21 @@
 """What a node needs, what the machine has, and what a person is told when that is too little."""
 
+import asyncio
+import os
 import shutil
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.fit import Fit, Preferences
+from p2pdiloco.models.fit import Fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SyncSpec, TensorLayout
-from p2pdiloco_daemon.limits import estimates
+from p2pdiloco_daemon.limits import estimates, resources
+from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
 from p2pdiloco_daemon.system.memory import count_oom_kills, free_host_bytes
@@ -38,6 +42,11 @@ CGROUP_V1_IN_A_CONTAINER = {
 }
 
 
+def join(directory: Path, device: str, **more: Any) -> None:
+    options = NodeOptions(directory=directory, listen=("127.0.0.1", 0), device=device, **more)
+    asyncio.run(resources.require_resources_to_join(SPEC, options))
+
+
 @pytest.mark.parametrize("files", [CGROUP_V2, CGROUP_V1_IN_A_CONTAINER])
 def test_a_cgroup_counts_before_the_machine(tmp_path: Path, files: dict[str, str]) -> None:
     for name, text in {**files, "proc/vmstat": "oom_kill 7\n"}.items():
@@ -55,31 +64,44 @@ def test_a_node_needs_less_than_24_bytes_per_parameter_unless_it_gossips() -> No
 
 
 def test_too_little_memory_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 10**9)
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: 10**9)
     with pytest.raises(UserError, match=r"about 1\d\.\d GB of memory, .* larger machine"):
-        estimates.require_room(SPEC, "cpu", Preferences(), tmp_path)
+        join(tmp_path, "cpu")
 
 
+@pytest.mark.loopback
 @pytest.mark.parametrize(
-    ("program", "words"),
-    [("print(10**9)", "9.6 GB of memory on cuda, 1.0 GB"), ("exit('no driver')", "no driver")],
+    ("answer", "words"),
+    [("[10**9]", "9.6 GB of memory on cuda, and 1.0 GB"), ("exit('no driver')", "no driver")],
 )
 def test_a_gpu_is_asked_by_a_child(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str, words: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, words: str
 ) -> None:
-    monkeypatch.setattr(estimates, "bound_command", lambda *_: [sys.executable, "-c", program])
+    (tmp_path / "torch.py").write_text(f"class cuda: mem_get_info = lambda device: {answer}")
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
     with pytest.raises(UserError, match=words):
-        estimates.require_room(SPEC, "cuda", Preferences(), tmp_path)
+        join(tmp_path, "cuda")
+
+
+def test_the_node_of_a_script_needs_no_memory_for_a_learner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resources, "_require_disk", lambda spec, directory: None)
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: estimates.daemon_bytes(SPEC))
+    join(tmp_path, "cuda", attaches=True)
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: estimates.daemon_bytes(SPEC) - 1)
+    with pytest.raises(UserError, match="close other programs, or join from a larger machine"):
+        join(tmp_path, "cuda", attaches=True)
 
 
 def test_a_full_disk_stops_only_a_new_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 10**12)
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: 10**12)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     (tmp_path / "fragments/0000").mkdir(parents=True)
     with pytest.raises(UserError, match=r"GB of disk space in .* another --dir"):
-        estimates.require_room(SPEC, "cpu", Preferences(), tmp_path)
+        join(tmp_path, "cpu")
     (tmp_path / "fragments/0000/0000000000.snapshot").touch()
-    estimates.require_room(SPEC, "cpu", Preferences(), tmp_path)
+    join(tmp_path, "cpu")
 
 
 def test_the_defaults_of_new_runs_need_snapshots_in_memory_and_less_disk() -> None:
@@ -101,11 +123,13 @@ def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
 def test_sharding_fits_a_model_that_no_single_gpu_holds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(estimates, "free_host_bytes", lambda: 10**11)
-    monkeypatch.setattr(estimates, "_require_disk", lambda spec, directory: None)
-    free = {"cuda:0": 20 * NUM, "cuda:1": 12 * NUM}
-    monkeypatch.setattr(estimates, "_free_bytes_by_child", free.get)
-    machine = "cuda:0", Preferences(), tmp_path, ["cuda:1"]
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: 10**11)
+    monkeypatch.setattr(resources, "_require_disk", lambda spec, directory: None)
+
+    async def free_gpu_bytes(device: str) -> int:
+        return {"cuda:0": 20 * NUM, "cuda:1": 12 * NUM}[device]
+
+    monkeypatch.setattr(resources, "_free_gpu_bytes", free_gpu_bytes)
     with pytest.raises(UserError, match=r"9\.6 GB of memory on cuda:1.* add --shard"):
-        estimates.require_room(SPEC, *machine)
-    estimates.require_room(SPEC, *machine, is_sharded=True)
+        join(tmp_path, "cuda:0", more_devices=("cuda:1",))
+    join(tmp_path, "cuda:0", more_devices=("cuda:1",), is_sharded=True)

@@ -11,11 +11,11 @@ from p2pdiloco.spec import HubSource, RunFile
 from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_daemon.provision import base_model
-from p2pdiloco_daemon.system.processes.job import PACED_BYTES, run_job
+from p2pdiloco_daemon.provision.child_calls import PROGRESS_EVERY_BYTES
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(300)]
 
-CONTENT = random.Random(0).randbytes(7 * PACED_BYTES + 12345)
+CONTENT = random.Random(0).randbytes(7 * PROGRESS_EVERY_BYTES + 12345)
 PIECE_BYTES_MAX = 1 << 17
 
 
@@ -54,7 +54,7 @@ def test_a_download_never_runs_ahead_of_the_cap(
             monkeypatch.setenv("HF_ENDPOINT", url)
             throttle.set_cap(2e6 / 8)
             source = HubSource(repository="some/model", revision="main")
-            await run_job(base_model._job(source, file, target, throttle), lambda *_: None)
+            await base_model.download(source, file, target, throttle, lambda *_: None)
 
     asyncio.run(main())
     assert target.read_bytes() == CONTENT

@@ -1,7 +1,7 @@
-"""Starts and stops a child process that has a control socket and shared memory.
+"""Starts and stops a child process that has a control socket.
 
 It runs in its own session, so that Ctrl-C in the terminal reaches only the daemon, and it is killed
-together with its descendants. `keeper` restarts it.
+together with its descendants. `supervisor` restarts it.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 STOP_TERMINATED_S = 0.8
-"""How long a stop waits for the process after SIGTERM."""
+"""The wait for the process after SIGTERM."""
 
 EXIT_S = 10.0
 """How long a process may take to end after it closed its socket; torch is slow to go, too."""
@@ -67,8 +67,8 @@ class Child(Connection[C]):
     stderr_tail: bytes = b""
 
     async def read_stderr(self) -> None:
-        assert self.process.stderr is not None
-        while data := await self.process.stderr.read(STDERR_TAIL_BYTES):
+        stderr = self.process.stderr
+        while stderr and (data := await stderr.read(STDERR_TAIL_BYTES)):
             logger.debug("%s: %s", self.name, data.decode(errors="replace").rstrip())
             self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
 
@@ -116,16 +116,21 @@ def _signal_name(number: int) -> str:
 
 
 async def start_child(
-    name: str, module: str, threads: int, memory_fd: int, forkserver: Forkserver | None
+    name: str,
+    module: str,
+    threads: int,
+    data_fd: int,
+    forkserver: Forkserver | None,
+    shares_stderr: bool = False,
 ) -> Child[C]:
-    """Runs MODULE CONTROL_FD MEMORY_FD in a bound child, forked if possible. Raises OSError."""
+    """Runs MODULE CONTROL_FD DATA_FD in a bound child, forked if possible. Raises OSError."""
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     try:
         with theirs:
-            fds = (theirs.fileno(), memory_fd)
-            forked = await _forked(name, module, fds, forkserver)
-            process = forked or await _executed(module, threads, fds)
+            fds = (theirs.fileno(), data_fd)
+            forked = forkserver and await _forked(name, module, fds, forkserver, shares_stderr)
+            process = forked or await _executed(module, threads, fds, shares_stderr)
             return Child(name, process, reader=reader, writer=writer)
     except BaseException:
         writer.close()
@@ -133,14 +138,14 @@ async def start_child(
 
 
 async def _forked(
-    name: str, module: str, fds: Sequence[int], forkserver: Forkserver | None
+    name: str, module: str, fds: Sequence[int], forkserver: Forkserver, shares_stderr: bool
 ) -> ForkedProcess | None:
-    if forkserver is None:
-        return None
-    read_end, stderr_end = socket.socketpair()
-    stderr = await reading(read_end)
     try:
+        if shares_stderr:
+            return await forkserver.fork(module, 2, fds)
+        read_end, stderr_end = socket.socketpair()
         with stderr_end:
+            stderr = await reading(read_end)
             process = await forkserver.fork(module, stderr_end.fileno(), fds)
         process.stderr = stderr
         return process
@@ -149,12 +154,14 @@ async def _forked(
         return None
 
 
-async def _executed(module: str, threads: int, fds: Sequence[int]) -> asyncio.subprocess.Process:
+async def _executed(
+    module: str, threads: int, fds: Sequence[int], shares_stderr: bool
+) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(
         *bound_command(module, *map(str, fds)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
+        stderr=None if shares_stderr else asyncio.subprocess.PIPE,
         pass_fds=fds,
         start_new_session=True,
         env={**os.environ, "OMP_NUM_THREADS": str(threads), "GOMP_SPINCOUNT": "0"},

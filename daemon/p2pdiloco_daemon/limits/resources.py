@@ -1,0 +1,121 @@
+"""Checks that this machine has the memory and disk that `estimates` names.
+
+Each check raises UserError with both figures.
+"""
+
+import asyncio
+import logging
+import shutil
+from pathlib import Path
+from types import NoneType
+
+from rich.filesize import decimal
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import Preferences, learner_bytes, smallest_fit
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.limits.estimates import (
+    DAEMON_FIXED_BYTES,
+    MemoryEstimate,
+    daemon_bytes,
+    disk_bytes,
+    estimate_memory,
+    first_files,
+    scorer_bytes,
+)
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+    serve,
+)
+
+FREE_GPU_BYTES = ChildFunction("p2pdiloco_daemon.limits.resources", str, NoneType, int)
+"""A CUDA context in the daemon would take hundreds of megabytes for as long as that lives."""
+
+GPU_TIMEOUTS = Timeouts(total_s=120.0)
+
+logger = logging.getLogger(__name__)
+
+
+def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
+    return estimate_memory(spec, _devices(options), options.preferences, options.is_sharded)
+
+
+async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
+    """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
+    needs, advice = memory_to_join(spec, options), _advice(spec, options)
+    for gpu in (each for each in _devices(options) if each.startswith("cuda")):
+        free = await _free_gpu_bytes(gpu)
+        logger.info("%s", _require(f"memory on {gpu}", needs.gpu_bytes, free, advice))
+    free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
+    logger.info("%s", _require("memory", needs.host_bytes, free, advice))
+    if figures := await asyncio.to_thread(_require_disk, spec, options.directory.absolute()):
+        logger.info("%s", figures)
+
+
+def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
+    """Checks a first peer by a member's estimates, which are upper bounds for it. Blocks."""
+    _require("memory", daemon_bytes(spec), free_host_bytes())
+    _require_disk(spec, directory)
+
+
+def require_resources_to_score(spec: RunSpec) -> None:
+    _require("memory", scorer_bytes(spec), free_host_bytes())
+
+
+def _require(what: str, needed: int, free: int, advice: str = "") -> str:
+    """Returns the figures in words."""
+    figures = f"this run needs about {decimal(needed)} of {what}, and {decimal(free)} are free"
+    if needed > free:
+        raise UserError(f"{figures}; {advice}" if advice else figures)
+    return figures
+
+
+def _require_disk(spec: RunSpec, directory: Path) -> str | None:
+    """Returns None for a node that has stored a model already, which is not checked."""
+    with disk_access(directory):
+        if any(directory.glob("fragments/*/*.snapshot")):
+            return None
+        root = RunFiles.in_directory(directory).root
+        lacking = sum(f.num_bytes for f in first_files(spec) if not (root / f.name).exists())
+        existing = next(path for path in (directory, *directory.parents) if path.exists())
+        free = shutil.disk_usage(existing).free
+    advice = "free some space or choose another --dir"
+    return _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice)
+
+
+def _devices(options: NodeOptions) -> tuple[str, ...]:
+    return () if options.attaches else (options.device, *options.more_devices)
+
+
+def _advice(spec: RunSpec, options: NodeOptions) -> str:
+    wanted, ways = options.preferences, ["close other programs"]
+    if not options.attaches:
+        if options.more_devices and not options.is_sharded and wanted.precision != "4bit":
+            ways.insert(0, "add --shard")
+        least = learner_bytes(spec, smallest_fit(spec, Preferences()))
+        if least < learner_bytes(spec, smallest_fit(spec, wanted)):
+            ways.append("let the node choose precision, micro-batch and gradient checkpointing")
+        if spec.adapter and wanted.precision != "4bit":
+            ways.append("try --precision 4bit")
+    return f"{', '.join(ways)}, or join from a larger machine"
+
+
+async def _free_gpu_bytes(device: str) -> int:
+    try:
+        return await call_in_child(FREE_GPU_BYTES, device, GPU_TIMEOUTS)
+    except ChildFailed as error:
+        raise UserError(
+            f"the free memory of {device} cannot be read ({error}); check its driver, "
+            "or choose another --device"
+        ) from error
+
+
+if __name__ == "__main__":
+    serve(FREE_GPU_BYTES, lambda device, _: free_memory_bytes(device))

@@ -1,0 +1,209 @@
+"""Calls a function in a child process: one request in, one reply out.
+
+The child frees its memory by exiting, may crash or hang without harm to its caller, and is killed
+when the call is cancelled or the caller dies. Both sides share a `ChildFunction`:
+
+    reply = await call_in_child(FUNCTION, request)    # the caller
+    serve(FUNCTION, work)                             # the `__main__` block of its module
+"""
+
+import asyncio
+import json
+import os
+import signal
+import socket
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from typing import IO, Generic, TypeVar
+
+from pydantic import TypeAdapter
+
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
+from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
+from p2pdiloco_daemon.system.processes.forkserver import FORK_S, Forkserver
+
+TEXT_CHARACTERS_MAX = 4000
+_READ_BYTES = 1 << 16
+
+Request = TypeVar("Request")
+Update = TypeVar("Update")
+Reply = TypeVar("Reply")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class ChildFunction(Generic[Request, Update, Reply]):
+    """The module that serves a function, and its types, which must have a JSON form in pydantic."""
+
+    module: str
+    request: type[Request]
+    progress: type[Update]
+    """NoneType if the function reports none."""
+    reply: type[Reply]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeouts:
+    """The limits of a call. Without any, only cancellation ends a child that hangs."""
+
+    total_s: float | None = None
+    first_progress_s: float | None = None
+    """From the end of the child's imports."""
+    next_progress_s: float | None = None
+
+
+NO_TIMEOUTS = Timeouts()
+
+
+class ChildFailed(P2PDilocoError):
+    """The child could not be started, crashed, was killed or timed out."""
+
+    def __init__(self, cause: str, exit_code: int | None = None, stderr_tail: str = "") -> None:
+        super().__init__(cause)
+        self.exit_code = exit_code
+        self.stderr_tail = stderr_tail
+
+
+@dataclass(frozen=True, slots=True)
+class _Message:
+    """The caller sends "request", and "continue" after each "progress". The child sends "ready",
+    any "progress", and then "reply" or "error"."""
+
+    kind: str
+    body: str = ""
+
+
+async def call_in_child(
+    function: ChildFunction[Request, Update, Reply],
+    request: Request,
+    timeouts: Timeouts = NO_TIMEOUTS,
+    *,
+    on_progress: Callable[[Update], Awaitable[None]] | None = None,
+    forkserver: Forkserver | None = None,
+    stdin: IO[bytes] | None = None,
+    shares_stderr: bool = False,
+) -> Reply:
+    """Returns the reply once the child is gone. The child waits while `on_progress` runs.
+
+    Raises UserError for any P2PDilocoError in the child, and ChildFailed for other failures.
+    """
+    child = await _start(function.module, forkserver, stdin, shares_stderr)
+    reading = asyncio.create_task(child.read_stderr(), name=function.module)
+    try:
+        # A spec's meaning depends on which of its keys are set.
+        child.send(_Message("request", _encode(function.request, request, exclude_unset=True)))
+        with suppress(ConnectionError):
+            async with asyncio.timeout(timeouts.total_s):
+                return await _receive_reply(function, child, timeouts, on_progress)
+        await child.ends_within(EXIT_S)
+    except TimeoutError:
+        raise ChildFailed(f"no answer within {timeouts.total_s:.0f} s") from None
+    finally:
+        child.kill()
+        child.writer.close()
+        await child.ends_within(EXIT_S)
+        await asyncio.wait((reading,), timeout=EXIT_S)
+    code, stderr = child.process.returncode, child.stderr_tail.decode(errors="replace").strip()
+    raise ChildFailed(_cause_of_exit(code, stderr), code, stderr)
+
+
+def serve(
+    function: ChildFunction[Request, Update, Reply],
+    work: Callable[[Request, Callable[[Update], None]], Reply],
+) -> None:
+    """Answers one call with `work(request, report_progress)`."""
+    control_fd, stdin_fd = map(int, sys.argv[1:])
+    os.dup2(stdin_fd, 0)
+    with socket.socket(fileno=control_fd) as control:
+        messages = _messages_from(control)
+
+        def report_progress(update: Update) -> None:
+            control.sendall(pack(_Message("progress", _encode(function.progress, update))))
+            next(messages)
+
+        request = _decode(function.request, next(messages).body)
+        control.sendall(pack(_Message("ready")))
+        try:
+            last = _Message("reply", _encode(function.reply, work(request, report_progress)))
+        except P2PDilocoError as error:
+            last = _Message("error", displayable(str(error)))
+        control.sendall(pack(last))
+
+
+def displayable(text: str) -> str:
+    """Shortens a message, and escapes the file names in it that are not valid Unicode."""
+    return text[:TEXT_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+
+
+async def _start(
+    module: str, forkserver: Forkserver | None, stdin: IO[bytes] | None, shares_stderr: bool
+) -> Child[_Message]:
+    try:
+        with nullcontext(stdin) if stdin else open(os.devnull, "rb") as file:  # noqa: ASYNC230
+            return await start_child(module, module, 1, file.fileno(), forkserver, shares_stderr)
+    except OSError as error:
+        raise ChildFailed(f"no process can be started ({error.strerror})") from error
+
+
+async def _receive_reply(
+    function: ChildFunction[Request, Update, Reply],
+    child: Child[_Message],
+    timeouts: Timeouts,
+    on_progress: Callable[[Update], Awaitable[None]] | None,
+) -> Reply:
+    """Raises ConnectionError if the child ends without one."""
+    reader = MessageReader([_Message])
+    timeout_s = FORK_S if timeouts.first_progress_s else None  # for the imports
+    while data := await _read(child, timeout_s):
+        for message in reader.feed(data):
+            match message:
+                case _Message("ready"):
+                    timeout_s = timeouts.first_progress_s
+                case _Message("progress", body):
+                    timeout_s = timeouts.next_progress_s
+                    if on_progress:
+                        await on_progress(_decode(function.progress, body))
+                    child.send(_Message("continue"))
+                case _Message("reply", body):
+                    return _decode(function.reply, body)
+                case _Message("error", body):
+                    raise UserError(body)
+    raise ConnectionError
+
+
+async def _read(child: Child[_Message], timeout_s: float | None) -> bytes:
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await child.reader.read(_READ_BYTES)
+    except TimeoutError:
+        raise ChildFailed(f"its process made no progress for {timeout_s:.0f} s") from None
+
+
+def _cause_of_exit(code: int | None, stderr: str) -> str:
+    if code == -signal.SIGKILL:
+        return "its process was killed, perhaps for lack of memory"
+    if code is not None and code < 0:
+        return f"its process was killed: {signal.strsignal(-code)}"
+    lines = stderr.splitlines() or [f"its process ended with status {code}"]
+    errors = [line for line in lines if line.partition(":")[0].endswith("Error")]
+    return (errors or lines)[-1][:300]  # CUDA's errors end in lines of general hints
+
+
+def _messages_from(control: socket.socket) -> Iterator[_Message]:
+    reader = MessageReader([_Message])
+    while data := control.recv(_READ_BYTES):
+        yield from reader.feed(data)
+    raise SystemExit("the caller has gone")
+
+
+def _encode(kind: type[T], value: T, exclude_unset: bool = False) -> str:
+    """Uses `json`, because pydantic's own writer loses NaN and refuses paths that are not UTF-8."""
+    plain = TypeAdapter(kind).dump_python(value, mode="json", exclude_unset=exclude_unset)
+    return json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
+
+
+def _decode(kind: type[T], body: str) -> T:
+    return TypeAdapter(kind).validate_python(json.loads(body), strict=False)

@@ -1,0 +1,92 @@
+"""A call in a real child process. This module is also the child."""
+
+import asyncio
+import math
+import os
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+import pytest
+
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+    serve,
+)
+
+pytestmark = pytest.mark.loopback
+
+
+class Echo(NamedTuple):
+    path: Path
+    number: float
+    stdin: str
+
+
+ACT = ChildFunction("test_call", Path, int, Echo)
+
+
+def act(path: Path, report_progress: Callable[[int], None]) -> Echo:
+    report_progress(os.getpid())
+    match path.name:
+        case "refuse":
+            raise StoreError("no room for \udcff")
+        case "crash":
+            raise ValueError("a bug\nand a hint")
+        case "die":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "hang":
+            signal.pause()
+    return Echo(path, math.inf, sys.stdin.read())
+
+
+@pytest.fixture(autouse=True)
+def importable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(Path(__file__).parent), *sys.path]))
+
+
+def test_request_and_reply_arrive_unchanged(tmp_path: Path) -> None:
+    (tmp_path / "input").write_text("words")
+    with (tmp_path / "input").open("rb") as file:
+        reply = asyncio.run(call_in_child(ACT, Path("not UTF-8 \udcff"), stdin=file))
+    assert reply == Echo(Path("not UTF-8 \udcff"), math.inf, "words")
+
+
+@pytest.mark.parametrize(
+    ("action", "timeouts", "error", "words"),
+    [
+        ("refuse", Timeouts(), UserError, r"^no room for \\udcff$"),
+        ("crash", Timeouts(), ChildFailed, "^ValueError: a bug$"),
+        ("die", Timeouts(), ChildFailed, "lack of memory"),
+        ("hang", Timeouts(total_s=0.01), ChildFailed, "no answer within"),
+        ("hang", Timeouts(next_progress_s=0.01), ChildFailed, "made no progress"),
+    ],
+)
+def test_a_failure_names_its_cause(
+    action: str, timeouts: Timeouts, error: type[Exception], words: str
+) -> None:
+    with pytest.raises(error, match=words):
+        asyncio.run(call_in_child(ACT, Path(action), timeouts))
+
+
+def test_a_cancelled_call_leaves_no_child() -> None:
+    async def main() -> None:
+        pids = asyncio.Queue[int]()
+        call = asyncio.create_task(call_in_child(ACT, Path("hang"), on_progress=pids.put))
+        child = psutil.Process(await pids.get())
+        call.cancel()
+        await asyncio.wait([call])
+        assert call.cancelled() and not child.is_running()
+
+    asyncio.run(main())
+
+
+if __name__ == "__main__":
+    serve(ACT, act)
