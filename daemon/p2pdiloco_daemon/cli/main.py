@@ -12,6 +12,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco_daemon.cli.surroundings import adapt_to_surroundings
+from p2pdiloco_daemon.system.processes.command import enable_events, send_event
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -23,12 +24,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     adapt_to_surroundings()
     try:
         return _run(argv)
-    except UserError as error:
-        print(f"p2pdiloco: {error}", file=sys.stderr)
-        return 2
     except P2PDilocoError as error:
+        send_event("error", str(error))
         print(f"p2pdiloco: {error}", file=sys.stderr)
-        return 1
+        return 2 if isinstance(error, UserError) else 1
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 130
     except OSError as error:
@@ -56,6 +55,7 @@ def _run(argv: Sequence[str] | None) -> int:
         from p2pdiloco_daemon.cli.invite_argument import with_whole_invite  # late, as the commands
 
         arguments = parser.parse_args(with_whole_invite(sys.argv[1:] if argv is None else argv))
+        enable_events(getattr(arguments, "events", False))
         code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code

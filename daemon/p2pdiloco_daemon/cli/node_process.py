@@ -48,6 +48,7 @@ from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.system.log import configure_logging
+from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver, running_forkserver
 
 _ENDED = {"left": "this node has left its run", "finished": "this node's run is finished"}
@@ -90,6 +91,7 @@ def handover_options(arguments: argparse.Namespace) -> list[str]:
     return [
         *(f"--{flag}={value}" for flag, value in named.items() if value is not None),
         *(f"--data={path}" for path in arguments.data or ()),
+        *([EVENTS_FLAG] if arguments.events else []),
         *option_words(arguments),
     ]
 

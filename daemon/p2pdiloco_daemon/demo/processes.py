@@ -1,4 +1,4 @@
-"""Starts the demo's bootstrap peer and nodes as ordinary commands, forked where possible.
+"""Starts the demo's first peer and nodes as commands, forked where possible.
 
 Each runs in its own session, so that Ctrl-C reaches only the supervisor. Each holds the read end of
 the supervisor's pipe, and shuts down cleanly when that closes, even after a `kill -9`.
@@ -11,18 +11,16 @@ import logging
 import os
 import signal
 import socket
-import sys
-from asyncio.subprocess import PIPE, Process
+from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
-from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.demo.forked_command import written_order
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
+from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG, Event, cli_command, parse_line
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 
 logger = logging.getLogger(__name__)
@@ -32,7 +30,9 @@ BOOTSTRAP_TIMEOUT_S = 600.0
 times more to do than cores, and from a cold disk, over two minutes."""
 
 STOP_TIMEOUT_S = 10.0
-"""What a node may take to leave before it is killed."""
+"""The time that a node has to leave before it is killed."""
+
+_FORKED_MODULE = "p2pdiloco_daemon.cli.forked"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class NodeProcess:
 
     @property
     def end(self) -> str | None:
-        """How the process ended, in words; None while it runs."""
+        """A description of the process's exit; None while it runs."""
         code = self.process.returncode
         if code is None:
             return None
@@ -63,7 +63,7 @@ class Home:
 
     listen: str = "127.0.0.1"
     prefix: tuple[str, ...] = ()
-    """What to put before a command, to execute it elsewhere than here."""
+    """A wrapper around each command, such as `nsenter`."""
     forkserver: Forkserver | None = None
     """A forkserver that has preloaded `COMMANDS`. Without one, commands are executed."""
     network: Path | None = None
@@ -77,16 +77,18 @@ HERE = Home()
 async def bootstrap_peer(
     spec_file: Path, directory: Path, log: Path, home: Home = HERE
 ) -> AsyncIterator[str]:
-    """The first peer, running; gives its invite. The demo evaluates the model itself."""
+    """Runs the first peer, and yields its invite. The demo evaluates the model itself."""
     where = ["--dir", str(directory), "--listen", home.listen, "--port", "0"]
     arguments = ["bootstrap", str(spec_file), *where, "--status-port", "0", "--no-evaluate"]
-    process = await _start(arguments, log, home, reads_output=True)
+    ours, theirs = socket.socketpair()
+    with theirs:
+        output = await reading(ours)
+        process = await _start([*arguments, EVENTS_FLAG], log, home, stdout=theirs)
     try:
         async with asyncio.timeout(BOOTSTRAP_TIMEOUT_S):
-            invite = await _read_invite(process)
-        assert process.stdout is not None
+            invite = await _read_invite(output, process)
         async with asyncio.TaskGroup() as tasks:
-            draining = tasks.create_task(_drain(process.stdout), name="drain bootstrap output")
+            draining = tasks.create_task(_drain(output), name="drain bootstrap output")
             yield invite
             draining.cancel()
     except TimeoutError as error:
@@ -101,7 +103,7 @@ async def bootstrap_peer(
 async def start_node(
     directory: Path, port: int, invite: str, home: Home = HERE, options: Sequence[str] = ()
 ) -> NodeProcess:
-    """One `p2pdiloco join`."""
+    """Starts one `p2pdiloco join`."""
     where = ["--dir", str(directory), "--port", str(port), "--listen", f"{home.listen}:0"]
     arguments = ["join", invite, *where, "--threads", "1", *options]  # they share this machine
     process = await _start(arguments, directory.with_suffix(".log"), home)
@@ -116,7 +118,7 @@ async def end(nodes: Sequence[NodeProcess]) -> None:
 
 
 async def stop(processes: Sequence[Process | ForkedProcess]) -> None:
-    """SIGTERM, then after STOP_TIMEOUT_S SIGKILL, for those that still run."""
+    """Terminates the processes, and kills those that still run after STOP_TIMEOUT_S."""
     running = [process for process in processes if process.returncode is None]
     for process in running:
         with contextlib.suppress(ProcessLookupError):
@@ -135,67 +137,48 @@ async def stop(processes: Sequence[Process | ForkedProcess]) -> None:
 
 @functools.cache
 def supervisor_pipe() -> int:
-    """The reading end of a pipe that nobody writes to and that this process alone keeps open."""
+    """Returns the read end of a pipe that only this process keeps open, and never writes to."""
     reading, _ = os.pipe()
     return reading
 
 
 async def _start(
-    arguments: Sequence[str], log: Path, home: Home, reads_output: bool = False
+    arguments: Sequence[str], log: Path, home: Home, stdout: socket.socket | None = None
 ) -> Process | ForkedProcess:
+    """Starts `p2pdiloco ARGUMENTS`. Its stderr goes to the log, and by default its stdout too."""
     log.parent.mkdir(parents=True, exist_ok=True)
-    with log.open("ab") as log_file:
+    with log.open("ab") as stderr:
+        output, pipe = (stdout or stderr).fileno(), supervisor_pipe()
         if home.forkserver:
             try:
-                return await _fork(home.forkserver, arguments, home, log_file, reads_output)
+                with written_order(arguments, home.network, os.environ) as order:
+                    fds = (order.fileno(), output, pipe)
+                    return await home.forkserver.fork(_FORKED_MODULE, stderr.fileno(), fds)
             except OSError as error:
                 logger.warning("%s is executed, since it cannot be forked: %s", arguments[0], error)
-        return await _execute(arguments, home, log_file, reads_output)
+        return await asyncio.create_subprocess_exec(
+            *home.prefix,
+            *cli_command(*arguments, "--supervisor-fd", str(pipe)),
+            pass_fds=(pipe,),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=output,
+            stderr=stderr,
+            start_new_session=True,
+            env={**os.environ, "PYTHONUNBUFFERED": "1"},
+        )
 
 
-async def _fork(
-    forkserver: Forkserver,
-    arguments: Sequence[str],
-    home: Home,
-    log: IO[bytes],
-    reads_output: bool,
-) -> ForkedProcess:
-    said, output = socket.socketpair()
-    with said, output, written_order(arguments, home.network, os.environ) as order:
-        written = (output if reads_output else log).fileno()
-        fds = (order.fileno(), written, supervisor_pipe())
-        process = await forkserver.fork("p2pdiloco_daemon.cli.forked", log.fileno(), fds)
-        if reads_output:
-            process.stdout = await reading(said.dup())
-        return process
-
-
-async def _execute(
-    arguments: Sequence[str], home: Home, log: IO[bytes], reads_output: bool
-) -> Process:
-    return await asyncio.create_subprocess_exec(
-        *(*home.prefix, sys.executable, "-P"),  # a json.py in the working directory is not json
-        *("-m", "p2pdiloco_daemon.cli.main", *arguments),
-        *("--supervisor-fd", str(supervisor_pipe())),
-        pass_fds=(supervisor_pipe(),),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=PIPE if reads_output else log,
-        stderr=log,
-        start_new_session=True,
-        env={**os.environ, "PYTHONUNBUFFERED": "1"},
-    )
-
-
-async def _read_invite(process: Process | ForkedProcess) -> str:
-    assert process.stdout is not None
-    async for line in process.stdout:
-        text = line.decode(errors="replace").strip()
-        if text.startswith(PREFIX):
-            return text
+async def _read_invite(output: asyncio.StreamReader, process: Process | ForkedProcess) -> str:
+    async for line in output:
+        match parse_line(line)[1]:
+            case Event("invite", invite):
+                return invite
+            case Event("error", error):
+                raise UserError(f"the bootstrap peer has ended: {error}")
     raise UserError(f"the bootstrap peer ended with {await process.wait()}; see its log")
 
 
 async def _drain(stream: asyncio.StreamReader) -> None:
-    """A pipe that nobody reads fills up and blocks its writer."""
+    """Discards output, because a full pipe would block its writer."""
     while await stream.read(65536):
         pass

@@ -35,6 +35,7 @@ from p2pdiloco_daemon.peers.network import running_network
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.signals import stop_signals
 
 
@@ -100,6 +101,7 @@ async def _attend(
     await watcher.write()
     options, addresses = peer.options, peer.book.run.addresses
     invite = await asyncio.to_thread(_invite, options, addresses)
+    send_event("invite", invite)
     options.say(messages.welcome(options, invite, addresses, duties))
     await watcher.run()
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco_daemon.system.processes.command import send_event
 
 STAYING = "this peer stays until the last member has left"
-"""The script reads this line."""
 
 ABSENT_S = 120.0
 """A member that falls silent without a goodbye is waited for this long."""
@@ -29,6 +29,7 @@ async def outlast(
         loop.remove_reader(supervisor_fd)
     await asyncio.sleep(LOOK_S)  # the goodbye of the script's node may be in the inbox
     if node and _has_members(node):
+        send_event("staying")
         with suppress(OSError):
             say(STAYING)
     while node and _has_members(node):  # noqa: ASYNC110 (the core has no event for it)

@@ -16,6 +16,7 @@ from pydantic import TypeAdapter
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.limits.files import ControlState
 from p2pdiloco_daemon.status.app import page_url
+from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.signals import hold_stop_signals
 
 HANDOVER_FLAG = "--handover-fd"
@@ -56,7 +57,7 @@ def hand_over(inherited: InheritedFds, kept: ControlState, options: Sequence[str
         pipe.write(TypeAdapter(_Handover).dump_json((*fds, kept)))
     for fd in (*fds, reading):
         os.set_inheritable(fd, True)
-    command = [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", "join"]
+    command = cli_command("join")
     try:
         os.execv(sys.executable, [*command, *options, f"{HANDOVER_FLAG}={reading}"])
     except OSError as error:

@@ -1,4 +1,4 @@
-"""The process that systemd or launchd starts. It runs `join`, and again after each crash.
+"""Runs `join` for systemd or launchd, and again after each crash.
 
     python -P -m p2pdiloco_daemon.service.supervisor NOTES DIRECTORY [OPTION...]
 
@@ -7,30 +7,22 @@ launchd nor systemd before 254 backs off. It imports little, since it lives as l
 """
 
 import logging
-import os
-import subprocess
 import sys
-import threading
 import time
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import IO
 
 from p2pdiloco_daemon.service.notes import leave_note, open_log
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command
 from p2pdiloco_daemon.system.signals import interruptible
 
 USAGE_ERROR = 2
 """The exit code of a problem that the person must mend."""
 
-_LINE_BYTES_MAX = 4096
-"""Longer lines are logged in pieces."""
-
 _DRAIN_S = 5.0
-"""The children of a killed node may hold its output open."""
 
 logger = logging.getLogger(__name__)
 
@@ -56,62 +48,42 @@ def supervise(command: Sequence[str], directory: Path, notes: Path, waits: Waits
                 time.sleep(waits.lock_s)
         note("started the node")
         started = time.monotonic()
-        code, stderr_tail = _run_node(command)
+        code, reason = _run_node(command)
         if code == 0:
-            note(f"the node has ended: {stderr_tail}")
+            note(f"the node has ended: {reason}")
             return 0
         if code == USAGE_ERROR and not is_in_use(directory):
-            note(
-                f"the node cannot run, and is not tried again before the next login: {stderr_tail}"
-            )
+            note(f"the node cannot run, and is not tried again before the next login: {reason}")
             return USAGE_ERROR
         is_first = not wait_s or time.monotonic() - started > waits.healthy_s
         wait_s = waits.first_s if is_first else min(2 * wait_s, waits.longest_s)
-        cause = f"was killed by signal {-code}" if code < 0 else f"failed ({stderr_tail})"
+        cause = f"was killed by signal {-code}" if code < 0 else f"failed ({reason})"
         note(f"the node {cause}; next try in {wait_s:g} s")
         time.sleep(wait_s)
 
 
 def _run_node(command: Sequence[str]) -> tuple[int, str]:
-    """Returns the exit code and the last line. The node ends with this process, however it ends."""
-    theirs, ours = os.pipe()
-    last_line = deque(["it said nothing"], maxlen=1)
-    with open(theirs, "rb"), open(ours, "wb"):
-        node = subprocess.Popen(
-            [*command, f"--supervisor-fd={theirs}"],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            pass_fds=[theirs],
-        )
-        reader = threading.Thread(target=_copy, args=(node.stdout, last_line), daemon=True)
-        reader.start()
-        try:
-            node.wait()
-        except KeyboardInterrupt:
-            node.terminate()
-            node.wait()  # the service manager kills both when its time is up
-            raise
-        finally:
-            reader.join(_DRAIN_S)
-    return node.returncode, last_line[0].removeprefix("p2pdiloco: ")
-
-
-def _copy(output: IO[bytes], last_line: deque[str]) -> None:
-    with output:
-        while raw := output.readline(_LINE_BYTES_MAX):
-            if line := raw.decode(errors="replace").rstrip():
-                logger.info("%s", line)
-                last_line.append(line)
+    """Returns the exit code, and the node's error or else its last line."""
+    node = SupervisedCommand(command, on_line=partial(logger.info, "%s"))
+    try:
+        node.process.wait()
+    except KeyboardInterrupt:
+        node.process.terminate()
+        node.process.wait()  # the service manager kills both when its time is up
+        raise
+    finally:
+        node.release()
+        node.drain(_DRAIN_S)
+    return node.process.returncode, node.error or node.last_line
 
 
 def main(arguments: Sequence[str]) -> int:
     notes, directory, options = Path(arguments[0]), Path(arguments[1]), arguments[2:]
-    join = [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", "join", "--unless-ended"]
+    join = cli_command("join", "--unless-ended", f"--dir={directory}", *options)
     open_log(notes)
     try:
         with interruptible():
-            return supervise([*join, f"--dir={directory}", *options], directory, notes, Waits())
+            return supervise(join, directory, notes, Waits())
     except KeyboardInterrupt:
         leave_note(notes, "the service was stopped")
         return 0

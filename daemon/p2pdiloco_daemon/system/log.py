@@ -1,4 +1,4 @@
-"""Logging of a daemon: one line each to stderr, ours at INFO, the libraries' at WARNING."""
+"""Sets up a daemon's log: ours at INFO, the libraries' at WARNING, to stderr."""
 
 import logging
 import sys
@@ -6,7 +6,10 @@ import sys
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from p2pdiloco_daemon.system.processes.command import WarningEvents
+
 OURS = ("p2pdiloco", "p2pdiloco_daemon", "p2pdiloco_bootstrap")
+_WARNING_EVENTS = WarningEvents()
 
 
 class _CurrentStderr:
@@ -24,6 +27,7 @@ def configure_logging() -> None:
         level=logging.WARNING,
         stream=_CurrentStderr(),
     )
+    logging.getLogger().addHandler(_WARNING_EVENTS)
     logging.getLogger("aiohttp.server").addFilter(drop_malformed_requests)
     for name in OURS:
         logging.getLogger(name).setLevel(logging.INFO)

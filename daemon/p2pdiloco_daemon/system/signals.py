@@ -1,4 +1,4 @@
-"""Stop signals: Ctrl-C, SIGTERM, hangup, or the supervisor's exit. A second one does not wait."""
+"""Handles the stop signals: Ctrl-C, SIGTERM, hangup, the supervisor's exit."""
 
 import argparse
 import asyncio
@@ -7,12 +7,15 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG
+
 logger = logging.getLogger(__name__)
 
 
 def add_supervisor_option(parser: argparse.ArgumentParser) -> None:
-    """Adds the flag by which a supervisor, such as the demo, ties a daemon to itself."""
+    """Adds the flags of a supervised daemon; see `processes.command`."""
     parser.add_argument("--supervisor-fd", type=int, help=argparse.SUPPRESS)
+    parser.add_argument(EVENTS_FLAG, action="store_true", help=argparse.SUPPRESS)
 
 
 @contextmanager
@@ -63,7 +66,7 @@ def hold_stop_signals() -> None:
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """For blocking work: every stop signal raises KeyboardInterrupt, so that it cleans up."""
+    """Makes every stop signal raise KeyboardInterrupt, so that blocking work cleans up."""
     before = {number: signal.signal(number, signal.default_int_handler) for number in _numbers()}
     try:
         yield

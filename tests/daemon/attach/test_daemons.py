@@ -1,44 +1,26 @@
-import subprocess
-import sys
+from pathlib import Path
 
 from p2pdiloco_daemon.attach.daemons import WARNINGS_MAX, OwnDaemon
+from p2pdiloco_daemon.system.processes.command import Event
 
-LOGGING = """
-import logging
-from p2pdiloco_daemon.system.log import configure_logging
 
-def say(when):
-    for level in ("info", "warning", "error", "critical"):
-        getattr(logging.getLogger("p2pdiloco"), level)(f"{level} {when}")
-
-configure_logging()
-say("before")
-import hivemind
-say("after")
-"""
+def ended(daemon: OwnDaemon) -> str | None:
+    daemon._command._reader.join()
+    return daemon.why_ended()
 
 
 def test_a_daemon_names_its_error_and_each_kind_of_warning_once() -> None:
     daemon = OwnDaemon(["join", "--prot", "1"])
-    while (reason := daemon.why_ended()) is None:
-        daemon._reader.join()
+    reason = ended(daemon)
     assert "unrecognized arguments: --prot" in reason and "join_options" in reason
     for number in range(3):
-        daemon._take(f"10:00:0{number} INFO fragment {number} merged")
-        daemon._take(f"10:00:0{number} WARNING Cannot use /d/{number}.merge: No space left")
+        daemon._on_event(Event("warning", f"Cannot use /d/{number}.merge: No space left"))
     assert daemon.take_warnings() == ["Cannot use /d/0.merge: No space left"]
     for length in range(2 * WARNINGS_MAX):
-        daemon._take(f"10:00:09 WARNING {'x' * length}")
+        daemon._on_event(Event("warning", "x" * length))
     assert len(daemon.take_warnings()) == WARNINGS_MAX - 1
 
 
-def test_warnings_are_recognized_as_a_daemon_logs_them_with_and_without_hivemind() -> None:
-    daemon = OwnDaemon(["--version"])
-    while daemon.why_ended() is None:
-        daemon._reader.join()
-    logged = subprocess.run([sys.executable, "-c", LOGGING], capture_output=True, check=True)
-    for line in logged.stderr.decode().splitlines():
-        daemon._take(line)
-    levels = ("warning", "error", "critical")
-    expected = [f"{level} {when}" for when in ("before", "after") for level in levels]
-    assert daemon.take_warnings() == expected
+def test_a_refusal_is_passed_on_as_the_daemon_worded_it(tmp_path: Path) -> None:
+    reason = ended(OwnDaemon(["join", "--dir", str(tmp_path / "none")]))
+    assert reason.startswith(f"there is no node in {tmp_path / 'none'}; give its invite")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco_daemon.limits.files import Record, save_record
 from p2pdiloco_daemon.service import supervisor
 from p2pdiloco_daemon.service.notes import last_note
 from p2pdiloco_daemon.service.supervisor import Waits, supervise
@@ -71,3 +72,14 @@ def test_the_supervisor_imports_nothing_heavy() -> None:
     check = f"import sys, {supervisor.__name__}; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", check], text=True).split()
     assert not {"torch", "numpy", "pydantic", "aiohttp"} & set(loaded)
+
+
+def test_the_command_in_a_unit_of_0_2_0_starts_a_node(tmp_path: Path) -> None:
+    """It gets as far as the node's own verdict on a directory whose member has left."""
+    notes, directory = tmp_path / "notes", tmp_path / "node"
+    directory.mkdir()
+    save_record(directory, Record(ended="left"))
+    installed = [sys.executable, "-P", "-m", "p2pdiloco_daemon.service.supervisor"]
+    options = ["--port=0", "--listen=127.0.0.1:0", "--device=cpu"]
+    subprocess.run([*installed, notes, directory, *options], check=True)
+    assert "the node has ended: this node has left its run" in (last_note(notes) or "")

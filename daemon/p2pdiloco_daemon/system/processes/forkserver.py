@@ -55,7 +55,6 @@ class ForkedProcess:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self.stdout: asyncio.StreamReader | None = None
         self.stderr: asyncio.StreamReader | None = None
         self.returncode: int | None = None
         self._pidfd = pidfd_open(pid)

@@ -1,0 +1,132 @@
+"""Runs a `p2pdiloco` command under a supervisor, and carries its events.
+
+A supervised command shuts down cleanly when the pipe of `--supervisor-fd` closes, which it does
+however the supervisor ends. With `--events` it puts what the supervisor must know among its output,
+as a JSON text sequence (RFC 7464). Only the standard library is imported, for `service.supervisor`.
+"""
+
+import json
+import logging
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Literal, NamedTuple
+
+EVENTS_FLAG = "--events"
+_RECORD_SEPARATOR = b"\x1e"
+_LINE_BYTES_MAX = 1 << 16
+_EVENT_CHARACTERS_MAX = 5000
+"""More than any invite. Even if all are escaped as surrogate pairs, they fit a line."""
+
+EventKind = Literal["invite", "staying", "warning", "error"]
+"""A first peer serves; it stays after its supervisor; a warning was logged; the command fails."""
+
+_sends_events = False
+
+
+class Event(NamedTuple):
+    kind: EventKind
+    text: str
+
+
+def cli_command(*arguments: str) -> list[str]:
+    """Returns the command line of `p2pdiloco ARGUMENTS` in this installation."""
+    # -P: a json.py in the working directory is not json
+    return [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", *arguments]
+
+
+def enable_events(is_enabled: bool) -> None:
+    global _sends_events
+    _sends_events = is_enabled
+
+
+def send_event(kind: EventKind, text: str = "") -> None:
+    """Tells the supervisor, if it has asked for events and is still there."""
+    if _sends_events:
+        record = json.dumps([kind, text[:_EVENT_CHARACTERS_MAX]]).encode()
+        with suppress(OSError):
+            os.write(1, _RECORD_SEPARATOR + record + b"\n")
+
+
+def parse_line(line: bytes) -> tuple[str, Event | None]:
+    """Splits a line of output into its text and the event at its end, if it has one."""
+    text, separator, record = line.rpartition(_RECORD_SEPARATOR)
+    if separator:
+        with suppress(ValueError, TypeError):
+            return text.decode(errors="replace").rstrip(), Event(*json.loads(record))
+    return line.decode(errors="replace").rstrip(), None
+
+
+class WarningEvents(logging.Handler):
+    """Sends the first line of each warning or error in the log as an event."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.levelno >= logging.WARNING:
+            with suppress(TypeError, ValueError):  # the log's own handler reports a bad format
+                send_event("warning", record.getMessage().partition("\n")[0])
+
+
+class SupervisedCommand:
+    """A running command, whose stdin is the supervisor's pipe. Starting it raises OSError.
+
+    A thread passes its lines of output to `on_line`, and its events to `on_event`.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        on_line: Callable[[str], None],
+        on_event: Callable[[Event], None] = lambda event: None,
+        *,
+        has_own_session: bool = False,
+    ) -> None:
+        self.process = subprocess.Popen(
+            [*command, "--supervisor-fd=0", EVENTS_FLAG],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            bufsize=0,
+            start_new_session=has_own_session,
+        )
+        self.invite: str | None = None
+        self.error: str | None = None
+        self.last_line = "it said nothing"
+        self._on_line, self._on_event = on_line, on_event
+        self._reader = threading.Thread(target=self._read, name="p2pdiloco daemon", daemon=True)
+        self._reader.start()
+
+    def release(self) -> None:
+        """Closes the supervisor's pipe. The command leaves once no process holds that any more."""
+        assert self.process.stdin
+        self.process.stdin.close()
+
+    def drain(self, timeout_s: float) -> None:
+        """Waits for the end of the output, which a killed command's children may hold open."""
+        self._reader.join(timeout_s)
+
+    def _read(self) -> None:
+        assert self.process.stdout
+        with self.process.stdout as output:
+            rest = b""
+            while data := output.read(_LINE_BYTES_MAX):
+                *lines, rest = (rest[-_LINE_BYTES_MAX:] + data).split(b"\n")
+                for line in lines:
+                    self._take(line)
+        self._take(rest)
+        self.process.wait()  # a first peer that has stayed has nobody else to reap it
+
+    def _take(self, line: bytes) -> None:
+        text, event = parse_line(line)
+        if text and text != self.invite:  # a secret, which no log should have
+            self.last_line = text
+            self._on_line(text)
+        match event:
+            case Event("invite", invite):
+                self.invite = invite
+            case Event("error", error):
+                self.error = error
+        if event:
+            self._on_event(event)
