@@ -36,7 +36,7 @@ from p2pdiloco_daemon.learner.learner import (
 )
 from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
 from p2pdiloco_daemon.storage.scratch import pieces
-from p2pdiloco_daemon.system.processes.background import NICENESS
+from p2pdiloco_daemon.system.processes.priority import NICENESS
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]

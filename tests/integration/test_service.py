@@ -15,7 +15,7 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.status import read_status
 from p2pdiloco_daemon.limits.files import page_port
 from p2pdiloco_daemon.service.job import Job
-from p2pdiloco_daemon.service.notes import LOG_FILE, last_note
+from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]

@@ -14,7 +14,7 @@ import torch.distributed as dist
 import torch.distributed.fsdp
 from forked import fork_module
 
-from p2pdiloco_daemon.system.processes.bound import bind_to
+from p2pdiloco_daemon.system.processes.parent_death import bind_to
 
 PATIENCE = timedelta(seconds=120)
 

@@ -75,7 +75,7 @@ class OwnDaemon:
         return [self._warnings.popleft() for _ in range(len(self._warnings))]
 
     def ask_to_leave(self) -> None:
-        """Unlike `release`, this also reaches a daemon that is still importing."""
+        """Sends SIGTERM, which unlike `release` reaches a daemon that is still importing."""
         self._process.terminate()
 
     def wait(self) -> None:

@@ -1,4 +1,4 @@
-"""`p2pdiloco demo`: several real nodes on this machine train one model together."""
+"""`p2pdiloco demo`: several nodes on this machine train one model together."""
 
 import argparse
 import asyncio
@@ -31,9 +31,9 @@ from p2pdiloco_daemon.demo import reading
 from p2pdiloco_daemon.demo.digits import write_digits
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, claim_demo_directory
 from p2pdiloco_daemon.demo.display import Display
+from p2pdiloco_daemon.demo.outcome import all_is_well
 from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
-from p2pdiloco_daemon.demo.verdict import all_is_well
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_problems
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
@@ -256,7 +256,7 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
 
 
 def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
-    """Only a quorum draft of a pretrained model has keys that are left to be filled in later."""
+    """Sets the strategy. A pretrained quorum draft keeps its unset keys, to be filled in later."""
     if draft.model.checkpoint and strategy in (None, "quorum"):
         return draft
     keys = dict(draft.sync) if draft.model.checkpoint else {}

@@ -18,11 +18,11 @@ from p2pdiloco_daemon.cli.directories import (
 )
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
 from p2pdiloco_daemon.cli.status import read_status
-from p2pdiloco_daemon.doctor.computing import TorchRequest
+from p2pdiloco_daemon.doctor.checks import JoinChoices, examine
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
-from p2pdiloco_daemon.doctor.examination import JoinChoices, examine
 from p2pdiloco_daemon.doctor.finding import conclusion, document, is_fine
-from p2pdiloco_daemon.doctor.subject import Subject, read_subject
+from p2pdiloco_daemon.doctor.target import Target, read_target
+from p2pdiloco_daemon.doctor.torch_check import TorchRequest
 from p2pdiloco_daemon.limits.files import load_record, page_port
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.system.signals import interruptible
@@ -56,12 +56,12 @@ def run(arguments: argparse.Namespace) -> int:
     findings = []
     with interruptible():
         try:
-            subject, choices = within(DISK_S, lambda: _read(arguments, invite))
+            target, choices = within(DISK_S, lambda: _read(arguments, invite))
         except TimeoutError:
             raise UserError(
                 f"the node's directory is silent for {DISK_S:.0f} s; see to its drive"
             ) from None
-        for finding in examine(subject, choices):
+        for finding in examine(target, choices):
             findings.append(finding)
             if not arguments.json:
                 print("\n".join(finding.lines()), flush=True)
@@ -69,25 +69,25 @@ def run(arguments: argparse.Namespace) -> int:
     return 0 if is_fine(findings) else 1
 
 
-def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Subject, JoinChoices]:
-    subject, words = read_subject(arguments.dir or _default_directory(invite), invite), None
+def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinChoices]:
+    target, words = read_target(arguments.dir or _default_directory(invite), invite), None
     try:
-        if subject.directory and subject.has_joined:
-            words = remembered_options(subject.directory)
-            subject = _with_controls(subject, subject.directory)
+        if target.directory and target.has_joined:
+            words = remembered_options(target.directory)
+            target = _with_controls(target, target.directory)
     except UserError as error:
-        subject = replace(subject, problem=subject.problem or str(error))
+        target = replace(target, problem=target.problem or str(error))
     kept = dict(word.removeprefix("--").partition("=")[::2] for word in words or ())
     listen = ("0.0.0.0", 0)
     with suppress(KeyError, argparse.ArgumentTypeError):
         listen = host_and_port(kept["listen"])
     host, port = arguments.listen or listen
-    if subject.run and not subject.is_running:
+    if target.run and not target.is_running:
         require_free(host, port, "--listen")
     if arguments.device:  # in the place of --device or --devices
         kept = {name: kept[name] for name in kept.keys() - {"devices", "shard"}}
         kept["device"] = arguments.device
-    return subject, JoinChoices(
+    return target, JoinChoices(
         torch=TorchRequest(device=kept.get("device", "auto"), devices=kept.get("devices")),
         listen=(host, port),
         preferences=_preferences(kept),
@@ -114,13 +114,13 @@ def _default_directory(invite: Invite | None) -> Path | None:
     return None
 
 
-def _with_controls(subject: Subject, directory: Path) -> Subject:
+def _with_controls(target: Target, directory: Path) -> Target:
     record = load_record(directory)
     upload, status = record.limits.upload_bits_per_s, None
-    if subject.is_running and (port := page_port(directory)):
+    if target.is_running and (port := page_port(directory)):
         status = read_status(port)
     return replace(
-        subject,
+        target,
         status=status,
         ended=record.ended,
         upload_cap_bytes_per_s=upload and upload / 8,

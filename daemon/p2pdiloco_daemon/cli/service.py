@@ -13,7 +13,7 @@ from p2pdiloco_daemon.cli.directories import data_directory, last_node
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.service.job import Job, ServiceManager, kept_environment
 from p2pdiloco_daemon.service.launchd import Launchd
-from p2pdiloco_daemon.service.notes import LOG_FILE, last_note
+from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.service.service_file import install, installed_job, remove
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options

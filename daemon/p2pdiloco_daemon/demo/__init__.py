@@ -1,5 +1,5 @@
 """Runs and supervises several real nodes on one machine, for `p2pdiloco demo`.
 
 `processes` starts and stops them, `polling` reads their status, `display` shows it, `evaluation` (a
-child process) reads their directories, and `verdict` judges the outcome.
+child process) reads their directories, and `outcome` judges the outcome.
 """

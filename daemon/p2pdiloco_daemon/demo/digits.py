@@ -1,4 +1,4 @@
-"""The data of `demo --task vision`: 1,797 handwritten digits of 8 by 8 pixels.
+"""The data of `demo --task vision`: 1,797 handwritten digits, 8 by 8 pixels.
 
 They are the test set of "Optical Recognition of Handwritten Digits" (E. Alpaydin and C. Kaynak,
 1998, UCI Machine Learning Repository), as scikit-learn ships it.

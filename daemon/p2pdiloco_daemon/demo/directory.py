@@ -1,4 +1,4 @@
-"""What a demo may write and replace in its directory."""
+"""Guards a person's files against a demo that writes into their directory."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,7 +18,7 @@ _OPTIONAL_FILES = (
 
 
 def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
-    """UserError if no demo has run here and something has the name of a log or the checkpoint."""
+    """Raises UserError if no demo has run here, yet a file has a log's or the checkpoint's name."""
     bootstrap, log = directory / "bootstrap", directory / "bootstrap.log"
     if is_ours(bootstrap) and log.exists():
         return
@@ -30,7 +30,7 @@ def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
 
 @contextmanager
 def replacing_checkpoint(checkpoint: Path) -> Iterator[Path]:
-    """An empty folder whose files replace those of `checkpoint`. Other files there are kept."""
+    """Yields an empty folder whose files then replace those of `checkpoint`. Others are kept."""
     checkpoint.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix="unfinished-", dir=checkpoint) as scratch:
         yield Path(scratch)

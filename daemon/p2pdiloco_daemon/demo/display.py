@@ -1,4 +1,4 @@
-"""The live view in the terminal: one row per node; elsewhere, a line now and then."""
+"""The demo's live table in a terminal, or elsewhere a line now and then."""
 
 import contextlib
 import time
@@ -43,7 +43,7 @@ class Display:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """While this is open, `show` redraws in place."""
+        """Makes `show` redraw in place for as long as the block lasts."""
         with Live(console=self._console, auto_refresh=False) as self._live:
             yield
         self._live = None
@@ -61,7 +61,7 @@ class Display:
 def plain_line(
     nodes: Sequence[NodeProcess], statuses: Mapping[str, JsonObject], headline: str
 ) -> str:
-    """All nodes in one line."""
+    """Describes all nodes in one line."""
     parts = [headline]
     for node in nodes:
         status = statuses.get(node.name)
@@ -76,7 +76,7 @@ def plain_line(
 def view(
     nodes: Sequence[NodeProcess], statuses: Mapping[str, JsonObject], headline: str
 ) -> RenderableType:
-    """Headline, table, and why the newest round closed."""
+    """Renders the headline, the table, and why the newest round closed."""
     table = Table(box=None, pad_edge=False, header_style="bold", padding=(0, 2, 0, 0))
     table.add_column("node")
     table.add_column("state")

@@ -1,4 +1,4 @@
-"""Passes arguments, environment and network namespace to a forked command (`cli.forked`)."""
+"""Passes arguments, environment and network namespace to `cli.forked`."""
 
 import ctypes
 import json
@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from p2pdiloco_daemon.system.processes.bound import unbind
+from p2pdiloco_daemon.system.processes.parent_death import unbind
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
 _CLONE_NEWNET = 0x40000000

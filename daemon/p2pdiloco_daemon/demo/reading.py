@@ -1,4 +1,4 @@
-"""The task of `demo --task rl`: questions whose answer stands only in the prompt."""
+"""The task of `demo --task rl`: questions that only the prompt answers."""
 
 import json
 import random

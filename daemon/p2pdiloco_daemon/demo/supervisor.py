@@ -13,9 +13,9 @@ import aiohttp
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.evaluation import Request, evaluate
+from p2pdiloco_daemon.demo.outcome import NodeOutcome, result
 from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
-from p2pdiloco_daemon.demo.verdict import NodeOutcome, result
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -94,7 +94,7 @@ async def run_demo(options: DemoOptions, display: Display) -> JsonObject:
 
 
 def _request(options: DemoOptions, outcomes: Sequence[NodeOutcome]) -> Request:
-    """What to evaluate: the nodes that live, or what is left of the first one."""
+    """Asks to evaluate the living nodes, or else the first one."""
     living = [outcome.name for outcome in outcomes if outcome.end is None]
     return Request(
         bootstrap=options.directory / "bootstrap",

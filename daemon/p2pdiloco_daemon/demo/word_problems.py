@@ -1,4 +1,4 @@
-"""The data of `demo --task chat`: short generated word problems, answered in a fixed style."""
+"""The data of `demo --task chat`: generated word problems with answers."""
 
 import json
 import random
@@ -12,7 +12,7 @@ _THINGS = ("apples", "pencils", "stamps", "eggs", "books", "candles", "marbles")
 
 
 def write_word_problems(path: Path, count: int = 600) -> None:
-    """JSON Lines with the columns question and answer; always the same."""
+    """Writes JSON Lines with the columns question and answer, always the same."""
     rng = random.Random(0)
     path.write_text("".join(json.dumps(_problem(rng)) + "\n" for _ in range(count)))
 

@@ -1,4 +1,4 @@
-"""Bounds a blocking call that has no timeout of its own: a name lookup, or a dead network drive."""
+"""Bounds a blocking call without a timeout of its own, such as a DNS lookup."""
 
 import threading
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Looks up and connects to each address of a run's first peers, without libp2p."""
+"""Resolves and dials each address of a run's first peers, without libp2p."""
 
 import re
 import socket
@@ -29,7 +29,7 @@ class Stage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """How far an address was tried, and why that stage has failed, if it has."""
+    """The last stage that was tried for an address, and its failure, if any."""
 
     address: str
     stage: Stage
@@ -56,7 +56,7 @@ def dial_all(addresses: Sequence[str]) -> tuple[Attempt, ...]:
 
 
 def _dial(address: str) -> Attempt:
-    """Of a relayed address, it tries the relay's."""
+    """Tries one address; of a relayed one, the relay's."""
     if not (parts := _ADDRESS.fullmatch(address)) or int(parts[3]) >= 1 << 16:
         return Attempt(address, Stage.ADDRESS, "it is no TCP address of a peer")
     family = _FAMILIES.get(parts[1][-1], socket.AF_UNSPEC)

@@ -1,4 +1,4 @@
-"""Whether a node's directory has room, and what its file system lacks. It is tried, not guessed."""
+"""Checks the free space of a node's directory, and tries its file system."""
 
 import fcntl
 import os
@@ -82,7 +82,7 @@ def _is_made_private(path: Path) -> bool:
 
 
 def _takes_socket(folder: Path) -> bool:
-    """By a relative path, because a long one is no fault of the file system."""
+    """Binds one by a relative path, because a long one is no fault of the file system."""
     with chdir(folder):
         return holds_sockets(Path())
 

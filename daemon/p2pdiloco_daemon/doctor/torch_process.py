@@ -6,7 +6,7 @@ from collections.abc import Callable
 import torch
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.doctor.computing import TRY_TORCH, TorchReport, TorchRequest
+from p2pdiloco_daemon.doctor.torch_check import TRY_TORCH, TorchReport, TorchRequest
 from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus, unusable_gpus
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import serve

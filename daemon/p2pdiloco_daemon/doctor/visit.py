@@ -1,4 +1,4 @@
-"""Visits a peer of the run with a p2pd of its own, which enters no DHT and sends no heartbeat.
+"""Visits a peer of the run, without entering the DHT or sending a heartbeat.
 
 In a members-only run it comes as a visitor (see `membership.visits`), so it joins nothing.
 """
@@ -160,7 +160,7 @@ class _Visit:
         return Upload(bytes_per_s=best)
 
     async def _ask_for_dial_back(self) -> bool | None:
-        """None if the peer does not try, as for an address of its own private network."""
+        """Returns None if the peer does not try, as for an address of its own private network."""
         with suppress(OSError, EOFError):
             ours = map(multiaddrs.encode, await self._control.addresses())
             request = dial_request(self._visitor.peer, ours)
@@ -177,7 +177,7 @@ class _Visit:
 
 
 def _ahead_s(date: str) -> float | None:
-    """How far our clock is ahead of an HTTP date that has just arrived. That has whole seconds."""
+    """Returns our clock's lead over an HTTP date, of whole seconds, that has just arrived."""
     try:
         return time.time() - (parsedate_to_datetime(date).timestamp() + 0.5)
     except (ValueError, OverflowError):

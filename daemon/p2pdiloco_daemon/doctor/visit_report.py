@@ -1,4 +1,4 @@
-"""Who visits a peer, and what the visit has found. Unlike `visit`, this needs no torch."""
+"""The input and the result of `visit`, which can be imported without torch."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,7 +34,7 @@ class Upload:
 class VisitReport:
     attempts: tuple[Attempt, ...]
     obstacle: tuple[str, str] | None = None
-    """What has kept this machine from trying a handshake, and what to do."""
+    """The reason why no handshake was tried, and the advice."""
     peer: str | None = None
     """The first of the peers that have shaken hands. The rest is about that one."""
     failure: str | None = None

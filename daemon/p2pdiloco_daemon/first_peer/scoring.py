@@ -21,7 +21,6 @@ from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.replica import Vector
 from p2pdiloco_daemon.storage.scratch import pieces
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.processes.background import work_in_background
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -29,6 +28,7 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
     serve,
 )
+from p2pdiloco_daemon.system.processes.priority import work_in_background
 
 TIMEOUTS = Timeouts(total_s=3600.0)
 """Enough for billions of parameters on one busy core."""

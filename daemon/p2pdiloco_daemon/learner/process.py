@@ -36,8 +36,8 @@ from p2pdiloco_daemon.learner.rank_processes import running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
-from p2pdiloco_daemon.system.processes.background import work_in_background
 from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
 
 CHECKPOINT_NAME = "inner.safetensors"

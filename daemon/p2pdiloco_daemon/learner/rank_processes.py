@@ -22,9 +22,9 @@ import psutil
 from setproctitle import setproctitle
 
 from p2pdiloco.errors import P2PDilocoError, one_line
-from p2pdiloco_daemon.system.processes.bound import bind_to
 from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
 from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
+from p2pdiloco_daemon.system.processes.parent_death import bind_to
 
 OUT_OF_MEMORY_CODE = 75
 """The exit code of a learner that needs a smaller fit, and cannot change to one while it runs."""

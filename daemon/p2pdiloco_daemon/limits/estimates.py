@@ -80,7 +80,7 @@ class MemoryEstimate:
 
     @property
     def gpu_bytes(self) -> int:
-        """On each GPU. The ranks are either all on GPUs or all on the host."""
+        """The bytes on each GPU. The ranks are either all on GPUs or all on the host."""
         return 0 if self.num_ranks_on_host else self.rank_bytes
 
 
@@ -200,7 +200,7 @@ def _num_in_flight(spec: RunSpec) -> int:
 
 
 def _snapshot_values(spec: RunSpec, sizes: list[int]) -> int:
-    """An offered snapshot is held until its merge arrives. A slow member holds one of every
+    """The values in snapshots that wait for their merge. A slow member holds one of every
     fragment, and no node knows beforehand whether it will be slow."""
     if spec.sync.adaptive:
         return sum(sizes)

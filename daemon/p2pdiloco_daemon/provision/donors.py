@@ -1,4 +1,4 @@
-"""Finds the peers that have a file, by asking a sample of them for its first byte."""
+"""Finds the peers that have a file, by asking a sample for its first byte."""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""The node on the network while it gets its files, before it takes part in the protocol."""
+"""Finds members and serves files while a node is still getting its own."""
 
 import asyncio
 from contextlib import suppress

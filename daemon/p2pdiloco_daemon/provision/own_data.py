@@ -37,6 +37,7 @@ async def tokenize(
     forkserver: Forkserver | None,
 ) -> None:
     """Brings the shards in `files.data` up to date. UserError if the data cannot be used."""
+    assert spec.data_format, "a script reads its own data"
     request = TokenizeRequest(files.localized(spec).data, spec.data_format, files.root, (*paths,))
     doing = "Reading" if spec.data_format == "images" else "Tokenizing"
     with report.working(f"{doing} this machine's data") as progress:

@@ -18,7 +18,7 @@ from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
 
 SEGMENT_BYTES = 32 << 20
-"""What is in memory of a file. Donors are chosen anew for each segment."""
+"""The part of a file that is held in memory. Donors are chosen anew for each segment."""
 
 WRITE_EVERY_S = 0.5
 

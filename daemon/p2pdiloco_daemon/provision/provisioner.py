@@ -1,13 +1,16 @@
-"""Gets everything that the learner's first step needs. What may be refused comes first."""
+"""Gets all that the learner's first step needs, and checks before it fetches."""
 
 import asyncio
+import shutil
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from functools import partial
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
 from p2pdiloco.spec.genesis import CODE_FILE
+from p2pdiloco.tasks.rl.environments import EnvironmentFailed
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.provision.base_model import BaseFetcher
@@ -17,7 +20,7 @@ from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.shards import ShardKeeper
 from p2pdiloco_daemon.provision.store import FileStore
-from p2pdiloco_daemon.provision.task_code import require_loadable
+from p2pdiloco_daemon.rl.user_code.code_process import Code, CodeProcess
 from p2pdiloco_daemon.rl.user_code.consent import require_consent
 from p2pdiloco_daemon.rl.user_code.task import code_of
 from p2pdiloco_daemon.status.findings import Cause
@@ -85,11 +88,11 @@ class Provisioner:
         directory, allowed = self._options.directory, self._options.allowed_code
         with self._report.in_stage(Cause.NEEDS_CONSENT, NEEDS_CONSENT):
             await require_consent(directory, self._files.code, digest, allowed)
-        await asyncio.to_thread(require_loadable, code_of(self._spec, self._files))
+        await asyncio.to_thread(_require_loadable, code_of(self._spec, self._files))
         await self._fetch("task/")
 
     def _require_tokenizer(self) -> None:
-        """A path in the spec is the owner's, and must not be opened on this machine."""
+        """Refuses a tokenizer given as a path, which is the owner's and must not be opened here."""
         if self._spec.data.tokenizer != "bytes" and not listed(self._spec, "tokenizer/"):
             raise UserError("this run does not carry its tokenizer; its owner must make it anew")
 
@@ -123,3 +126,16 @@ class Provisioner:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, longest_s)
             self._peers.donors.look_again()
+
+
+def _require_loadable(code: Code) -> None:
+    """Starts the run's code once, after removing what killed processes of it have left."""
+    shutil.rmtree(code.scratch, ignore_errors=True)
+    try:
+        with closing(CodeProcess(code)) as process:
+            process.start()
+    except EnvironmentFailed as error:
+        raise UserError(
+            f"the run's code does not start on this machine: {error}; if it needs a package, "
+            "install the version that the owner has, and join again"
+        ) from error

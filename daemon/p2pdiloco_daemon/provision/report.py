@@ -1,4 +1,4 @@
-"""What the log, the terminal and the page say about getting a run's files."""
+"""Reports the fetching of a run's files to the log, terminal and page."""
 
 import logging
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ class ProvisionReport:
     def __init__(self) -> None:
         self.files = view.Files()
         self.stage: tuple[Cause, str] | None = None
-        """What is being done to get the files of the first step."""
+        """The current stage of getting the files of the first step."""
         self._meters: dict[Meter, bool] = {}
         """The work under way, and whether its bytes come over the network."""
 

@@ -1,4 +1,4 @@
-"""Shows the progress of fetching the model's state: the first time, and after falling behind."""
+"""Shows the progress of fetching the model, at first and when catching up."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ async def show_fetches(replica: Replica, exchange: Exchange, report: ProvisionRe
 async def _show(
     what: str, missing: set[int], replica: Replica, exchange: Exchange, report: ProvisionReport
 ) -> None:
-    """All fragments count if one is missing. Otherwise those count that have been asked for."""
+    """Shows one bar: of all fragments if one is missing, else of those that were asked for."""
     counted = range(len(replica.fragments)) if missing else ()
     sizes = {p: replica.state_bytes(p) for p in counted}
     done: dict[int, int] = {}

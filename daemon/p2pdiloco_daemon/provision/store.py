@@ -1,4 +1,4 @@
-"""The run's files on this node's disk. A file gets its name only after its digest was checked.
+"""Stores the run's files, each under its name only once its digest is right.
 
 An unfinished file is `partial/SHA256` and holds the file's first bytes, so any source can resume
 it. A finished one may be a link to a person's own file: it is replaced or unlinked, never written.
@@ -71,7 +71,7 @@ class FileStore:
         return self.root / "partial" / file.sha256
 
     async def resume_offset(self, file: RunFile) -> int:
-        """How many bytes of the file have arrived."""
+        """Returns the number of the file's bytes that have arrived."""
         return await _on_disk(self.partial(file), lambda p: p.stat().st_size if p.exists() else 0)
 
     async def append(self, file: RunFile, data: bytes | memoryview) -> None:
@@ -145,7 +145,7 @@ def _unlink(path: Path) -> None:
 
 
 def _link(source: Path, path: Path) -> None:
-    """A hard link outlives its source, but only a symbolic one can cross file systems."""
+    """Makes a hard link, which outlives its source, or across file systems a symbolic one."""
     try:
         path.hardlink_to(source)
     except OSError:

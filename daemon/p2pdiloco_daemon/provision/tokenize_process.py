@@ -22,8 +22,8 @@ from p2pdiloco_daemon.provision.child_calls import (
     batched_progress,
 )
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
-from p2pdiloco_daemon.system.processes.background import work_in_background
 from p2pdiloco_daemon.system.processes.call import displayable, serve
+from p2pdiloco_daemon.system.processes.priority import work_in_background
 
 RECEIPT_FILE = "own-shards.json"
 """Says which files the shards were made of. It is written last."""

@@ -1,4 +1,4 @@
-"""What a service manager is told to run, and what is asked of a service manager."""
+"""The service's command, and the interface of a service manager."""
 
 import json
 import os
@@ -61,28 +61,28 @@ class ServiceManager(Protocol):
 
     @property
     def path(self) -> Path:
-        """Of the service's file."""
+        """The path of the service's file."""
 
     def render(self, job: Job, environment: Mapping[str, str]) -> bytes: ...
 
     def parse(self, content: bytes) -> Job | None:
-        """None unless `render` made it."""
+        """Returns None unless `render` made it."""
 
     def require_usable(self) -> None: ...
 
     def start(self) -> None:
-        """Now, and at each login."""
+        """Starts the service now, and at each login."""
 
     def stop(self) -> None:
-        """Now, and for later logins. The file stays."""
+        """Stops the service now, and for later logins. The file stays."""
 
     def forget(self) -> None:
-        """After the file was removed."""
+        """Tells the manager that the file was removed."""
 
     def is_running(self) -> bool: ...
 
     def starts(self) -> str:
-        """When the service starts and stops, as words for the person."""
+        """Describes when the service starts and stops."""
 
 
 def kept_environment(environment: Mapping[str, str]) -> dict[str, str]:
@@ -97,7 +97,7 @@ def kept_environment(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def require_plain_text(words: Sequence[str]) -> None:
-    """Neither kind of service file can hold control characters, or bytes that are not UTF-8."""
+    """Refuses control characters and bytes that are not UTF-8, which no service file can hold."""
     for word in words:
         if any(unicodedata.category(character) in ("Cc", "Cs") for character in word):
             raise UserError(
@@ -107,7 +107,7 @@ def require_plain_text(words: Sequence[str]) -> None:
 
 
 def run_tool(*command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """With `check`, an exit code other than 0 raises ServiceError."""
+    """Runs a manager's tool. With `check`, an exit code other than 0 raises ServiceError."""
     shown = " ".join(command)
     try:
         result = subprocess.run(

@@ -83,7 +83,7 @@ class Launchd:
             time.sleep(_POLL_S)
 
     def forget(self) -> None:
-        """launchd reads the folder of agents anew at each login."""
+        """Does nothing: launchd reads the folder of agents anew at each login."""
 
     def is_running(self) -> bool:
         return bool(re.search(r"^\s*pid = \d+$", self._description() or "", re.MULTILINE))

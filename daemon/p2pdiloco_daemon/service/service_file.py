@@ -1,4 +1,4 @@
-"""Installs and removes the service's file. A file that we did not write is never touched."""
+"""Installs and removes the service's file, and never touches another's."""
 
 import os
 import tempfile
@@ -14,7 +14,7 @@ _FILE_BYTES_MAX = 1 << 20
 
 
 def installed_job(manager: ServiceManager) -> Job | None:
-    """None if there is no file; UserError if there is one of somebody else."""
+    """Returns None if there is no file; UserError if there is one of somebody else."""
     path = manager.path
     if not os.path.lexists(path):
         return None

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from p2pdiloco_daemon.service.notes import leave_note, open_log
+from p2pdiloco_daemon.service.log_files import leave_note, open_log
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command
 from p2pdiloco_daemon.system.signals import interruptible

@@ -1,4 +1,4 @@
-"""The service as a user unit of systemd. See systemd.service(5) and systemd.syntax(7)."""
+"""The service as a systemd user unit: systemd.service(5), systemd.syntax(7)."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""How late the event loop is: the difference between when a timer should fire and when it does.
+"""Measures the event loop's lag: how much too late a timer fires.
 
 A loop that is very late although the process took no processor time was not blocked: the machine
 slept (a closed lid), or somebody stopped the process.
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 
 def time_with_sleep() -> float:
-    """Monotonic seconds that go on while the machine sleeps; Linux's usual ones stand still."""
+    """Returns monotonic seconds that, unlike Linux's usual ones, go on during a suspend."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
@@ -55,7 +55,7 @@ class LagMonitor:
         self._late_s: deque[float] = deque(maxlen=WINDOW_TICKS)
 
     async def run(self) -> None:
-        """Never returns."""
+        """Measures until it is cancelled."""
         loop = asyncio.get_running_loop()
         with Watchdog() as watchdog:
             while True:

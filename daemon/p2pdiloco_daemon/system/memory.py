@@ -56,7 +56,7 @@ def count_oom_kills(root: Path = _ROOT) -> int:
 
 
 def _cgroups(root: Path) -> Iterator[Path]:
-    """Our memory cgroup, then its ancestors. In a container only the last may exist."""
+    """Yields our memory cgroup, then its ancestors. In a container only the last may exist."""
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers or "memory" in controllers.split(","):

@@ -1,4 +1,4 @@
-"""Progress of long work, on stderr: a bar on a terminal, else a plain line now and then."""
+"""Shows progress on stderr: a bar on a terminal, else a line now and then."""
 
 import sys
 import time
@@ -28,7 +28,7 @@ LEFT_MAX_S = 30 * 86400.0
 
 
 class Meter:
-    """How far one piece of work is, and how fast it goes."""
+    """The progress and speed of one piece of work."""
 
     def __init__(self, what: str, now: Callable[[], float] = time.monotonic) -> None:
         self.what = what
@@ -39,7 +39,7 @@ class Meter:
         self._samples: deque[tuple[float, int]] = deque(maxlen=SPEED_SAMPLES)
 
     def update(self, done_bytes: int, total_bytes: int | None) -> None:
-        """The first call sets the starting point, so that resumed work does not look fast."""
+        """Records progress. The first call is the baseline, so resumed work does not look fast."""
         if done_bytes < self.done_bytes:
             self._samples.clear()
         if done_bytes != self.done_bytes:
@@ -71,7 +71,7 @@ class Meter:
         return self._now() - self._moved_at
 
     def __str__(self) -> str:
-        """For example "42 % of 269.1 MB, 601.2 kB/s, 4 min left"."""
+        """Formats it like "42 % of 269.1 MB, 601.2 kB/s, 4 min left"."""
         parts = [decimal(self.done_bytes)]
         if self.total_bytes:
             parts = [f"{int(self.percent or 0)} % of {decimal(self.total_bytes)}"]
@@ -93,7 +93,7 @@ def progress_bar(what: str) -> Iterator[Progress]:
 
 @contextmanager
 def showing(meter: Meter) -> Iterator[Progress]:
-    """A `progress_bar` whose meter others can read, too."""
+    """Shows a `progress_bar` whose meter others can read, too."""
     with (_bar if sys.stderr.isatty() else _lines)(meter) as progress:
         yield progress
 
@@ -134,7 +134,7 @@ def _bar(meter: Meter) -> Iterator[Progress]:
 
 @cache
 def _display() -> bars.Progress:
-    """All bars share one display. While it runs, lines written to `sys.stderr` appear above it."""
+    """Returns the display of all bars. While it runs, lines on `sys.stderr` appear above it."""
     return bars.Progress(
         bars.TextColumn("{task.description}", markup=False),
         bars.BarColumn(bar_width=20),

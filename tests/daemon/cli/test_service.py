@@ -17,7 +17,7 @@ from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
 from p2pdiloco_daemon.service.job import Job
 from p2pdiloco_daemon.service.launchd import Launchd
-from p2pdiloco_daemon.service.notes import leave_note
+from p2pdiloco_daemon.service.log_files import leave_note
 from p2pdiloco_daemon.service.service_file import installed_job
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.files import lock_directory

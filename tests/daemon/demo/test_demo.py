@@ -13,10 +13,10 @@ from rich.console import Console
 from p2pdiloco_daemon.cli.demo import report
 from p2pdiloco_daemon.demo.display import newest_round, plain_line, view
 from p2pdiloco_daemon.demo.evaluation import Findings
+from p2pdiloco_daemon.demo.outcome import APART_MAX, NodeOutcome, all_is_well, result
 from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.processes import NodeProcess
 from p2pdiloco_daemon.demo.supervisor import StopRequests, has_model
-from p2pdiloco_daemon.demo.verdict import APART_MAX, NodeOutcome, all_is_well, result
 from p2pdiloco_daemon.status.view import (
     Disagreement,
     Fragment,

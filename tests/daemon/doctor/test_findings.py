@@ -10,14 +10,14 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p import discovery
 from p2pdiloco_bootstrap.libp2p.reachability import Reachability
 from p2pdiloco_bootstrap.membership.invite import Invite
-from p2pdiloco_daemon.doctor import network_findings as network
-from p2pdiloco_daemon.doctor.computing import TorchReport, torch_finding
+from p2pdiloco_daemon.doctor import network_check as network
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.disk_check import LOCKS, MODES, SOCKETS, Disk, disk_finding
 from p2pdiloco_daemon.doctor.finding import Finding, Level, conclusion, is_fine
-from p2pdiloco_daemon.doctor.interpreter import Interpreter, python_finding
 from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding
-from p2pdiloco_daemon.doctor.subject import Subject, run_finding
+from p2pdiloco_daemon.doctor.python_check import Interpreter, python_finding
+from p2pdiloco_daemon.doctor.target import Target, run_finding
+from p2pdiloco_daemon.doctor.torch_check import TorchReport, torch_finding
 from p2pdiloco_daemon.doctor.visit_report import Upload, VisitReport
 from p2pdiloco_daemon.limits.estimates import MemoryEstimate
 from p2pdiloco_daemon.status import view
@@ -31,7 +31,7 @@ SPEC = RunSpec(name="books")
 ADDRESS = "/ip4/192.0.2.7/tcp/7441/p2p/First"
 RUN = NodeDirectory(Path("node"), "ab" * 32, "owner", (ADDRESS,))
 INVITE = Invite(run_id=RUN.run_id, owner=RUN.owner, bootstraps=RUN.bootstraps, expires_at=1000)
-NEWCOMER = Subject(directory=RUN.directory, invite=INVITE, run=RUN)
+NEWCOMER = Target(directory=RUN.directory, invite=INVITE, run=RUN)
 MEMBER = replace(NEWCOMER, has_joined=True, spec=SPEC)
 GOOD = VisitReport(
     attempts=(Attempt(ADDRESS, Stage.HANDSHAKE),),
@@ -48,11 +48,11 @@ def says(finding: Finding, level: Level, words: str) -> None:
     assert words in " ".join(" ".join(finding.lines()).split())
 
 
-def line(check: str, subject: Subject, report: VisitReport) -> Finding:
-    return {each.check: each for each in network.network_findings(subject, report)}[check]
+def line(check: str, target: Target, report: VisitReport) -> Finding:
+    return {each.check: each for each in network.network_findings(target, report)}[check]
 
 
-def running(state: str = "training", **sections: object) -> Subject:
+def running(state: str = "training", **sections: object) -> Target:
     status = view.Status(
         protocol_version=4,
         app_version="0.2.0",
@@ -67,15 +67,15 @@ def running(state: str = "training", **sections: object) -> Subject:
     return replace(MEMBER, is_running=True, status=status.to_json())
 
 
-def troubled(tone: str, advice: str) -> Subject:
+def troubled(tone: str, advice: str) -> Target:
     finding = next(Told.of(cause, "", advice=advice) for cause in Cause if cause.tone == tone)
     return running("error", findings=[finding])
 
 
 @pytest.mark.parametrize(
-    ("subject", "now", "level", "words"),
+    ("target", "now", "level", "words"),
     [
-        (Subject(directory=None), 0, SKIPPED, "doctor INVITE"),
+        (Target(directory=None), 0, SKIPPED, "doctor INVITE"),
         (NEWCOMER, 0, OK, "not used here yet"),
         (NEWCOMER, 9000, PROBLEM, "expired 2 hours ago -> ask the run's owner"),
         (MEMBER, 9000, OK, "books; the node is stopped"),
@@ -86,8 +86,8 @@ def troubled(tone: str, advice: str) -> Subject:
         (troubled("bad", "Put the file back."), 0, PROBLEM, "-> Put the file back."),
     ],
 )
-def test_the_run(subject: Subject, now: float, level: Level, words: str) -> None:
-    says(run_finding(subject, now), level, words)
+def test_the_run(target: Target, now: float, level: Level, words: str) -> None:
+    says(run_finding(target, now), level, words)
 
 
 @pytest.mark.parametrize(

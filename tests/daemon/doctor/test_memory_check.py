@@ -10,9 +10,9 @@ from rich.filesize import decimal
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco_daemon.cli import doctor
-from p2pdiloco_daemon.doctor import examination
-from p2pdiloco_daemon.doctor.computing import TorchReport, TorchRequest, try_torch
-from p2pdiloco_daemon.doctor.subject import Subject
+from p2pdiloco_daemon.doctor import checks
+from p2pdiloco_daemon.doctor.target import Target
+from p2pdiloco_daemon.doctor.torch_check import TorchReport, TorchRequest, try_torch
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.resources import memory_to_join
 from p2pdiloco_daemon.storage.join_options import remember_options
@@ -48,12 +48,12 @@ def test_the_doctor_needs_what_join_needs(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    subject = Subject(directory=tmp_path, has_joined=True, spec=SPEC)
-    monkeypatch.setattr(doctor, "read_subject", lambda *_: subject)
-    monkeypatch.setattr(examination, "try_torch", working_torch)
+    target = Target(directory=tmp_path, has_joined=True, spec=SPEC)
+    monkeypatch.setattr(doctor, "read_target", lambda *_: target)
+    monkeypatch.setattr(checks, "try_torch", working_torch)
     remember_options(tmp_path, joined_with)
     read = doctor._read(argparse.Namespace(dir=tmp_path, device=device, listen=None), None)
-    (text,) = (each.text for each in examination.examine(*read) if each.check == "memory")
+    (text,) = (each.text for each in checks.examine(*read) if each.check == "memory")
 
     plain = NodeOptions(directory=tmp_path, listen=("127.0.0.1", 0), device="cpu")
     needs = memory_to_join(SPEC, replace(plain, **options))

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.doctor.computing import TorchRequest, torch_finding, try_torch
 from p2pdiloco_daemon.doctor.deadline import within
 from p2pdiloco_daemon.doctor.dialing import dial_all
 from p2pdiloco_daemon.doctor.disk_check import examine_disk
 from p2pdiloco_daemon.doctor.finding import Level
-from p2pdiloco_daemon.doctor.subject import missing_data
+from p2pdiloco_daemon.doctor.target import missing_data
+from p2pdiloco_daemon.doctor.torch_check import TorchRequest, torch_finding, try_torch
 from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.system.memory import container_limit_bytes
 

@@ -5,13 +5,14 @@ import re
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from p2pdiloco_daemon.limits.files import Record, save_record
+from p2pdiloco_daemon.limits.files import load_record, save_record
 from p2pdiloco_daemon.service import supervisor
-from p2pdiloco_daemon.service.notes import last_note
+from p2pdiloco_daemon.service.log_files import last_note
 from p2pdiloco_daemon.service.supervisor import Waits, supervise
 from p2pdiloco_daemon.storage.files import lock_directory
 
@@ -78,7 +79,7 @@ def test_the_command_in_a_unit_of_0_2_0_starts_a_node(tmp_path: Path) -> None:
     """It gets as far as the node's own verdict on a directory whose member has left."""
     notes, directory = tmp_path / "notes", tmp_path / "node"
     directory.mkdir()
-    save_record(directory, Record(ended="left"))
+    save_record(directory, replace(load_record(directory), ended="left"))
     installed = [sys.executable, "-P", "-m", "p2pdiloco_daemon.service.supervisor"]
     options = ["--port=0", "--listen=127.0.0.1:0", "--device=cpu"]
     subprocess.run([*installed, notes, directory, *options], check=True)

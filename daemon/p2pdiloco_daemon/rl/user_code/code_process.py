@@ -25,7 +25,7 @@ from pydantic import BaseModel, JsonValue, ValidationError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Message
 from p2pdiloco.tasks.rl.environments import EnvironmentFailed
-from p2pdiloco_daemon.system.processes.bound import bound_command
+from p2pdiloco_daemon.system.processes.parent_death import bound_command
 
 LOAD_S = 90.0
 """The time for the file's imports. Those of TRL take most of it on a busy machine."""

@@ -58,8 +58,8 @@ from p2pdiloco_daemon.rl.worker.messages import (
 from p2pdiloco_daemon.rl.worker.transcripts import Transcriber
 from p2pdiloco_daemon.rl.worker.turns import Turns
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.processes.background import work_in_background
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
+from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 LOAD_PERIOD_S = 0.2

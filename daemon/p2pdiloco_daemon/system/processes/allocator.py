@@ -1,4 +1,4 @@
-"""Keeps glibc's heap from growing with large tensors that live for unlike times."""
+"""Keeps large tensors with different lifetimes from fragmenting glibc's heap."""
 
 import ctypes
 import platform

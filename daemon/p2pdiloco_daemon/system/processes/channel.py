@@ -1,4 +1,4 @@
-"""Frames the messages between the daemon and a child process, for a socket pair.
+"""Frames the messages on the socket between the daemon and a child process.
 
 A frame is four bytes big-endian length and a msgpack list `[name of the message, its fields in
 order]`. The messages themselves are dataclasses of `learner.messages` and `rollouts.messages`.

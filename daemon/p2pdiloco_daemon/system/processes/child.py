@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from p2pdiloco_daemon.system.processes.bound import bound_command
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
+from p2pdiloco_daemon.system.processes.parent_death import bound_command
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -25,10 +25,10 @@ STOP_TERMINATED_S = 0.8
 """The wait for the process after SIGTERM."""
 
 EXIT_S = 10.0
-"""How long a process may take to end after it closed its socket; torch is slow to go, too."""
+"""The time that a process has to exit after it closed its socket; torch is slow to go, too."""
 
 STDERR_TAIL_BYTES = 8192
-"""How much of the end of stderr is kept; a traceback through torch is about 4 KB."""
+"""The kept end of stderr; a traceback through torch is about 4 KB."""
 
 C = TypeVar("C", bound="DataclassInstance")
 """The commands that it takes."""
@@ -108,7 +108,7 @@ class Child(Connection[C]):
 
 
 def _signal_name(number: int) -> str:
-    """Most real-time signals have no name, and are given by number."""
+    """Returns the name, or the number of a real-time signal that has none."""
     try:
         return signal.Signals(number).name
     except ValueError:

@@ -1,4 +1,4 @@
-"""A process that preloads a child's imports and forks on request, so that children start at once.
+"""A process that preloads imports and forks children, which start at once.
 
 Importing torch and transformers takes a core 5 s or more at each start. The forkserver is forked
 from the daemon before that has a loop or sockets, and imports what the daemon has not.
@@ -25,11 +25,11 @@ from typing import NoReturn
 
 from setproctitle import setproctitle
 
-from p2pdiloco_daemon.system.processes.bound import bind_to
+from p2pdiloco_daemon.system.processes.parent_death import bind_to
 from p2pdiloco_daemon.system.processes.pidfd import has_pidfds, pidfd_open
 
 FORK_S = 120.0
-"""How long a fork may take, with the imports before it, on a busy machine."""
+"""The time limit of a fork, with the imports before it, on a busy machine."""
 
 PRELOADED = ("p2pdiloco_daemon.learner.process", "transformers.models.llama.modeling_llama")
 """Each node has a learner, and most learn a model of this family, which transformers would import
@@ -208,7 +208,7 @@ def _fork_for_adoption(run: Callable[[], None]) -> NoReturn:
 def _run_child(
     parent: int, middle: int, module: str, pid_fd: int, stderr_fd: int, *fds: int
 ) -> None:
-    """What `python -m` does, once `parent` has adopted this process."""
+    """Runs the module as `python -m` does, once `parent` has adopted this process."""
     os.setsid()
     _until_ended(middle)
     if not bind_to(parent):

@@ -12,7 +12,7 @@ _SYS_PIDFD_OPEN = 434
 
 
 def pidfd_open(pid: int) -> int:
-    """Only on Linux. Raises ProcessLookupError if there is no such process."""
+    """Opens one, on Linux only. Raises ProcessLookupError if there is no such process."""
     syscall = ctypes.CDLL(None, use_errno=True).syscall
     fd: int = syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
     if fd < 0:
@@ -21,7 +21,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def has_pidfds() -> bool:
-    """False on other systems than Linux, before its version 5.3, and in some sandboxes."""
+    """Returns False outside Linux, before its version 5.3, and in some sandboxes."""
     if sys.platform != "linux":
         return False
     try:

@@ -17,7 +17,7 @@ import numpy.typing as npt
 Vector = npt.NDArray[np.float32]
 
 _MOVED_VALUES = 1 << 20
-"""What `move_out` holds twice at a time."""
+"""The bytes that `move_out` holds twice at a time."""
 
 
 class SharedTensors:
@@ -42,7 +42,7 @@ class SharedTensors:
                 self._memory.madvise(mmap.MADV_REMOVE, start, length)
 
     def move_out(self, vector: Vector) -> Vector:
-        """A private copy of a part of this memory, which is discarded."""
+        """Returns a private copy of a part of this memory, and discards the part."""
         copy = np.empty_like(vector)
         for start in range(0, vector.size, _MOVED_VALUES):
             span = slice(start, start + _MOVED_VALUES)
@@ -52,7 +52,7 @@ class SharedTensors:
 
 
 def memory_bytes(fragment_sizes: Sequence[int]) -> int:
-    """Size of the memory file."""
+    """Returns the size of the memory file."""
     return 2 * 4 * sum(fragment_sizes)
 
 

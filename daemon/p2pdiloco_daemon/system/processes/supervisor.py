@@ -1,4 +1,4 @@
-"""Supervises a child process, and restarts it with backoff until it is stopped.
+"""Supervises a child process, and restarts it with backoff.
 
 The subclasses in `learner` and `rollouts` define the messages.
 """
@@ -29,7 +29,7 @@ CRASH_LOOP_DEATHS = 3
 
 REAP_PERIOD_S = 0.05
 REAP_S = 3.0
-"""How long the killed processes of a child's group may take to give back their memory."""
+"""The time that the killed processes of a child's group have to give back their memory."""
 
 READ_BYTES = 1 << 16
 
@@ -156,7 +156,7 @@ class Supervisor(ABC, Generic[C, M]):
         return child.describe_exit()
 
     async def _started(self) -> Child[C] | None:
-        """None if `stop` came first."""
+        """Returns None if `stop` came first."""
         starting: asyncio.Task[Child[C]] = asyncio.create_task(
             start_child(self.name, self.module, self._threads, self._memory_fd, self._forkserver)
         )
@@ -183,7 +183,7 @@ class Supervisor(ABC, Generic[C, M]):
 
 
 async def _reap_group(leader: int) -> None:
-    """A dead child's own children, such as a learner's ranks, fall to the daemon as subreaper."""
+    """Reaps a dead child's children, such as a learner's ranks, which the daemon has adopted."""
     with suppress(ChildProcessError, TimeoutError):  # none is left, or one is stuck in a driver
         async with asyncio.timeout(REAP_S):
             while True:

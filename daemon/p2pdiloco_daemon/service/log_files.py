@@ -1,4 +1,4 @@
-"""What the supervisor leaves for `service status`: a log, and a note of what happened last."""
+"""The supervisor's log and its last note, which `service status` shows."""
 
 import logging
 import sys

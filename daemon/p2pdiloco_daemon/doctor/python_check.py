@@ -1,4 +1,4 @@
-"""Whether this Python suits a node."""
+"""Checks that this Python suits a node."""
 
 import platform
 import sys

@@ -1,4 +1,4 @@
-"""Judges a visit, or what a running node says: first peer, clock, reach and upload."""
+"""Checks first peer, clock, reach and upload, by a visit or a node's status."""
 
 import re
 
@@ -7,7 +7,7 @@ from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.finding import Finding, Level
-from p2pdiloco_daemon.doctor.subject import Subject
+from p2pdiloco_daemon.doctor.target import Target
 from p2pdiloco_daemon.doctor.visit_report import Upload, VisitReport
 from p2pdiloco_daemon.status.figures import JsonObject
 
@@ -24,16 +24,14 @@ _FORWARD = "forward a TCP port of the router to this machine, and join with --li
 _PRIVATE = re.compile(r"/ip4/(127|10|192\.168|172\.(1[6-9]|2\d|3[01]))\.|/ip6/(::1/|f[cde])")
 
 
-def network_findings(subject: Subject, report: VisitReport) -> list[Finding]:
-    first, clock = _first_peer(subject, report), _clock(report.clock_ahead_s)
-    if subject.is_running:
-        return [first, clock, *_from_node(subject)]
+def network_findings(target: Target, report: VisitReport) -> list[Finding]:
+    first, clock = _first_peer(target, report), _clock(report.clock_ahead_s)
+    if target.is_running:
+        return [first, clock, *_from_node(target)]
     if report.upload is None:
-        why = (
-            "mend the run first" if subject.problem else "it takes a peer that admits this machine"
-        )
+        why = "mend the run first" if target.problem else "it takes a peer that admits this machine"
         return [first, clock, *skipped(CHECKS[2:], why)]
-    upload = _upload(report.upload, subject.upload_cap_bytes_per_s)
+    upload = _upload(report.upload, target.upload_cap_bytes_per_s)
     return [first, clock, _reach(report.is_dialable, report.has_relay), upload]
 
 
@@ -41,16 +39,16 @@ def skipped(checks: tuple[str, ...], reason: str) -> list[Finding]:
     return [Finding(check, Level.SKIPPED, reason) for check in checks]
 
 
-def _first_peer(subject: Subject, report: VisitReport) -> Finding:
-    level, text, advice = _answer(subject, report) if report.peer else _silence(subject, report)
+def _first_peer(target: Target, report: VisitReport) -> Finding:
+    level, text, advice = _answer(target, report) if report.peer else _silence(target, report)
     return Finding("first peer", level, text, advice, tuple(map(Attempt.words, report.attempts)))
 
 
-def _silence(subject: Subject, report: VisitReport) -> tuple[Level, str, str]:
+def _silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:
     if report.obstacle:
         return Level.PROBLEM, f"no handshake was tried: {report.obstacle[0]}", report.obstacle[1]
     advice = _advice_for(report.attempts)
-    if subject.spec:
+    if target.spec:
         return Level.WARNING, "does not answer; a member goes on with the others", advice
     return Level.PROBLEM, "does not answer", f"{advice}; or `join --via` another member"
 
@@ -75,13 +73,13 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
     )
 
 
-def _answer(subject: Subject, report: VisitReport) -> tuple[Level, str, str | None]:
+def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None]:
     if report.failure:
         advice = "it may still be starting: try again, and then tell the owner"
         return Level.PROBLEM, f"is there, but gives no spec: {report.failure}", advice
     if report.incompatibility:
         return Level.PROBLEM, f"answers, but {report.incompatibility}", "update p2pdiloco"
-    if report.refusal == Refusal.MISSING.value and subject.is_running:
+    if report.refusal == Refusal.MISSING.value and target.is_running:
         text = "answers; admission is not tested beside a running node, unless an INVITE is given"
     elif report.refusal:
         is_banned = report.refusal == Refusal.REVOKED.value
@@ -147,14 +145,14 @@ def _rate(bytes_per_s: float) -> str:
     return f"{8e-6 * bytes_per_s:.3g} Mbit/s" if bytes_per_s < 1e8 else "800 Mbit/s or more"
 
 
-def _from_node(subject: Subject) -> list[Finding]:
-    status = subject.status
+def _from_node(target: Target) -> list[Finding]:
+    status = target.status
     if status is None or status["state"] in ("paused", "starting", "fetching"):
         state = f"is {status['state']}" if status else "does not answer"
         return skipped(CHECKS[2:], f"the running node is asked for this, and it {state}")
     upload = Finding("upload", Level.SKIPPED, "the node has not measured it; a probe would disturb")
     if capacity := status["traffic"].get("upload_capacity_bytes_per_s"):
-        upload = _upload(Upload(bytes_per_s=capacity), subject.upload_cap_bytes_per_s)
+        upload = _upload(Upload(bytes_per_s=capacity), target.upload_cap_bytes_per_s)
     return [_reach_of_node(status), upload]
 
 

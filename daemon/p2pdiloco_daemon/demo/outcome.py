@@ -1,4 +1,4 @@
-"""Computes a demo's JSON outcome and verdict from the nodes' last statuses and the evaluation."""
+"""Computes a demo's outcome from the nodes' statuses and the evaluation."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ class NodeOutcome:
     status: JsonObject
     """The last one read."""
     end: str | None
-    """How it ended before the demo did (a crash, a kill); None if it lived to the end."""
+    """Its crash or kill, in words; None if it lived to the end."""
     settled: bool
     """Whether all living nodes came to rest before they were stopped."""
 
@@ -56,7 +56,7 @@ def result(findings: Findings, nodes: Sequence[NodeOutcome]) -> JsonObject:
 
 
 def all_is_well(outcome: JsonObject) -> bool:
-    """What exit code 0 promises."""
+    """Whether the demo has earned exit code 0."""
     return bool(
         outcome["merges"] > 0
         and (outcome["gossips"] or outcome["anchors_identical"])
@@ -73,7 +73,7 @@ def anchors_identical(state_digests: Mapping[str, Sequence[str]]) -> bool:
 
 
 def ledger_adds_up(nodes: Sequence[NodeOutcome]) -> bool:
-    """processed = merged + pending + rejected + lost, for each node, exactly."""
+    """Checks that processed = merged + pending + rejected + lost, for each node, exactly."""
     return all(_adds_up(_closed_ledger(node)) for node in nodes)
 
 

@@ -1,4 +1,4 @@
-"""Lowers the priority of training and generation below that of the user and the daemon."""
+"""Lowers a child's priority below that of the user and the daemon."""
 
 import os
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""What the doctor examines: an invite, a node's directory, and the node that may run in it."""
+"""Reads the doctor's target: an invite, a node's directory, a running node."""
 
 import os
 from dataclasses import dataclass, replace
@@ -20,7 +20,7 @@ from p2pdiloco_daemon.storage.own_paths import remembered_paths
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Subject:
+class Target:
     directory: Path | None
     """None if this user has no data directory."""
     invite: Invite | None = None
@@ -46,27 +46,27 @@ class Subject:
         return self.status is not None and self.status["state"] == "paused"
 
 
-def read_subject(directory: Path | None, invite: Invite | None) -> Subject:
+def read_target(directory: Path | None, invite: Invite | None) -> Target:
     """Changes nothing. This blocks."""
-    subject = Subject(directory=directory, invite=invite)
+    target = Target(directory=directory, invite=invite)
     if invite:
         run = NodeDirectory(directory or Path(), invite.run_id, invite.owner, invite.bootstraps)
-        subject = replace(subject, run=run)
+        target = replace(target, run=run)
     try:
         if directory and (joined := joined_run(directory, invite.run_id if invite else None)):
-            subject = replace(subject, run=subject.run or joined, has_joined=True)
-            subject = replace(subject, is_running=is_in_use(directory))
-            subject = _with_files(subject, joined)
+            target = replace(target, run=target.run or joined, has_joined=True)
+            target = replace(target, is_running=is_in_use(directory))
+            target = _with_files(target, joined)
     except UserError as error:
-        return replace(subject, problem=str(error))
-    return subject
+        return replace(target, problem=str(error))
+    return target
 
 
-def _with_files(subject: Subject, node: NodeDirectory) -> Subject:
+def _with_files(target: Target, node: NodeDirectory) -> Target:
     signed, path = node.spec(), node.directory / CERTIFICATE_FILE
     is_own = signed is not None and signed.spec.data.source == "own"
     return replace(
-        subject,
+        target,
         spec=signed.spec if signed else None,
         certificate=(read_small(path) if path.exists() else None) or b"",
         missing_data=missing_data(node.directory) if is_own else None,
@@ -80,28 +80,28 @@ def missing_data(directory: Path) -> str | None:
     return None
 
 
-def run_finding(subject: Subject, now: float) -> Finding:
+def run_finding(target: Target, now: float) -> Finding:
     """Says what is examined, and what a running node says of itself."""
-    if subject.problem:
-        text, _, advice = subject.problem.partition("; ")
+    if target.problem:
+        text, _, advice = target.problem.partition("; ")
         return Finding("run", Level.PROBLEM, text, advice or "mend that, and try again")
-    if subject.run is None:
+    if target.run is None:
         return Finding("run", Level.SKIPPED, "none is joined; `doctor INVITE` checks the rest")
-    name = subject.spec.name if subject.spec else subject.run.run_id[:16]
-    if subject.missing_data:
-        text = f"{name}; without {subject.missing_data}, the node cannot start or end a pause"
+    name = target.spec.name if target.spec else target.run.run_id[:16]
+    if target.missing_data:
+        text = f"{name}; without {target.missing_data}, the node cannot start or end a pause"
         return Finding("run", Level.PROBLEM, text, "put it back, or join with another --data")
-    if subject.status:
-        return _state_finding(name, subject.status)
-    if subject.is_running:
+    if target.status:
+        return _state_finding(name, target.status)
+    if target.is_running:
         text = f"{name}; the node runs, but has noted no port: it is older, or its disk is full"
         return Finding("run", Level.WARNING, text, "ask it with `p2pdiloco status`")
-    if subject.has_joined:
-        state = f"has {subject.ended}" if subject.ended else "is stopped"
+    if target.has_joined:
+        state = f"has {target.ended}" if target.ended else "is stopped"
         return Finding("run", Level.OK, f"{name}; the node {state}")
-    assert subject.invite
+    assert target.invite
     try:
-        subject.invite.require_unexpired(now)
+        target.invite.require_unexpired(now)
     except UserError as error:
         text, _, advice = str(error).partition("; ")
         return Finding("run", Level.PROBLEM, text, advice)

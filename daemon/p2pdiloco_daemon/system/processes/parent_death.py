@@ -1,6 +1,6 @@
-"""Processes that end with the one that started them, whatever happens to either.
+"""Binds a child to its parent, so that it is killed when the parent dies.
 
-    python -P -m p2pdiloco_daemon.system.processes.bound PARENT_PID MODULE ARGUMENTS...
+    python -P -m p2pdiloco_daemon.system.processes.parent_death PARENT_PID MODULE ARGUMENTS...
 
 runs a module as `python -m` does. It binds itself first, because the parent may be killed during
 the import of torch, which takes minutes on a busy machine. On Linux the kernel then kills it with
@@ -24,7 +24,7 @@ def bound_command(module: str, *arguments: str) -> list[str]:
     return [
         sys.executable,
         "-P",  # a torch.py in the working directory is not torch
-        *("-m", "p2pdiloco_daemon.system.processes.bound", str(os.getpid())),
+        *("-m", "p2pdiloco_daemon.system.processes.parent_death", str(os.getpid())),
         *(module, *arguments),
     ]
 

@@ -11,21 +11,21 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.doctor.computing import (
+from p2pdiloco_daemon.doctor.deadline import DISK_S, within
+from p2pdiloco_daemon.doctor.dialing import dial_all
+from p2pdiloco_daemon.doctor.disk_check import Disk, disk_finding, examine_disk
+from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding
+from p2pdiloco_daemon.doctor.network_check import CHECKS, network_findings, skipped
+from p2pdiloco_daemon.doctor.python_check import Interpreter, python_finding
+from p2pdiloco_daemon.doctor.target import Target, run_finding
+from p2pdiloco_daemon.doctor.torch_check import (
     TorchReport,
     TorchRequest,
     learner_finding,
     torch_finding,
     try_torch,
 )
-from p2pdiloco_daemon.doctor.deadline import DISK_S, within
-from p2pdiloco_daemon.doctor.dialing import dial_all
-from p2pdiloco_daemon.doctor.disk_check import Disk, disk_finding, examine_disk
-from p2pdiloco_daemon.doctor.finding import Finding, Level
-from p2pdiloco_daemon.doctor.interpreter import Interpreter, python_finding
-from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding
-from p2pdiloco_daemon.doctor.network_findings import CHECKS, network_findings, skipped
-from p2pdiloco_daemon.doctor.subject import Subject, run_finding
 from p2pdiloco_daemon.doctor.visit_report import Visitor, VisitReport
 from p2pdiloco_daemon.limits.estimates import disk_bytes, estimate_memory, first_files
 from p2pdiloco_daemon.system.memory import container_limit_bytes, free_host_bytes, total_host_bytes
@@ -42,37 +42,38 @@ class JoinChoices:
     attaches: bool
 
 
-def examine(subject: Subject, choices: JoinChoices) -> Iterator[Finding]:
+def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
     free_bytes = free_host_bytes()  # before a visit loads torch into this process
-    yield run_finding(subject, time.time())
+    yield run_finding(target, time.time())
     yield python_finding(Interpreter.this())
-    proof = learner_finding(subject.status)
+    proof = learner_finding(target.status)
     torch = TorchReport() if proof else try_torch(choices.torch)
     yield proof or torch_finding(torch)
-    spec = subject.spec
-    if subject.run is None:
+    spec = target.spec
+    if target.run is None:
         yield from skipped(CHECKS, "it takes an INVITE, or a run that was joined")
     else:
-        report = _visit(subject, choices.listen, has_torch=bool(proof or torch.version))
+        report = _visit(target, choices.listen, has_torch=bool(proof or torch.version))
         spec = spec or report.spec
-        yield from network_findings(subject, report)
+        yield from network_findings(target, report)
     memory = Memory(
         free_bytes=free_bytes,
         total_bytes=total_host_bytes(),
         is_container=container_limit_bytes() is not None,
-        cap_bytes=subject.memory_cap_bytes,
+        cap_bytes=target.memory_cap_bytes,
         free_device_bytes=torch.free_device_bytes,
-        is_held=subject.is_running and not subject.is_paused,
+        is_held=target.is_running and not target.is_paused,
     )
     devices = () if choices.attaches else torch.devices or ("cpu",)
-    needs = spec and estimate_memory(spec, devices, choices.preferences, choices.is_sharded)
+    ranks = devices, choices.preferences, choices.is_sharded
+    needs = estimate_memory(spec, *ranks) if spec else None
     yield memory_finding(memory, needs)
-    yield _disk(subject.directory, spec)
+    yield _disk(target.directory, spec)
 
 
-def _visit(subject: Subject, listen: tuple[str, int], has_torch: bool) -> VisitReport:
-    assert subject.run
-    attempts = dial_all(subject.run.bootstraps)
+def _visit(target: Target, listen: tuple[str, int], has_torch: bool) -> VisitReport:
+    assert target.run
+    attempts = dial_all(target.run.bootstraps)
     if all(attempt.failure for attempt in attempts):
         return VisitReport(attempts=attempts)
     if not has_torch:
@@ -81,7 +82,7 @@ def _visit(subject: Subject, listen: tuple[str, int], has_torch: bool) -> VisitR
         from p2pdiloco_daemon.doctor.visit import visit  # imported late: it loads torch
 
         with tempfile.TemporaryDirectory(prefix="p2pdiloco-doctor-") as scratch:
-            visitor = _visitor(subject, listen, Path(scratch))
+            visitor = _visitor(target, listen, Path(scratch))
             return asyncio.run(visit(visitor, attempts, Path(scratch)))
     except* (UserError, OSError, ImportError) as group:
         error = group.exceptions[0]
@@ -89,22 +90,22 @@ def _visit(subject: Subject, listen: tuple[str, int], has_torch: bool) -> VisitR
     return VisitReport(attempts=attempts, obstacle=(reason, advice or "install p2pdiloco again"))
 
 
-def _visitor(subject: Subject, listen: tuple[str, int], scratch: Path) -> Visitor:
+def _visitor(target: Target, listen: tuple[str, int], scratch: Path) -> Visitor:
     """Chooses the identity of the visit: a stopped node's own key, which the owner may have
     revoked, or else a new one. A running node's key would draw its requests away."""
-    run, invite = subject.run, subject.invite
+    run, invite = target.run, target.invite
     assert run
-    is_node = subject.has_joined and not subject.is_running and run.identity_path.exists()
+    is_node = target.has_joined and not target.is_running and run.identity_path.exists()
     key = run.identity_path if is_node else scratch / "visitor.key"
     peer, certificate = (
         Identity.load_or_create(key).peer_id,
-        subject.certificate if is_node else b"",
+        target.certificate if is_node else b"",
     )
-    if invite and (invite.expires_at > time.time() or not subject.has_joined):
+    if invite and (invite.expires_at > time.time() or not target.has_joined):
         made = invite.certificate_for(peer)
         certificate = made.pack() if made else b""
     host, port = listen
-    if subject.is_running:
+    if target.is_running:
         host, port = "127.0.0.1", 0
     elif is_node and not port:
         port = run.last_free_port(host)
@@ -114,8 +115,8 @@ def _visitor(subject: Subject, listen: tuple[str, int], scratch: Path) -> Visito
         peer=peer,
         certificate=certificate,
         listen=(host, port),
-        measures=not (subject.is_running or subject.problem),
-        upload_cap_bytes_per_s=subject.upload_cap_bytes_per_s,
+        measures=not (target.is_running or target.problem),
+        upload_cap_bytes_per_s=target.upload_cap_bytes_per_s,
     )
 
 

@@ -9,7 +9,7 @@ import psutil
 import pytest
 from swarm_processes import is_running, wait_until
 
-from p2pdiloco_daemon.system.processes.bound import bound_command
+from p2pdiloco_daemon.system.processes.parent_death import bound_command
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 GONE_S = 300.0
@@ -22,7 +22,7 @@ time.sleep(600)  # as an import on a busy machine
 
 PARENT = """
 import subprocess, sys
-from p2pdiloco_daemon.system.processes.bound import bound_command
+from p2pdiloco_daemon.system.processes.parent_death import bound_command
 subprocess.run(bound_command("slow_to_import", "one", "two"))
 """
 
