@@ -20,7 +20,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.service.job import Job
-from p2pdiloco_daemon.service.notes import LOG_FILE, last_note
+from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
 
@@ -47,7 +47,9 @@ def test_the_service_takes_over_survives_a_crash_and_respects_leave(tmp_path: Pa
         wait_until("a merge in the terminal", lambda: max(terminal.versions(), default=0) > 0)
         options = remembered_options(directory)
         assert options == ("--port=0", "--listen=127.0.0.1:0", "--device=cpu")
+        installed_by_0_2_0 = [sys.executable, "-P", "-m", "p2pdiloco_daemon.service.supervisor"]
         command = Job(Path(sys.executable), notes, directory, options).command
+        assert command == [*installed_by_0_2_0, str(notes), str(directory), *options]
 
         def log_in() -> subprocess.Popen[bytes]:
             service = stack.enter_context(subprocess.Popen(command, env={"HOME": str(tmp_path)}))

@@ -17,6 +17,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.system.processes.command import enable_events, send_event
 
 COMMANDS = {
     "demo": "watch several nodes on this machine train one model together",
@@ -57,12 +58,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
     try:
         return _run(argv)
-    except UserError as error:
-        print(f"p2pdiloco: {error}", file=sys.stderr)
-        return 2
     except P2PDilocoError as error:
+        send_event("error", str(error))
         print(f"p2pdiloco: {error}", file=sys.stderr)
-        return 1
+        return 2 if isinstance(error, UserError) else 1
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 130
     except OSError as error:
@@ -102,6 +101,7 @@ def _run(argv: Sequence[str] | None) -> int:
     try:
         _require_working_directory()
         arguments = _parse(sys.argv[1:] if argv is None else argv)
+        enable_events(getattr(arguments, "events", False))
         code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code

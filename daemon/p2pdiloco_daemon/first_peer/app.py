@@ -27,13 +27,14 @@ from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
 from p2pdiloco_daemon.first_peer.order_delivery import carry_orders, first_peer_gate
 from p2pdiloco_daemon.first_peer.order_watcher import OrderWatcher
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
-from p2pdiloco_daemon.limits.estimates import require_resources_to_follow
+from p2pdiloco_daemon.limits.resources import require_resources_to_follow
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.peers.network import running_network
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.signals import stop_signals
 
 
@@ -97,6 +98,7 @@ async def _attend(
     await watcher.write()
     options, addresses = peer.options, peer.registry.run.addresses
     invite = await asyncio.to_thread(_invite, options, addresses)
+    send_event("invite", invite)
     options.say(messages.welcome(options, invite, addresses, duties))
     await watcher.run()
 

@@ -1,4 +1,4 @@
-"""What the kernel says about this process's memory, in a container as well. All calls block."""
+"""Reads the free memory of the host, a container or a GPU. All calls block."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -26,6 +26,15 @@ def free_host_bytes(root: Path = _ROOT) -> int:
     return max(0, min(free))
 
 
+def free_memory_bytes(device: str) -> int:
+    """The bytes that a device can still allocate. For CUDA it creates a context in this process."""
+    if not device.startswith("cuda"):
+        return free_host_bytes()
+    import torch
+
+    return int(torch.cuda.mem_get_info(device)[0])
+
+
 def container_limit_bytes(root: Path = _ROOT) -> int | None:
     """The lowest limit of our cgroups, if it is below the machine's memory."""
     texts = (_read(group / files[0]) for group in _cgroups(root) for files in _CGROUP_FILES)
@@ -47,7 +56,7 @@ def count_oom_kills(root: Path = _ROOT) -> int:
 
 
 def _cgroups(root: Path) -> Iterator[Path]:
-    """Our memory cgroup, then its ancestors. In a container only the last may exist."""
+    """Yields our memory cgroup, then its ancestors. In a container only the last may exist."""
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers or "memory" in controllers.split(","):
