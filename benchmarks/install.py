@@ -3,11 +3,11 @@
     python -m benchmarks.install OLDEST_PYTHON NEWEST_PYTHON
 
 It needs git, pipx and uv on the PATH. Each case installs the committed HEAD, from its git URL or as
-a wheel built from the sdist, into a scratch folder, with the lines of docs/install.md. It takes the
-newest versions that pyproject.toml allows. The tools' caches are used, and nothing is compiled to
-bytecode. Then, with a new HOME and in an empty folder, a demo of two nodes runs until it has
-merged, and is ended with Ctrl-C. It must succeed, serve its page and leave the folder empty. Last,
-the command that error messages give for adding a package must work.
+a wheel built from the sdist, into a scratch folder, with the lines of docs/how-to/install.md. It
+takes the newest versions that pyproject.toml allows. The tools' caches are used, and nothing is
+compiled to bytecode. Then, with a new HOME and in an empty folder, a demo of two nodes runs until
+it has merged, and is ended with Ctrl-C. It must succeed, serve its page and leave the folder empty.
+Last, the command that error messages give for adding a package must work.
 
 Downloads are the sizes that PyPI lists for the files that uv resolves, whatever is cached.
 Cases that are stored are skipped.

@@ -1,7 +1,7 @@
 """Trains one model together over ordinary links: the part that decides and computes.
 
-The names exported here are the public API (docs/api.md). Each is imported on first use. Those
-that attach a script do I/O, so they live in the daemon's package.
+The names exported here are the public API (docs/reference/api.md). Each is imported on first use.
+Those that attach a script do I/O, so they live in the daemon's package.
 """
 
 from importlib import import_module

@@ -1,7 +1,7 @@
 """The merge rules, codecs, environments and tasks that a spec can name.
 
 An entry is "module:name" within this package. It is imported on first use, so that a spec can be
-validated without torch. See docs/extending.md.
+validated without torch. See docs/how-to/extending.md.
 """
 
 import json

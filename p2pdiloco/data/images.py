@@ -1,6 +1,6 @@
 """Reads the vision task's images, and scales them to the model's size.
 
-See docs/vision.md.
+See docs/how-to/vision.md.
 """
 
 import io

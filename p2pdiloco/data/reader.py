@@ -1,6 +1,6 @@
 """Reads a spec's data as documents and conversations.
 
-docs/data.md lists the formats.
+docs/reference/data.md lists the formats.
 """
 
 import io

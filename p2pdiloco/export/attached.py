@@ -1,4 +1,4 @@
-"""Exports a model that the members' scripts build (docs/attach.md).
+"""Exports a model that the members' scripts build (docs/how-to/attach.md).
 
 `model.safetensors` is the script's state dict. A model of transformers gets the files of its
 checkpoint beside it, and one of peft its adapter.

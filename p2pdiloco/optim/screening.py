@@ -1,6 +1,6 @@
 """Finds evidence of faults by comparing the contributions of a round.
 
-A test that cannot tell makes no finding. See docs/robust-merges.md.
+A test that cannot tell makes no finding. See docs/explanation/security.md.
 """
 
 import math

@@ -1,7 +1,7 @@
 """The recipes of `defaults = "0.3"`: one function for each kind of run.
 
 A recipe maps `table.key` to a value; any other key has the spec's default. A variant starts from
-its base and overrides keys. docs/measurements.md says where the values come from.
+its base and overrides keys.
 """
 
 from typing import Any, TypeAlias

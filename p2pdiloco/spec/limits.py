@@ -19,7 +19,7 @@ class LimitsSpec(Section):
 
 
 class SecuritySpec(Section):
-    """The run's defences; see docs/security.md."""
+    """The run's defences; see docs/explanation/security.md."""
 
     members_only: bool = False
     """Peers serve only those who show a certificate made from an invite."""

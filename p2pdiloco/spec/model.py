@@ -16,14 +16,15 @@ class ModelSpec(Section):
     preset: Preset | None = None
     """Llamas over 256 byte tokens. `tiny`: 128 wide, 5 layers, 4 heads, 1.02 M parameters; `small`:
     384 wide, 6 layers, 6 heads, 10.7 M parameters. `tiny-moe` is a mixture of experts as wide as
-    `tiny` (docs/experts.md). `tiny-vit` and `tiny-resnet` classify images (docs/vision.md)."""
+    `tiny` (docs/reference/models.md). `tiny-vit` and `tiny-resnet` classify images
+    (docs/how-to/vision.md)."""
     config: ModelConfig | None = None
     """The content of a transformers config.json, with its `model_type`."""
     checkpoint: str | None = None
     """A directory in Hugging Face format, or a name on the hub: the pretrained model."""
     module: str | None = added(None)
     """In place of those, the first weights of a model that each member builds and trains in a
-    script of its own; `p2pdiloco.new_run` writes the file (docs/attach.md)."""
+    script of its own; `p2pdiloco.new_run` writes the file (docs/how-to/attach.md)."""
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Self:

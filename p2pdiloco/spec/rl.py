@@ -27,7 +27,7 @@ class RlSpec(Section):
     that largest number; `reasoning-gym:NAME`: questions from that generator of the package."""
     code: str | None = added(None, min_length=1)
     """In place of an environment: a Python file with reward functions, tools or a class with reset
-    and step, relative to this file (docs/rewards.md). Each member must agree to run it."""
+    and step, relative to this file (docs/how-to/rl.md). Each member must agree to run it."""
     prompts: str | None = added(None, min_length=1)
     """The tasks for that code: a file of rows with a `prompt` and any other columns. It is sent to
     every member."""

@@ -1,4 +1,4 @@
-"""The task `script`: each member's own program builds and trains the model (docs/attach.md)."""
+"""The task `script`: each member's own program trains the model (docs/how-to/attach.md)."""
 
 from collections.abc import Sequence
 from pathlib import Path

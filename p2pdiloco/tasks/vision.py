@@ -1,4 +1,4 @@
-"""The task `vision`: tell the class of an image (docs/vision.md)."""
+"""The task `vision`: tell the class of an image (docs/how-to/vision.md)."""
 
 import math
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Each example of docs/extending.md works after adding one file and one line."""
+"""Each example of docs/how-to/extending.md works after adding one file and one line."""
 
 import os
 import re
@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.exhaustive
 def test_the_examples_work_in_a_copy_of_the_package(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "p2pdiloco", tmp_path / "p2pdiloco")
-    for section in (ROOT / "docs" / "extending.md").read_text().split("\n## ")[1:]:
+    for section in (ROOT / "docs/how-to/extending.md").read_text().split("\n## ")[1:]:
         add_example(tmp_path, *re.findall(r"```\w+\n(.*?)```", section, re.DOTALL))
     subprocess.run(
         [sys.executable, Path(__file__).with_name("use_extensions.py")],

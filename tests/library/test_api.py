@@ -1,4 +1,4 @@
-"""docs/api.md describes exactly what the package exports."""
+"""docs/reference/api.md describes exactly what the package exports."""
 
 import inspect
 import re
@@ -10,7 +10,7 @@ import pytest
 
 import p2pdiloco
 
-PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/api.md").read_text()
 LISTED = dict(re.findall(r"^\| `(\w+)(?:\((.*?)\))?`", PAGE, re.MULTILINE))
 
 

@@ -1,4 +1,4 @@
 """The part of `p2pdiloco.attach` that runs inside a training script.
 
-See docs/attach.md.
+See docs/how-to/attach.md.
 """

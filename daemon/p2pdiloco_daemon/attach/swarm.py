@@ -1,6 +1,6 @@
 """`attach`: makes a training script's loop a learner of a run.
 
-See docs/attach.md.
+See docs/how-to/attach.md.
 """
 
 import atexit

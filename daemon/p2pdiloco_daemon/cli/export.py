@@ -193,7 +193,9 @@ def _which_model(averages: Sequence[Average]) -> str:
 
 def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
     if is_adapter:
-        print("load it with peft, on the base with this config.json; docs/vision.md shows how")
+        print(
+            "load it with peft, on the base with this config.json; docs/how-to/vision.md shows how"
+        )
         return
     print(f"try it: p2pdiloco sample {shlex.quote(str(directory))} --image FILE")
     print(f'or in Python: transformers.pipeline("image-classification", model={str(directory)!r})')

@@ -17,7 +17,7 @@ from p2pdiloco_daemon.system.processes.call import (
 TIMEOUT_S = 180.0
 """A CUDA build is gigabytes, and its first import from a cold disk can take minutes."""
 
-_INSTALL = "docs/install.md#which-torch"
+_INSTALL = "docs/how-to/install.md#which-torch"
 
 
 class TorchReport(BaseModel, frozen=True):

@@ -52,10 +52,8 @@ SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, NoneT
 
 def why_unscored(spec: RunSpec) -> str | None:
     """Returns why no first peer can score this run's model, if that is so."""
-    if spec.model.module:
-        return "only the members' scripts can run the model"
-    if spec.rl:
-        return "an rl run has no held-out loss; the members' pages show the reward"
+    if spec.traits.why_unscored:
+        return spec.traits.why_unscored
     if spec.data.source == "own":
         return "the members keep their data to themselves; their pages show their held-out loss"
     return None

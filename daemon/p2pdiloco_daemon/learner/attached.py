@@ -1,6 +1,6 @@
 """The daemon's handle on a learner that is an attached script.
 
-The daemon neither starts nor ends the script (docs/attach.md). `Stop` therefore has another
+The daemon neither starts nor ends the script (docs/how-to/attach.md). `Stop` therefore has another
 meaning: the run is finished, and `incoming` holds its final model.
 """
 

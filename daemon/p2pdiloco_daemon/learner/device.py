@@ -14,7 +14,7 @@ from p2pdiloco.errors import UserError, one_line
 RANKS_MAX = 64
 """More than any machine has GPUs. Each rank is a process with its own copy of torch's state."""
 
-OTHER_BUILD = "install a torch that is built for this GPU (see docs/install.md#which-torch)"
+OTHER_BUILD = "install a torch that is built for this GPU (see docs/how-to/install.md#which-torch)"
 
 logger = logging.getLogger(__name__)
 

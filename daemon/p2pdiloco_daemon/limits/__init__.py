@@ -1,1 +1,1 @@
-"""Pause, limits and leaving (docs/limits.md). Nothing here imports torch or hivemind."""
+"""Pause, limits and leaving (docs/how-to/member.md). Nothing here imports torch or hivemind."""

@@ -1,1 +1,1 @@
-"""Runs a node at login, through systemd or launchd (docs/service.md)."""
+"""Runs a node at login, through systemd or launchd (docs/how-to/member.md)."""

@@ -1,7 +1,8 @@
 """Derives a node's state and sentence from facts, in order of precedence.
 
 `RULES` is that order. Each rule answers with a finding if it applies. The first finding is what the
-node says of itself, and the first that has a state gives the state. docs/status.md lists them.
+node says of itself, and the first that has a state gives the state. docs/reference/status.md lists
+them.
 """
 
 import errno

@@ -143,7 +143,9 @@ def test_the_state_the_causes_and_the_words(case: str, state: str, causes: str, 
 def test_every_cause_is_in_the_table_and_in_the_docs() -> None:
     causes = [cause.value for cause in Cause]
     assert {cause for row in ROWS for cause in row[2].split()} == set(causes)
-    page = (Path(__file__).parents[3] / "docs" / "status.md").read_text().split("## Controls")[0]
+    page = (
+        (Path(__file__).parents[3] / "docs/reference/status.md").read_text().split("## Controls")[0]
+    )
     documented = re.findall(r"^\| `(\w+)` \| ([^|]+) \| `?([^|`]+)`? \|", page, re.MULTILINE)
     assert documented == [(c.value, c.label, c.state or "unchanged") for c in Cause]
 

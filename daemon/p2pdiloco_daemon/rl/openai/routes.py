@@ -1,7 +1,7 @@
 """Serves the model in training through OpenAI's API.
 
-It has completions, chats and the list of models. docs/serving.md lists the parameters and the
-extensions.
+It has completions, chats and the list of models. docs/how-to/serving.md lists the parameters and
+the extensions.
 
     200    the answer, or with `stream` a stream of server-sent events, ended by `[DONE]`
     400    invalid request     413   too large     415   not JSON
