@@ -115,7 +115,7 @@ def test_a_request_goes_to_the_node_joined_last(
     [
         (["join"], node_process, "load_record"),
         (["export", "model"], export, "_require_model"),
-        (["doctor"], doctor, "read_subject"),
+        (["doctor"], doctor, "read_target"),
         (["service", "install"], service, "load_record"),
     ],
 )
