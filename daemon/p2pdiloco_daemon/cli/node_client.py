@@ -67,7 +67,8 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
 def find_target(arguments: argparse.Namespace) -> Target:
     """Returns the node of --port or --dir, else the one joined last, else the one on STATUS_PORT.
 
-    Raises UserError rather than guess between a stopped node and another that runs on that port.
+    If the node joined last is stopped and another member runs on that port, that one is meant, as
+    in 0.2.0, and a line on stderr says so.
     """
     if arguments.port is not None:
         return Target(port=arguments.port)
@@ -83,10 +84,12 @@ def find_target(arguments: argparse.Namespace) -> Target:
         return last
     if os.path.realpath(str(other.get("directory"))) == os.path.realpath(directory):
         return Target(STATUS_PORT, directory)  # a full disk has kept it from noting its port
-    raise UserError(
-        f"the node joined last does not answer, but a node on port {STATUS_PORT} does; choose with "
-        f"--port {STATUS_PORT} or --dir {shlex.quote(str(directory))}"
+    print(
+        f"p2pdiloco: the node joined last is stopped, so this is the node on port {STATUS_PORT}; "
+        f"name the other with --dir {shlex.quote(str(directory))}",
+        file=sys.stderr,
     )
+    return Target(port=STATUS_PORT)
 
 
 def read_status(port: int) -> JsonObject:

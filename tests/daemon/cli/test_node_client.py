@@ -144,13 +144,13 @@ def test_the_default_port_is_asked_if_no_run_was_joined(
 
 
 @pytest.mark.parametrize("command", ASKING)
-def test_no_command_guesses_between_a_stopped_node_and_one_on_the_default_port(
+def test_beside_a_stopped_node_the_running_one_is_meant_as_in_0_2_and_named(
     command: str, last: Path, other: Page, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = load_record(last)
-    assert main([command]) == 2
-    assert f"choose with --port {other.port} or --dir {last}" in capsys.readouterr().err
-    assert (load_record(last), other.num_actions) == (before, 0)
+    assert main([command]) == 0
+    assert f"port {other.port}; name the other with --dir {last}" in capsys.readouterr().err
+    assert load_record(last) == before and bool(other.num_actions) == (command != "status")
 
 
 @pytest.mark.parametrize("command", ASKING)
