@@ -151,7 +151,7 @@ class Node:
         """Returns, as plain data, the ledger and the verdicts that must survive a restart."""
         state = self.state
         saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
-        proofs = [[r.pack().hex(), state.named[peer].reason] for peer, r in state.proofs.items()]
+        proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         tally = [list(count) for count in state.tally.counts.items()]
         later = {"proofs": proofs, "confirmed": state.confirmed, "tally": tally}
         later["read"] = self.dealer.save() if self.dealer else []
@@ -171,7 +171,7 @@ class Node:
             except PeerError as error:
                 raise ValueError(f"a saved proof is {error}") from error
             self.state.proofs[record.synchronizer] = record
-            self.state.named[record.synchronizer] = Accusation(str(reason), proof=record.digest)
+            self.state.faulty[record.synchronizer] = Accusation(str(reason), proof=record.digest)
 
     def _resume_ledger(self, saved: Mapping[str, Any]) -> None:
         ledger = self.state.ledger = Ledger.load(saved["ledger"])

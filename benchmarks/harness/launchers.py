@@ -21,6 +21,7 @@ from typing import Protocol, TypeVar
 
 from p2pdiloco_daemon.demo.forked_command import written_order
 from p2pdiloco_daemon.demo.processes import supervisor_pipe
+from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.processes.forkserver import (
     Forkserver,
     adopt_orphans,
@@ -109,7 +110,7 @@ class Executed:
     def start(
         self, arguments: Sequence[str], machine: Machine, log_fd: int, env: Mapping[str, str]
     ) -> "subprocess.Popen[bytes]":
-        command = (sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", *arguments)
+        command = cli_command(*arguments)
         return subprocess.Popen(
             (*machine.prefix, *self.wrapper, *command, "--supervisor-fd", str(supervisor_pipe())),
             pass_fds=(supervisor_pipe(),),

@@ -209,7 +209,7 @@ class VirtualSwarm:
 
     def named_by(self, name: str) -> dict[str, str]:
         """Returns the members that this one takes to be faulty, with the reasons."""
-        named = self.nodes[name].node.state.named
+        named = self.nodes[name].node.state.faulty
         return {self._names[peer]: why.reason for peer, why in named.items()}
 
     def versions(self) -> list[int]:

@@ -6,6 +6,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 
@@ -38,7 +39,7 @@ def find_files(
 
 def shown(path: Path | str) -> str:
     """Returns a path as messages name it, with control characters and stray bytes escaped."""
-    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in str(path))
+    return escaped(str(path))
 
 
 def skipped_lines(report: DataReport) -> str:

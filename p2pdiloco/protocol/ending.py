@@ -158,7 +158,7 @@ class Ending:
             for member in node.membership.last_heard(WITNESSES_MAX)
             if member.heartbeat
             and member.alive(node.now - ABSENT_S)
-            and member.peer not in node.named
+            and member.peer not in node.faulty
         ]
 
     def _num_unheard(self) -> int:

@@ -5,6 +5,8 @@ from typing import Annotated, Literal, NewType
 
 from pydantic import Field
 
+from p2pdiloco.display import printable
+
 PeerId = NewType("PeerId", str)
 """Base58 text of a libp2p peer id; the Ed25519 public key can be read out of it."""
 
@@ -58,4 +60,4 @@ class MixId:
 
 def sentence(text: str) -> str:
     """`text` as a `Sentence`: printable, and cut if it is too long."""
-    return "".join(c if c.isprintable() else " " for c in text[:SENTENCE_CHARS_MAX])
+    return printable(text[:SENTENCE_CHARS_MAX])

@@ -7,9 +7,8 @@ so a name is always shown beside its node's own short id. A node without a name 
 import re
 import unicodedata
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import UserError
-
-SHORT_ID_CHARS = 8
 
 NAME_LENGTH_MAX = 32
 """This fits a table in a terminal and on a phone."""
@@ -38,12 +37,12 @@ def checked_name(text: str) -> str:
 def shown_name(peer: str, claimed: str) -> str:
     """Returns what a peer calls itself if that is a valid name, and otherwise its short id."""
     name = _normalized(claimed)
-    return peer[-SHORT_ID_CHARS:] if _problem(name) else name
+    return short_id(peer) if _problem(name) else name
 
 
 def name_and_id(peer: str, name: str) -> str:
     """Returns "kitchen (3fKq9xZa)", or only the short id for a node without a name."""
-    short = peer[-SHORT_ID_CHARS:]
+    short = short_id(peer)
     shown = shown_name(peer, name)
     return short if shown == short else f"{shown} ({short})"
 

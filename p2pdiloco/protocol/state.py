@@ -6,6 +6,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from enum import Enum
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.adaptive import Payloads, RoundPlan
@@ -183,7 +184,7 @@ class CoreState:
     orders: OrderLog | None = None
     """None in a run that takes no orders."""
     evidence: Evidence = field(default_factory=Evidence)
-    named: dict[PeerId, Accusation] = field(default_factory=dict)
+    faulty: dict[PeerId, Accusation] = field(default_factory=dict)
     """The members that are taken to be faulty, which may include this node."""
     audits: Counter[str] = field(default_factory=Counter)
     """This node's audits by outcome: right, false or failed."""
@@ -263,7 +264,7 @@ class CoreState:
         self.refusals[reason] += 1
         if peer and self.strikes.over(peer, self.now):
             pause_s = self.strikes.begin(peer, self.now)
-            self.note(f"{peer[-8:]} is left alone for {pause_s:.0f} s: {reason}")
+            self.note(f"{short_id(peer)} is left alone for {pause_s:.0f} s: {reason}")
 
     def check_fragment(self, fragment: int) -> None:
         """Raises PeerError for an index that the run does not have."""
@@ -272,7 +273,7 @@ class CoreState:
 
     def cooled_down(self, peer: PeerId) -> bool:
         """Whether the peer has no strike in force, and is not named as faulty."""
-        return self.strikes.over(peer, self.now) and (peer not in self.named or peer == self.me)
+        return self.strikes.over(peer, self.now) and (peer not in self.faulty or peer == self.me)
 
     def may_follow(self, peer: PeerId) -> bool:
         return self.cooled_down(peer) and self.sealed_by in (None, peer)

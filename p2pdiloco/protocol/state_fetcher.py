@@ -4,6 +4,7 @@ Each fragment has at most one request and one catch-up under way, and a failure 
 strategy decides which of a donor's states to trust.
 """
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import FetchRecords
 from p2pdiloco.protocol.backoff import backoff_s
@@ -126,6 +127,6 @@ class StateFetcher:
         register.asked = None
         pause_s = self.node.unhelpful.begin(peer, self.node.now)
         self.node.note(
-            f"fragment {register.index}: {sentence(reason)}; {peer[-8:]} is not asked again for "
-            f"{pause_s:.1f} s"
+            f"fragment {register.index}: {sentence(reason)}; {short_id(peer)} is not asked "
+            f"again for {pause_s:.1f} s"
         )

@@ -1,5 +1,6 @@
 """Keeps the list of the members that are taken to be faulty."""
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import VOICES_MAX
 from p2pdiloco.protocol.state import CoreState
@@ -12,21 +13,21 @@ third of the swarm in every outage, and for every node that has just started."""
 
 def update(node: CoreState) -> None:
     """Counts the suspicions of the members that were heard last. A proof needs no votes."""
-    proven = {peer: each for peer, each in node.named.items() if each.proof}
+    proven = {peer: each for peer, each in node.faulty.items() if each.proof}
     heard = node.membership.recent_heartbeats(node.now)
     views = [h.suspicions for m, h in heard if h.ready and m.peer not in proven]
     if not node.config.is_observer:
         views.append(node.evidence.suspicions)
     named = accusations(views, max(len(views), _num_voters(node))) | proven
-    for peer in [peer for peer in node.named if peer not in named]:
+    for peer in [peer for peer in node.faulty if peer not in named]:
         if node.is_alive(peer) and not node.is_ending:
-            del node.named[peer]
-            node.note(f"{peer[-8:]} is no longer taken to be faulty")
+            del node.faulty[peer]
+            node.note(f"{short_id(peer)} is no longer taken to be faulty")
         elif peer != node.me and peer not in node.membership.members:
-            del node.named[peer]
+            del node.faulty[peer]
     for peer, accusation in named.items():
         name(node, peer, accusation)
-    node.membership.ignored = frozenset(node.named)
+    node.membership.ignored = frozenset(node.faulty)
 
 
 def _num_voters(node: CoreState) -> int:
@@ -39,8 +40,8 @@ def _num_voters(node: CoreState) -> int:
 
 
 def name(node: CoreState, peer: PeerId, accusation: Accusation) -> None:
-    before = node.named.get(peer)
+    before = node.faulty.get(peer)
     if before is None or before.proof != accusation.proof:
-        who = "this node" if peer == node.me else peer[-8:]
+        who = "this node" if peer == node.me else short_id(peer)
         node.note(f"{who} is taken to be faulty and is left out: {accusation.reason}")
-    node.named[peer] = accusation
+    node.faulty[peer] = accusation

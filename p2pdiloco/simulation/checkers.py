@@ -228,7 +228,7 @@ class Checkers:
             self.hold(machine.name, out_of_bounds(self.world, machine, node.state))
 
     def _check_named(self, machine: Machine, node: Node) -> None:
-        for peer, accusation in () if machine.is_faulty else node.state.named.items():
+        for peer, accusation in () if machine.is_faulty else node.state.faulty.items():
             if not self.world.machines[peer].is_faulty:
                 raise self.broken(machine.name, f"it names the honest {peer}: {accusation.reason}")
 

@@ -105,7 +105,7 @@ def run_misconduct_trial(seed: int, kind: str, trace: Trace | None = None) -> Ou
 
 def _all_name(world: World, faulty: Sequence[Machine]) -> None:
     for machine in (m for m in world.up if not m.is_faulty):
-        named = world.node(machine.name).state.named
+        named = world.node(machine.name).state.faulty
         if unnamed := [each.name for each in faulty if each.name not in named]:
             raise world.checkers.broken(machine.name, f"it does not name {unnamed}")
 

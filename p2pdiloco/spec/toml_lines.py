@@ -9,6 +9,8 @@ import tomllib
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 
+from p2pdiloco.display import escaped
+
 LINE_CHARACTERS_MAX = 160
 """Of a line that is shown, or searched for a cause."""
 
@@ -102,5 +104,5 @@ def _statement_start(lines: Sequence[str], index: int) -> int:
 
 def _shown(lines: Sequence[str], index: int) -> str:
     line = lines[index].strip(" \t\r").expandtabs(1)
-    escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in line[:LINE_CHARACTERS_MAX])
-    return f"\n  line {index + 1}: {escaped}{' ...' * (len(line) > LINE_CHARACTERS_MAX)}"
+    start = escaped(line[:LINE_CHARACTERS_MAX])
+    return f"\n  line {index + 1}: {start}{' ...' * (len(line) > LINE_CHARACTERS_MAX)}"

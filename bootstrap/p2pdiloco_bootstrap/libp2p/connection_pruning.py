@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import psutil
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
@@ -67,7 +68,7 @@ async def replace_relayed_links(
                 is_due = relayed and tries.over(PeerId(peer), now)
                 if is_due and _can_be_dialed(addresses_of(peer)):
                     tries.begin(PeerId(peer), now)
-                    log.info("dialing %s, instead of its relay", peer[-8:])
+                    log.info("dialing %s, instead of its relay", short_id(peer))
                     await control.disconnect(peer)
                     await connect(peer)
         except OSError as error:

@@ -12,6 +12,7 @@ from collections import Counter, OrderedDict
 from contextlib import suppress
 from typing import Any
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
@@ -47,7 +48,7 @@ _LENGTH = struct.Struct(">I")
 
 class NotAdmitted(ConnectionError):
     def __init__(self, peer: str, refusal: Refusal) -> None:
-        super().__init__(f"{peer[-8:]} is not a member: {refusal.value}")
+        super().__init__(f"{short_id(peer)} is not a member: {refusal.value}")
 
 
 class Handshakes:

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import islice
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol.backoff import Backoff, backoff_s
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
@@ -110,7 +111,7 @@ class Reachability:
         if self.dialable:
             return "other nodes can dial this one"
         if self._slots:
-            relays = " and ".join(relay[-8:] for relay in self._slots)
+            relays = " and ".join(short_id(relay) for relay in self._slots)
             known = "nobody can dial this node" if self.dialable is False else "if nobody can dial"
             return f"{known}, it is reached through {relays}"
         tried = "nobody can dial" if self.dialable is False else "nobody has tried to dial"
@@ -131,7 +132,7 @@ class Reachability:
         if self._own_addresses != before[0]:
             self._recheck.set()
         for relay in [relay for relay in self._slots if relay not in direct]:
-            log.info("the relay %s is gone", relay[-8:])
+            log.info("the relay %s is gone", short_id(relay))
             del self._slots[relay]
         if self.dialable:
             self._slots.clear()
@@ -156,7 +157,7 @@ class Reachability:
             is_new = not self._punches.count(peer)  # p2pd tries by itself
             self._punches.begin(peer, now)
             if is_due and (is_first or not is_new):
-                log.info("closing the relayed connection to %s for a direct one", peer[-8:])
+                log.info("closing the relayed connection to %s for a direct one", short_id(peer))
                 await self._control.disconnect(peer)
 
     async def _keep_slots(self) -> None:
@@ -171,7 +172,7 @@ class Reachability:
         now = asyncio.get_running_loop().time()
         for relay, slot in list(self._slots.items()):
             if now >= slot.renewed_at + RENEW_S and not await self._reserve(relay, direct[relay]):
-                log.info("the relay %s has no slot for this node any more", relay[-8:])
+                log.info("the relay %s has no slot for this node any more", short_id(relay))
                 del self._slots[relay]
 
     async def _fill(self, direct: Mapping[str, tuple[str, ...]]) -> None:

@@ -9,6 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol.backoff import backoff_s
 
 log = logging.getLogger(__name__)
@@ -74,6 +75,6 @@ class Redialer:
             except OSError as error:
                 log.debug("%s is not found: %s", peer, error)
             else:
-                log.info("%s is found again", peer[-8:])
+                log.info("%s is found again", short_id(peer))
                 if retry := self._retries.get(peer):
                     retry.found = True

@@ -17,6 +17,7 @@ from typing import Annotated, TypeVar
 import msgpack
 from pydantic import Field, TypeAdapter
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import Count, Sentence
 from p2pdiloco.protocol.membership import MEMBERS_MAX
@@ -176,7 +177,9 @@ class Gate:
 
     def take_verdict(self, peer: str, verdict: Verdict) -> None:
         """Takes the answer of a member that we have just admitted."""
-        self.complaint = verdict.refusal and f"{peer[-8:]} refuses this node: {verdict.refusal}"
+        self.complaint = (
+            verdict.refusal and f"{short_id(peer)} refuses this node: {verdict.refusal}"
+        )
         if verdict.orders:
             self.on_orders(verdict.orders)
         if verdict.countersignature and self.would_sponsor_us(peer):

@@ -279,7 +279,7 @@ def _prepare_directory(directory: Path | None, draft: RunSpec | None) -> Path:
             write_word_problems(work / draft.data.paths[0])
         if draft and draft.data.paths == _DIGITS.paths:
             write_digits(work / draft.data.paths[0])
-        if draft and draft.rl and draft.rl.code:
+        if draft and draft.task_code:
             reading.write_reading_task(work)
         claim_demo_directory(work, NODES_MAX)
     except OSError as error:

@@ -18,6 +18,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, TypeVar
 
+from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_daemon.cli.directories import directory_path, last_node
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
@@ -164,7 +165,7 @@ def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
                 pause = answer["pause"] and _section(Pause, answer["pause"])
                 return _section(Control, answer | {"limits": limits, "pause": pause})
         case 400, {"error": str(message)}:
-            raise UserError("".join(c if c.isprintable() else " " for c in message))
+            raise UserError(printable(message))
         case 404, {"error": str()}:
             raise UserError(
                 f"port {port} belongs to a first peer or to an older p2pdiloco, which cannot be "

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.directories import data_directory, last_node
@@ -160,4 +161,4 @@ def _rows(manager: ServiceManager, job: Job) -> Iterator[tuple[str, str]]:
 
 def _show(sentences: Sequence[str], rows: Iterable[tuple[str, str]] = ()) -> None:
     for line in (*sentences, *(f"{name:<12}{text}" for name, text in rows)):
-        print("".join(c if c.isprintable() else " " for c in line))
+        print(printable(line))

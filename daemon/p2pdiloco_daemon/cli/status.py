@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from rich.filesize import decimal
 
+from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco_daemon.cli.node_client import add_target_options, find_target, read_status
@@ -50,7 +51,7 @@ def summary(status: JsonObject) -> list[str]:
         for row in card:
             text = row["text"] or "not known yet"
             lines.append(f"{row['label'].lower():<19} {text:<13} {row['note']}".rstrip())
-    return ["".join(c if c.isprintable() else " " for c in line) for line in lines]
+    return [printable(line) for line in lines]
 
 
 def _advice(status: JsonObject) -> Iterator[tuple[str, str | None]]:

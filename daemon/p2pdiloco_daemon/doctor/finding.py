@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 
+from p2pdiloco.display import printable
+
 
 class Level(StrEnum):
     OK = "ok"
@@ -31,7 +33,7 @@ class Finding:
         head = f"{level:<8} {self.check:<11} "
         below = (*self.details, *([f"-> {self.advice}"] if self.advice else []))
         lines = [head + self.text, *(" " * len(head) + line for line in below)]
-        return ["".join(c if c.isprintable() else "?" for c in line) for line in lines]
+        return [printable(line, "?") for line in lines]
 
 
 def is_fine(findings: Sequence[Finding]) -> bool:

@@ -49,7 +49,7 @@ def scalars_of(state: CoreState) -> dict[str, float]:
     learners = [member for member in state.membership.alive(state.now) if member.ready]
     scalars: dict[str, float] = {
         "swarm/members": len(learners),
-        "swarm/named": len(state.named),
+        "swarm/named": len(state.faulty),
         "swarm/tokens_per_s": sum(m.heartbeat.tokens_per_s for m in learners if m.heartbeat),
         "merges/total": sum(max(0, register.version) for register in state.registers),
     }

@@ -174,7 +174,7 @@ class Evaluator:
     def _is_void(self, scored: ScoredModel) -> bool:
         """Whether a merge was proved false, and the run has left this model's lineage."""
         state = self._node.state
-        if not any(accusation.proof for accusation in state.named.values()):
+        if not any(accusation.proof for accusation in state.faulty.values()):
             return False
         for register in state.registers:
             chain, version = register.chain, scored.versions[register.index]

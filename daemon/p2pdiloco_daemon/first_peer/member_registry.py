@@ -68,7 +68,7 @@ class MemberRegistry:
                 is_alive=state.membership.is_alive(peer, state.now),
                 tokens_merged=tokens.get(peer, 0) // len(state.registers),
                 contributions_refused=refusals.get(peer, 0),
-                accusation=state.named[peer].reason if peer in state.named else None,
+                accusation=state.faulty[peer].reason if peer in state.faulty else None,
             )
         ready = state.membership.ready(state.now, MEMBERS_MAX)
         self.update_run(

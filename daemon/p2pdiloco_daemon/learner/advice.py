@@ -31,7 +31,7 @@ class ScriptAdvice:
         heard = node.membership.recent_heartbeats(node.now) if node.batches_tag else []
         if twins := [m.name for m, h in heard if h.batches_tag == node.batches_tag]:
             yield "twin", _SAME_BATCHES.format(name=twins[0])
-        if accusation := node.named.get(node.me):
+        if accusation := node.faulty.get(node.me):
             yield "named", f"the others leave this script's steps out: {accusation.reason}"
         if node.stands_still or node.is_ending or not node.step_s:
             self._since, self._before = node.now, node.ledger.totals()

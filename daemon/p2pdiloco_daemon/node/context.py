@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
@@ -125,7 +126,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
                 signed = node_dir.checked(await exchange.spec(peer))
             except (ExchangeError, PeerError) as error:
                 status.no_spec = str(error)
-                logger.warning("no spec from %s: %s", peer[-8:], error)
+                logger.warning("no spec from %s: %s", short_id(peer), error)
             else:
                 node_dir.keep_spec(signed)
                 status.no_spec, status.spec = None, signed.spec

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Protocol
 
+from p2pdiloco.display import short_id
 from p2pdiloco.pacing.gain import GainWarning
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.protocol.ids import PeerId
@@ -175,7 +176,7 @@ class Reporter:
             num_fragments=len(state.registers),
             activity=self._training(learner, num_ready) if learner else self._following(),
             activity_alone=self.node.strategy.describe_alone(),
-            is_faulty=state.me in state.named,
+            is_faulty=state.me in state.faulty,
             rollouts_death=self.rollouts.death if self.rollouts else None,
             disk_error=self.storage.disk.error or (learner.save_error if learner else None),
             hears_anybody=any(m.alive(state.now) and m.heartbeat for m in members),
@@ -202,7 +203,7 @@ class Reporter:
     def _following(self) -> str:
         state = self.node.state
         alive = state.membership.alive(state.now)
-        num_ready = sum(m.ready and m.peer not in state.named for m in alive)
+        num_ready = sum(m.ready and m.peer not in state.faulty for m in alive)
         if not num_ready:
             return "Waiting for members: nobody is training."
         words = f"Following the run, with {plural(num_ready, 'member')} contributing"
@@ -222,7 +223,7 @@ class Reporter:
 
     def _overview(self, owner: OwnerView, members: Sequence[view.Member]) -> whole_run.Overview:
         accounts = sorted(owner.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
-        counted = [m for m in members if m.alive and m.peer not in self.node.state.named]
+        counted = [m for m in members if m.alive and m.peer not in self.node.state.faulty]
         return whole_run.Overview(
             evaluation=owner.evaluation(),
             tokens_per_s=sum(m.tokens_per_s or 0.0 for m in counted),
@@ -236,10 +237,10 @@ class Reporter:
     def _label(self, peer: PeerId) -> str:
         """Returns a member's id and names. The id comes first, since a name can be copied."""
         member, invite = self.node.state.membership.members.get(peer), self._invite_name_of(peer)
-        name = member.name if member else peer[-8:]
-        names = [] if name == peer[-8:] else [repr(name)]
+        name = member.name if member else short_id(peer)
+        names = [] if name == short_id(peer) else [repr(name)]
         names += [f"invite {invite!r}"] if invite else []
-        return f"{peer[-8:]} ({', '.join(names)})" if names else peer[-8:]
+        return f"{short_id(peer)} ({', '.join(names)})" if names else short_id(peer)
 
     def _learner(self, learner: LearnerReport) -> view.Learner:
         state = self.node.state

@@ -101,11 +101,11 @@ def learning_rates(
 def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
     if not state.config.is_robust:
         return None
-    named = sorted(state.named, key=lambda peer: (peer != state.me, peer))[: view.MEMBERS_MAX]
+    named = sorted(state.faulty, key=lambda peer: (peer != state.me, peer))[: view.MEMBERS_MAX]
     audits = {outcome: state.audits[outcome] for outcome in ("right", "false", "failed")}
     words = "{right} right, {false} false, {failed} not completed".format_map(audits)
     return whole_run.Defences(
-        named=[_named(peer, state.named[peer], peer == state.me, label) for peer in named],
+        named=[_named(peer, state.faulty[peer], peer == state.me, label) for peer in named],
         audits=audits,
         words=words if state.audits.total() else "none by this node",
     )

@@ -12,8 +12,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Protocol, Self
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ledger import Ledger
-from p2pdiloco.protocol.names import SHORT_ID_CHARS
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
@@ -126,7 +126,7 @@ class StatusBuilder:
             protocol_version=spec.protocol_version if spec else PROTOCOL_VERSION,
             app_version=version("p2pdiloco"),
             peer_id=self.peer_id,
-            node_name=self.node_name or self.peer_id[-SHORT_ID_CHARS:],
+            node_name=self.node_name or short_id(self.peer_id),
             run=run,
             state=diagnosis.state,
             sentence=diagnosis.sentence,

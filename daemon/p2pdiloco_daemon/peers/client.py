@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import aiohttp
 from yarl import URL
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
 from p2pdiloco_bootstrap.http.peer_api import (
@@ -120,7 +121,7 @@ class FetchFailed(ExchangeError):
         self, path: str, reasons: Mapping[str, str], invalid_senders: Sequence[str]
     ) -> None:
         told = "; ".join(
-            why.replace(donor, donor[-8:]) if donor in why else f"{donor[-8:]}: {why}"
+            why.replace(donor, short_id(donor)) if donor in why else f"{short_id(donor)}: {why}"
             for donor, why in reasons.items()
         )
         super().__init__(f"none of {len(reasons)} donors gave {path}: {told}")

@@ -60,11 +60,11 @@ def try_draft(request: TrialRequest) -> report.Checked:
         model = task.model(built.precision)
         set_weights(model, spec, genesis_anchors(request.directory, spec))
         difference = require_same_logits(model, task.probe(model), built.logits)
-        if spec.rl and not code:
+        if spec.traits.rolls_out and not code:
             _require_room_for_answers(files.localized(spec))
         step = _take_step(built, files, model)
         model_facts = _model_facts(inputs, model, difference)  # the engine freezes the model
-        if spec.rl:
+        if spec.traits.rolls_out:
             require_decodable(model, spec)
     if spec.data.source == "own":
         shutil.rmtree(files.data, ignore_errors=True)
@@ -143,7 +143,7 @@ def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.
     spec = built.spec.model_copy(update={"inner": inner.model_copy(update={"batch_size": size})})
     fit = plan_fit(spec, Device(free_memory_bytes("cpu")), Preferences(precision=built.precision))
     trainer: LocalModel
-    if spec.rl or (spec.manifest and not built.data):
+    if spec.traits.rolls_out or (spec.manifest and not built.data):
         stream = _CountingStream(spec.data.sequence_length)
         trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), fit=fit)
     else:
@@ -167,7 +167,7 @@ def _outlook(
     spec: RunSpec, built: Built, model: report.ModelFacts, step_s: float
 ) -> list[prospects.Prospect]:
     """Returns forecasts for members like this machine, and then for gaming cards."""
-    if spec.rl or not spec.end_tokens:
+    if spec.traits.rolls_out or not spec.end_tokens:
         return []
     counted = passed = _step_tokens(spec, built)
     if built.images:
@@ -195,7 +195,7 @@ def _model_facts(inputs: Inputs, model: PreTrainedModel, difference: float) -> r
         architecture=type(model).__name__,
         num_trained_parameters=num_parameters(model),
         num_frozen_parameters=model.num_parameters() - num_parameters(model),
-        vocabulary_size=None if inputs.draft.data_format == "images" else len(inputs.tokenizer),
+        vocabulary_size=len(inputs.tokenizer) if inputs.draft.traits.has_sequences else None,
         logit_difference=difference,
     )
 

@@ -39,7 +39,7 @@ async def tokenize(
     """Brings the shards in `files.data` up to date. UserError if the data cannot be used."""
     assert spec.data_format, "a script reads its own data"
     request = TokenizeRequest(files.localized(spec).data, spec.data_format, files.root, (*paths,))
-    doing = "Reading" if spec.data_format == "images" else "Tokenizing"
+    doing = "Tokenizing" if spec.traits.has_sequences else "Reading"
     with report.working(f"{doing} this machine's data") as progress:
 
         async def show(count: ByteCount) -> None:

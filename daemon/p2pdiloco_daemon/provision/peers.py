@@ -9,6 +9,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from p2pdiloco.data.records import Progress
+from p2pdiloco.display import short_id
 from p2pdiloco.spec import RunFile
 from p2pdiloco_bootstrap.http.peer_api import file_path
 from p2pdiloco_daemon.peers.client import Chunk, Exchange
@@ -56,7 +57,9 @@ class PeerFetcher:
             sources = await self._download(file)
             if await self._store.finish(file):
                 return
-            names = ", ".join(sorted(source[-8:] or "an earlier attempt" for source in sources))
+            names = ", ".join(
+                sorted(short_id(source) or "an earlier attempt" for source in sources)
+            )
             logger.warning("%s from %s has a wrong digest; it is fetched again", file.name, names)
             self._was_wrong.add(file)
             if len(sources) == 1 and KEPT not in sources:

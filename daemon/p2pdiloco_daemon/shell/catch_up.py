@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PayloadError, PeerError
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
@@ -125,7 +126,7 @@ class CatchUpHandlers:
         if state.digest != record.state_digest:
             raise DivergedError(
                 f"v{version} gives state {state.digest[:8]} here, {record.state_digest[:8]} at "
-                f"{record.synchronizer[-8:]}"
+                f"{short_id(record.synchronizer)}"
             )
         self._shell.merged()
         self._shell.post(events.StateReached(p, version, state.digest, record))

@@ -6,10 +6,10 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from p2pdiloco.display import short_id
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain, Signer
-from p2pdiloco.protocol.names import SHORT_ID_CHARS
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.spec.files import deck_of
@@ -73,7 +73,7 @@ def restore_node(
     config = NodeConfig(
         run_id=signed.run_id,
         me=PeerId(identity.peer_id),
-        name=name or identity.peer_id[-SHORT_ID_CHARS:],
+        name=name or short_id(identity.peer_id),
         incarnation=next_incarnation(kept.get("incarnation"), time.time()),
         genesis_digests=spec.genesis.state_digests,
         genesis_donors=tuple(

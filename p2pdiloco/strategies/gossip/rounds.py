@@ -26,6 +26,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from p2pdiloco.display import short_id
 from p2pdiloco.pacing.gossip import MixPlan
 from p2pdiloco.pacing.schedule import grace_s
 from p2pdiloco.protocol import events
@@ -507,7 +508,7 @@ class Gossiper:
         blocked = _describe_mix2(round_.outers) if round_.outers else ""
         outers = round_.outers.whole().partners if round_.outers else {}
         others = {*counted, *outers}
-        missing = "; ".join(f"{p[-8:]}: {why}" for p, why in sorted(links.failures().items()))
+        missing = "; ".join(f"{short_id(p)}: {why}" for p, why in sorted(links.failures().items()))
         reason = f"mixed with {len(counted)} of {len(links.partners)} partners{blocked}"
         assert round_.due_since is not None
         return RoundOutcome(
@@ -531,6 +532,6 @@ def has_valid_state(register: FragmentProgress) -> bool:
 
 def _describe_mix2(outers: PairExchanges) -> str:
     """Describes the outcome of Mix2."""
-    missing = "; ".join(f"{p[-8:]}: {why}" for p, why in sorted(outers.failures().items()))
+    missing = "; ".join(f"{short_id(p)}: {why}" for p, why in sorted(outers.failures().items()))
     told = f", then {len(outers.whole().partners)} of {len(outers.partners)}"
     return f"{told} ({missing})" if missing else told

@@ -3,6 +3,7 @@
 The group's round gathers and pulls like any other. Where that would commit, this one reports.
 """
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, group_record
 from p2pdiloco.protocol.ids import PeerId
@@ -30,7 +31,7 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
     if reason or register.pursuit:
         contributor.decline(node, sender, round_id, reason or "fetching a newer version")
         return
-    rounds.give_up(register, f"{sender[-8:]} has opened it anew")
+    rounds.give_up(register, f"{short_id(sender)} has opened it anew")
     register.fence = round_id.fence
     is_dense = message.is_dense and node.is_ending and node.config.autoscales
     group = Round(

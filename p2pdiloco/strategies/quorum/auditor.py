@@ -138,7 +138,7 @@ class Auditor:
             return
         if len(node.proofs) >= PROOFS_MAX:
             oldest = node.proofs.pop(next(iter(node.proofs)))
-            node.named.pop(oldest.synchronizer, None)
+            node.faulty.pop(oldest.synchronizer, None)
             node.do(DropProof(oldest.digest))
         node.proofs[maker] = record
         verdicts.name(node, maker, accusation_of(record, flaw))

@@ -8,6 +8,7 @@ A fragment has at most one offer, for the newest round that asked:
 
 from dataclasses import replace
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareContribution
@@ -79,7 +80,7 @@ def reason_not_to_join(
     if not node.ready or chain is None:
         return "not taking part at the moment"
     if not node.cooled_down(sender):
-        return "taken to be faulty" if sender in node.named else "cooling down after wrong bytes"
+        return "taken to be faulty" if sender in node.faulty else "cooling down after wrong bytes"
     if register.distrusted:
         return "its own state is being replaced"
     if round_id.version <= chain.version:
@@ -102,7 +103,7 @@ def _reason_not_to_offer(
     offer, round_id = register.offer, message.round
     leader = message.upstream if message.upstream and node.config.adaptive else sender
     if offer and offer.synchronizer != sender and _stands(node, offer, leader, round_id):
-        return f"already in {offer.round} of {offer.synchronizer[-8:]}"
+        return f"already in {offer.round} of {short_id(offer.synchronizer)}"
     if node.is_closed(register):
         return "the fragment has had its last merge"
     if not node.learner_alive:
@@ -118,7 +119,7 @@ def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) 
     """Whether our offer to another synchronizer stands. Only the elected peer may take it over,
     even in the same round: two peers may open it while their views still differ."""
     due = offer.round.version == round_id.version and node.is_alive(offer.synchronizer)
-    return due and offer.synchronizer not in node.named and not node.is_turn_of(sender, round_id)
+    return due and offer.synchronizer not in node.faulty and not node.is_turn_of(sender, round_id)
 
 
 def decline(node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str) -> None:

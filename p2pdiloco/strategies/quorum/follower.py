@@ -7,6 +7,7 @@ replica that diverged.
 from collections.abc import Sequence
 from dataclasses import replace
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, verdicts
 from p2pdiloco.protocol.actions import CatchUp
@@ -91,7 +92,7 @@ class Follower(StateFetcher):
             return
         if record.tokens_total != chain.tokens_total + record.tokens:
             raise PeerError(f"tokens_total of {record.version} does not add up")
-        self.synchronizer.give_up(register, f"{record.synchronizer[-8:]} committed it first")
+        self.synchronizer.give_up(register, f"{short_id(record.synchronizer)} committed it first")
         if register.busy or not self._is_full():
             self._start_catch_up(register, None, (record,), sender)
 

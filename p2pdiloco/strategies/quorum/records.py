@@ -1,5 +1,6 @@
 """Builds the record of a round that this node merged, and describes records."""
 
+from p2pdiloco.display import short_id
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import sentence
@@ -96,5 +97,5 @@ def line_of(record: Record) -> str:
     """A merge in one line, for the log."""
     return (
         f"fragment {record.fragment} v{record.version}: {record.num_members} merged by "
-        f"{record.synchronizer[-8:]} (term {record.term}.{record.attempt}): {record.reason}"
+        f"{short_id(record.synchronizer)} (term {record.term}.{record.attempt}): {record.reason}"
     )

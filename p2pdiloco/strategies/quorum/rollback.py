@@ -99,8 +99,8 @@ def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
 def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
     """Whether faulty members made most of the recent tokens among themselves. Such a branch reaches
     the swarm through a newcomer that followed it before it heard the others."""
-    recent = records[-USURPED_WINDOW:] if node.named else ()
-    own = [r for r in recent if all(part.peer in node.named for part in r.contributors)]
+    recent = records[-USURPED_WINDOW:] if node.faulty else ()
+    own = [r for r in recent if all(part.peer in node.faulty for part in r.contributors)]
     return len(own) >= ROLLBACK_MAX and 2 * _tokens(own) > _tokens(recent)
 
 
@@ -115,9 +115,9 @@ def sound_part(
     chain, records, void_from = register.chain, page.records, register.void_from
     if node.sealed_by:
         return records if page.peer == node.sealed_by else None
-    if page.peer != node.me and page.peer in node.named:
+    if page.peer != node.me and page.peer in node.faulty:
         return None
-    if not node.named or chain is None:
+    if not node.faulty or chain is None:
         return records
     if is_usurped(node, records) and (void_from or not is_usurped(node, chain.records)):
         return None

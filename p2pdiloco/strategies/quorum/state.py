@@ -174,7 +174,7 @@ class QuorumState(CoreState):
     def is_eligible(self, peer: PeerId) -> bool:
         """Whether the peer is alive, has not timed out lately, and has no strike in force."""
         if peer == self.me:
-            return peer not in self.named
+            return peer not in self.faulty
         return self.is_alive(peer) and self.idle.over(peer, self.now) and self.cooled_down(peer)
 
     def may_contribute(self, peer: PeerId) -> bool:

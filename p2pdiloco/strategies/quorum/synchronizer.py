@@ -6,6 +6,7 @@ synchronizer is opened again by the next attempt, and contributors still have th
 
 from collections.abc import Sequence
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import (
     CommitRecord,
@@ -111,7 +112,7 @@ class Synchronizer:
         if silent and silent != node.me:
             node.idle.begin(silent, node.now)
         if silent:
-            node.note(f"{why}; {silent[-8:]} is passed over in term {term}")
+            node.note(f"{why}; {short_id(silent)} is passed over in term {term}")
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         for register in self.node.registers:

@@ -50,7 +50,7 @@ def screen(node: QuorumState, round_: Round) -> None:
     reasons = {peer: DESCRIPTIONS[fault] for peer, fault in node.evidence.suspicions}
     if 2 * sum(part.peer in reasons for part in parts) > len(parts):
         reasons = {}  # a node that suspects most members is more likely wrong itself
-    reasons |= {peer: accusation.reason for peer, accusation in node.named.items()}
+    reasons |= {peer: accusation.reason for peer, accusation in node.faulty.items()}
     for part in parts:
         if part.peer in reasons:
             round_.leave_out(part.peer, sentence(f"left out: {reasons[part.peer]}"))

@@ -153,7 +153,7 @@ def test_a_failure_is_shown_and_does_not_hold_up_the_end(run: Run) -> None:
 
 def test_a_best_model_with_a_false_merge_is_dropped(run: Run) -> None:
     run.follow([3])
-    run.node.state.named["liar"] = Accusation("a false merge", proof="ab")
+    run.node.state.faulty["liar"] = Accusation("a false merge", proof="ab")
     assert run.follow([None], every_s=2).best is None
     assert not best_path(run.directory).exists()
 

@@ -131,7 +131,7 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
 
     run = first_peer(MARKUP)
     run.order(Revocation((C,)))
-    run.node.state.named[B] = Accusation(MARKUP, proof="ab" * 32)
+    run.node.state.faulty[B] = Accusation(MARKUP, proof="ab" * 32)
     html = shows(page, node, replace(run.reporter.status(), control=None))
     shown = ("merge record abab", "Revoke member cleo", "--via &lt;b&gt;", "<dt>Best model")
     assert all(text in html for text in shown)

@@ -15,7 +15,7 @@ def test_a_member_is_named_while_enough_suspect_it() -> None:
         script.wait(0.1)
         script.beat(B, C, suspicions=suspicions)
         script.wait(1.0)
-        assert list(script.node.state.named) == named
+        assert list(script.node.state.faulty) == named
 
 
 def test_the_first_members_that_a_node_hears_are_no_majority() -> None:
@@ -23,4 +23,4 @@ def test_the_first_members_that_a_node_hears_are_no_majority() -> None:
     script.do(events.PeersFound((B, C, D, *map(PeerId, "efgh"))))
     script.beat(B, C, suspicions=AGAINST_D)
     script.wait(2.0)
-    assert not script.node.state.named
+    assert not script.node.state.faulty

@@ -33,7 +33,7 @@ from p2pdiloco.simulation.world import World
 def test_everybody_names_the_faulty_and_the_run_goes_on(kind: str, seed: int) -> None:
     world = run_misconduct_trial(seed, kind).world
     if kind in ("false merges", "forged counters"):
-        named = [each for m in world.up for each in world.node(m.name).state.named.values()]
+        named = [each for m in world.up for each in world.node(m.name).state.faulty.values()]
         assert named and all(accusation.proof for accusation in named)
 
 
@@ -73,7 +73,7 @@ def test_a_newcomer_does_not_bring_in_the_branch_of_a_named_member() -> None:
     world.start_all()
     inflict(world, [(2.0, Crash(newcomer.name, 130.0, wiped=True))])
     world.run(until=60.0)
-    assert faulty.name in world.node(honest.name).state.named
+    assert faulty.name in world.node(honest.name).state.faulty
     inflict(world, [(60.0, Partition((faulty.name, newcomer.name), 75.0))])
     faulty.conduct = Conduct(steps_factor=20, tokens_factor=20)
     world.run(until=135.0)

@@ -14,6 +14,7 @@ from functools import partial
 import aiohttp
 from yarl import URL
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import sentence
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
@@ -71,7 +72,7 @@ class WorkerClient:
             if connection.peer == peer and connection.is_open:
                 return connection
         connection = self._connect(peer)
-        task = self._tasks.create_task(connection.run(), name=f"turns at {peer[-8:]}")
+        task = self._tasks.create_task(connection.run(), name=f"turns at {short_id(peer)}")
         self._connections[task] = connection
         task.add_done_callback(self._connections.pop)
         return connection

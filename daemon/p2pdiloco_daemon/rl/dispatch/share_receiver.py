@@ -20,6 +20,7 @@ import msgpack
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, unpack
@@ -162,7 +163,7 @@ class ShareReceiver:
             raise NotYet("this node has come to another lineage while it looked through a share")
         if reason is None:
             return
-        text = f"an episode in the share of {peer[-8:]} is not true: {reason}"
+        text = f"an episode in the share of {short_id(peer)} is not true: {reason}"
         if not is_token or self._doubted == (peer, step):
             raise PeerError(text)
         self._doubted = (peer, step)

@@ -5,6 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     Event,
@@ -68,7 +69,7 @@ class ShareSender:
         try:
             await self._send(share.peer, episodes)
         except Expected as error:
-            logger.info("%s has not taken its share: %s", share.peer[-8:], error)
+            logger.info("%s has not taken its share: %s", short_id(share.peer), error)
             self._inbox.put_nowait(ShareFailed(share.peer))
         else:
             self._inbox.put_nowait(ShareTaken(share.peer, share.groups))

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, assert_never
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
@@ -241,13 +242,13 @@ class StepRollout:
 
     def _failed(self, worker: PeerId, reason: str) -> None:
         pause_s = self._reputation.failed(worker, reason, self._now())
-        logger.info("%s is not asked for %.0f s: %s", worker[-8:], pause_s, reason)
+        logger.info("%s is not asked for %.0f s: %s", short_id(worker), pause_s, reason)
         self._lost(worker, reason)
 
     def _timed_out(self, worker: PeerId, reason: str) -> None:
         pause_s = self._reputation.timed_out(worker, reason, self._now())
         self._swarm.note(
-            f"{worker[-8:]} has not given a turn: {reason}; it is not asked for"
+            f"{short_id(worker)} has not given a turn: {reason}; it is not asked for"
             f" {pause_s / 60:.0f} minutes"
         )
         self._lost(worker, reason)
@@ -259,7 +260,7 @@ class StepRollout:
         else:
             pause_s = self._reputation.lied(worker, reason, self._now())
             self._swarm.note(
-                f"{worker[-8:]} gave a turn that is not true: {reason}; it is not asked for"
+                f"{short_id(worker)} gave a turn that is not true: {reason}; it is not asked for"
                 f" {pause_s / 60:.0f} minutes, and what it gave is generated again"
             )
             self._lost(worker, reason)
@@ -287,7 +288,7 @@ class StepRollout:
             try:
                 return await self._request(worker, turn, history)
             except RolloutsBusy as error:
-                logger.debug("%s: %s", worker[-8:], error)
+                logger.debug("%s: %s", short_id(worker), error)
             await asyncio.sleep(BUSY_S)
 
     async def _request(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
@@ -296,7 +297,7 @@ class StepRollout:
             try:
                 return await self._worker_of(worker).play(turn, b"")
             except TurnRefused as error:
-                logger.debug("%s: %s", worker[-8:], error)
+                logger.debug("%s: %s", short_id(worker), error)
         return await self._worker_of(worker).play(turn, history)
 
     async def _verify(
@@ -415,12 +416,12 @@ class StepRollout:
         for worker, reasons in self._unfetched.items():
             logger.info(
                 "%s does not show %d of the trajectories that it says to hold; the last: %s",
-                *(worker[-8:], len(reasons), reasons[-1]),
+                *(short_id(worker), len(reasons), reasons[-1]),
             )
         for worker, reasons in self._invalid_held.items():
             # Nobody is blamed: only the previous dispatcher knew who sent which turn.
             self._swarm.note(
-                f"what {worker[-8:]} holds of {len(reasons)} trajectories is not true;"
+                f"what {short_id(worker)} holds of {len(reasons)} trajectories is not true;"
                 f" the last: {reasons[-1]}"
             )
 

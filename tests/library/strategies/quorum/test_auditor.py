@@ -17,7 +17,7 @@ def test_a_dispute_is_audited_and_not_believed() -> None:
     assert script.hear(C, Disputed(RECORD)) == []
     script.do(events.MergeAudited(RECORD))
     state = script.node.state
-    assert not state.named and state.cooled_down(B) and not state.cooled_down(D)
+    assert not state.faulty and state.cooled_down(B) and not state.cooled_down(D)
 
 
 def test_a_dispute_without_inputs_costs_the_synchronizer_nothing() -> None:
@@ -39,7 +39,7 @@ def test_a_proof_is_passed_on_until_all_have_it_and_survives_a_restart() -> None
     assert sent(script.beat(C), Disputed)
     assert not sent(script.beat(D, proofs=(tag_of_peer(B),)), Disputed)
     restarted = make_node(saved=script.node.save()).state
-    assert restarted.proofs == {B: RECORD} and restarted.named[B].proof == RECORD.digest
+    assert restarted.proofs == {B: RECORD} and restarted.faulty[B].proof == RECORD.digest
 
 
 def test_made_up_counters_convict_the_synchronizer_without_an_audit() -> None:
@@ -52,7 +52,7 @@ def test_made_up_counters_convict_the_synchronizer_without_an_audit() -> None:
 def test_a_record_that_its_synchronizer_did_not_sign_convicts_nobody() -> None:
     script = protocol_4(B, C, D)
     script.hear(D, Disputed(replace(RECORD, contributors=RECORD.contributors * 2)))
-    assert not script.node.state.named and not script.node.state.cooled_down(D)
+    assert not script.node.state.faulty and not script.node.state.cooled_down(D)
 
 
 def test_contributors_that_nobody_knows_do_not_keep_a_merge_from_being_audited() -> None:

@@ -112,7 +112,7 @@ def test_honest_members_of_unlike_speed_pass_every_audit(tmp_path: Path, run: st
         await swarm.train(12)
         await swarm.settle()
         nodes = [shell.node.state for shell in swarm.shells.values()]
-        assert not any(node.named or node.evidence.suspicions for node in nodes)
+        assert not any(node.faulty or node.evidence.suspicions for node in nodes)
         assert {outcome for node in nodes for outcome in +node.audits} == {"right"}
         assert bool(nodes[0].registers[0].chain.head.groups) == (run == "two stages")
         assert distance(swarm, "anna") < 0.95
