@@ -25,6 +25,7 @@ from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
 from p2pdiloco.data.shards import Shard
 from p2pdiloco.errors import PayloadError, PeerError, StoreError, UserError
 from p2pdiloco.learn import predictions
+from p2pdiloco.optim import fragment_state
 from p2pdiloco.protocol import lineage, orders, wire
 from p2pdiloco.spec.signed import SignedSpec, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec.toml import parse_spec
@@ -36,7 +37,7 @@ from p2pdiloco_bootstrap.membership import addresses, certificate, gate, invite,
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_daemon.rl.dispatch import share_receiver, turn_wire
 from p2pdiloco_daemon.shell.catch_up import unpack_page
-from p2pdiloco_daemon.storage import order_file, replica
+from p2pdiloco_daemon.storage import order_file
 
 
 @dataclass(frozen=True)
@@ -144,15 +145,20 @@ def _codec(name: WireFormat) -> Target:
 
 def _packed_state() -> Target:
     anchor = samples.VALUES[:8]
-    states = [replica.make_state(1, 2, anchor, each) for each in (-anchor, replica.NO_MOMENTUM)]
+    states = [
+        fragment_state.make_state(1, 2, anchor, each)
+        for each in (-anchor, fragment_state.NO_MOMENTUM)
+    ]
 
     def parse(data: bytes) -> bytes | None:
         for state in states:
             with suppress(PayloadError):
-                return replica.pack_state(replica.unpack_state(data, 1, anchor.size, state.digest))
+                return fragment_state.pack_state(
+                    fragment_state.unpack_state(data, 1, anchor.size, state.digest)
+                )
         return None
 
-    return _pair(parse, bytes, map(replica.pack_state, states), error=(), is_signed=True)
+    return _pair(parse, bytes, map(fragment_state.pack_state, states), error=(), is_signed=True)
 
 
 def _predictions(data: bytes) -> object:

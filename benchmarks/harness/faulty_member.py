@@ -18,12 +18,12 @@ import numpy as np
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.compress.sparse import DENSITY_MAX
 from p2pdiloco.optim.merge import Vector, norm
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco.optim.robust_merge import RobustMerge
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.shell.node_shell import NodeShell
-from p2pdiloco_daemon.storage.replica import Replica
 from p2pdiloco_daemon.storage.rounds import Prepared
 
 

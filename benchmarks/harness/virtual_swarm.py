@@ -23,8 +23,10 @@ from benchmarks.harness.virtual_learner import Trainer, VirtualLearner
 from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualExchange, VirtualNetwork
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import FragmentState, genesis
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import OrderLog
@@ -39,7 +41,6 @@ from p2pdiloco_daemon.shell.strategies.selection import handlers_of
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import FragmentState, Replica, genesis, replica_of
 from p2pdiloco_daemon.storage.store import Store
 
 T = TypeVar("T")

@@ -9,12 +9,13 @@ from unittest.mock import patch
 import numpy as np
 
 from benchmarks.links.probe import Probe
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.node import app
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import FragmentState, Replica
 from p2pdiloco_daemon.storage.rounds import Prepared
 
 

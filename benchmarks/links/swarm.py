@@ -16,6 +16,7 @@ from benchmarks.harness.launchers import Forked
 from benchmarks.lab import Host
 from benchmarks.links import figures
 from benchmarks.links.probe import Probe, start_clock
+from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
@@ -27,7 +28,6 @@ from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
-from p2pdiloco_daemon.storage.replica import unpack_state
 from p2pdiloco_daemon.storage.store import Store
 
 STATUS_PORT = 8100

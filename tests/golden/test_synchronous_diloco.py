@@ -12,9 +12,10 @@ import numpy.typing as npt
 import pytest
 import torch
 
+from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
 from p2pdiloco.optim.merge import MergeRule, token_weight
-from p2pdiloco_daemon.storage.replica import Replica, genesis
+from p2pdiloco.optim.replica import Replica
 
 M, H, ROUNDS = 3, 5, 4
 LEARNING_RATE, MOMENTUM = 0.7, 0.6

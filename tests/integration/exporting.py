@@ -11,6 +11,7 @@ import numpy as np
 from safetensors.torch import load_file
 from torch import Tensor
 
+from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
@@ -23,7 +24,6 @@ from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.module_run import build_module_run
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
-from p2pdiloco_daemon.storage.replica import unpack_state
 from p2pdiloco_daemon.storage.store import Store
 
 

@@ -19,7 +19,9 @@ from p2pdiloco.models.presets import config_table, parameter_shapes
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.refusals import objection_to_files
 from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco.spec.files import RunFiles
@@ -31,7 +33,6 @@ from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight import trial
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
-from p2pdiloco_daemon.storage.replica import genesis, replica_of
 
 BASE, FIRST, LORA = Path("base"), Path("first"), AdapterSpec(alpha=256.0)
 

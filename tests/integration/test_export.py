@@ -17,7 +17,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 from p2pdiloco.data.tokenizer import byte_tokenizer, save_tokenizer
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.models.presets import build_model
+from p2pdiloco.optim.fragment_state import FragmentState, payload_digest, unpack_state
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.spec import RunSpec, SyncSpec
@@ -34,7 +36,6 @@ from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
-from p2pdiloco_daemon.storage.replica import FragmentState, payload_digest, replica_of, unpack_state
 from p2pdiloco_daemon.storage.store import Store
 
 PROMPT = "In the beginning; Grüße, 日本\n"

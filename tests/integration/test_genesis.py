@@ -9,6 +9,7 @@ from pydantic import JsonValue
 from benchmarks.harness.launchers import shared_forkserver
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.presets import build_model, parameter_shapes
+from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.signed import SignedSpec
@@ -17,7 +18,6 @@ from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE, prepare_run
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
-from p2pdiloco_daemon.storage.replica import unpack_state
 
 pytestmark = pytest.mark.loopback
 

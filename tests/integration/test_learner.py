@@ -20,6 +20,7 @@ from learner_stage import START_S, Stage, open_stage
 from benchmarks.harness.daemons import is_running, wait_until
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.paging import pieces
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.learner.learner import (
@@ -35,7 +36,6 @@ from p2pdiloco_daemon.learner.learner import (
     Weights,
 )
 from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
-from p2pdiloco_daemon.storage.scratch import pieces
 from p2pdiloco_daemon.system.processes.priority import NICENESS
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 

@@ -13,10 +13,11 @@ import pytest
 from benchmarks.harness.daemons import NodeProcess, wait_until
 from benchmarks.harness.small_run import SPECS
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
+from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.replica import replica_of
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import open_directory
-from p2pdiloco_daemon.storage.replica import FragmentState, replica_of
 from p2pdiloco_daemon.storage.store import Store
 
 pytestmark = [

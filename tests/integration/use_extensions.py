@@ -8,12 +8,13 @@ import torch
 
 from p2pdiloco import RunSpec, build_model, plan_fragments, read_spec_file
 from p2pdiloco.data.tokenizer import byte_tokenizer, save_tokenizer
+from p2pdiloco.optim.fragment_state import genesis
+from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
-from p2pdiloco_daemon.storage.replica import genesis, replica_of
 
 DELTA = np.random.default_rng(0).normal(0, 0.001, 200_003).astype(np.float32)
 """It spans two pieces of a payload, and ends inside a block and inside a byte."""

@@ -24,8 +24,10 @@ from benchmarks.harness.virtual_swarm import (
     virtual_storage,
 )
 from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import FragmentState, genesis, pack_state
 from p2pdiloco.optim.fragments import fragments_of, plan_fragments
 from p2pdiloco.optim.mixing import part_of
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import NodeConfig
@@ -36,7 +38,6 @@ from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings
 from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import FragmentState, Replica, genesis, pack_state
 
 A, B, C, BOOT = (PeerId(name) for name in ("anna", "bert", "cleo", "boot"))
 RUN = "run"

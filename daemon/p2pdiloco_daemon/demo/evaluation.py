@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, TypedDict
 import numpy as np
 from pydantic import BaseModel
 
+from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.optim.merge import norm
+from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -18,7 +19,6 @@ from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, replacing_checkpoint
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
-from p2pdiloco_daemon.storage.replica import FragmentState, Vector
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.processes.call import ChildFailed, ChildFunction, call_in_child, serve
 

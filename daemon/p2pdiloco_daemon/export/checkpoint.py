@@ -18,7 +18,10 @@ from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import read_layout
 from p2pdiloco.optim.averaging import Average, Position
+from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.protocol.lineage import Record, unpack_record
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed, sha256_of
@@ -31,7 +34,6 @@ from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
-from p2pdiloco_daemon.storage.replica import FragmentState, Replica, Vector, replica_of
 from p2pdiloco_daemon.storage.store import Store
 
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.spec.files import HELD_OUT_SHARD
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel
 from p2pdiloco_daemon.first_peer.members_file import read_members
-from p2pdiloco_daemon.storage.replica import Vector
 
 SCORED_PARAMETERS_MAX = 2 * 10**9
 """A CPU takes minutes to score a larger model."""

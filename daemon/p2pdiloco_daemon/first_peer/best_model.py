@@ -12,6 +12,9 @@ import numpy as np
 from pydantic import BaseModel
 
 from p2pdiloco.errors import StoreError
+from p2pdiloco.optim.fragment_state import payload_digest
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.paging import pieces
 from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.storage.files import (
     disk_access,
@@ -21,8 +24,6 @@ from p2pdiloco_daemon.storage.files import (
     seal,
     write_whole,
 )
-from p2pdiloco_daemon.storage.replica import Vector, payload_digest
-from p2pdiloco_daemon.storage.scratch import pieces
 
 
 class ScoredModel(BaseModel, frozen=True):

@@ -8,6 +8,8 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.first_peer.best_model import (
     ScoredModel,
@@ -23,7 +25,6 @@ from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import FragmentState, Vector
 
 DUTY_CYCLE = 0.05
 """The share of the time during which the child runs, its start included."""

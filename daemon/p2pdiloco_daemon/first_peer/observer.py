@@ -12,6 +12,7 @@ from aiohttp import web
 
 from p2pdiloco.errors import PayloadError, StoreError
 from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
@@ -34,7 +35,6 @@ from p2pdiloco_daemon.status.whole_run import Account, Evaluation
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import unpack_state
 
 CURVES_PERIOD_S = 10.0
 """The event files then grow by at most 2 MB a day."""

@@ -13,13 +13,13 @@ import numpy as np
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.paging import pieces
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.first_peer.best_model import split_anchors
 from p2pdiloco_daemon.limits.resources import require_resources_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.storage.replica import Vector
-from p2pdiloco_daemon.storage.scratch import pieces
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,

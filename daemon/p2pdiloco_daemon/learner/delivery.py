@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pdiloco.optim.paging import pieces
 from p2pdiloco_daemon.learner.messages import Blend, EndRound, Install
-from p2pdiloco_daemon.storage.scratch import pieces
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 

@@ -12,6 +12,7 @@ from aiohttp import web
 
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
@@ -33,7 +34,6 @@ from p2pdiloco_daemon.shell.strategies.selection import handlers_of
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import replica_of
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 

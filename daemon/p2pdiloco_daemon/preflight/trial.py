@@ -20,6 +20,7 @@ from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.models.probes import require_same_logits
 from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.fragment_state import packed_state_bytes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning
 from p2pdiloco.recipes.inner import width_in
@@ -38,7 +39,6 @@ from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.preflight.own_task import try_task
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
-from p2pdiloco_daemon.storage.replica import packed_state_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import serve

@@ -2,10 +2,10 @@
 
 import asyncio
 
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.provision.report import ProvisionReport
-from p2pdiloco_daemon.storage.replica import Replica
 
 PROGRESS_S = 0.5
 

@@ -4,6 +4,8 @@ from collections.abc import Sequence
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PayloadError, PeerError
+from p2pdiloco.optim.fragment_state import FragmentState, unpack_state
+from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record, unpack_record
@@ -13,11 +15,6 @@ from p2pdiloco_daemon.peers.client import FetchFailed
 from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
 from p2pdiloco_daemon.storage.part_files import PartInfo
-from p2pdiloco_daemon.storage.replica import (
-    Buffer,
-    FragmentState,
-    unpack_state,
-)
 
 SNAPSHOTS_MAX = 8
 """A donor may offer this many snapshots of a fragment; ours offer at most five."""

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco_daemon.shell.node_shell import NodeShell
-from p2pdiloco_daemon.storage.replica import FragmentState
 from p2pdiloco_daemon.storage.store import Store
 
 RETRY_S = 5.0

@@ -5,15 +5,13 @@ from typing import Any, Protocol
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.node import Node
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco_daemon.learner.learner import Snapshot, Weights
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import (
-    Vector,
-)
 
 Expected = (OSError, TimeoutError, P2PDilocoError)
 """The errors of networks, peers and disks, which a handler turns into events."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import StateDamagedError
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Order
@@ -21,7 +22,6 @@ from p2pdiloco_daemon.shell.interface import Expected, LearnerCommands, Shell
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
-from p2pdiloco_daemon.storage.replica import StateDamagedError
 
 INBOX_MAX = 512
 """Messages of peers that may wait; more are answered with 503. Our own events always find room:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.averaging import GROWTH, Position
+from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco_daemon.storage.average_files import (
     Averaged,
     AverageFiles,
@@ -18,7 +19,6 @@ from p2pdiloco_daemon.storage.average_files import (
     with_newest,
 )
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import FragmentState
 
 LOOK_S = 1.0
 DUTY_CYCLE = 0.02

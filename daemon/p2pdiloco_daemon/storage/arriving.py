@@ -6,12 +6,13 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from functools import partial
 
+from p2pdiloco.optim.paging import release
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco_daemon.peers.download import DonorSlots, Download
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
-from p2pdiloco_daemon.storage.scratch import Scratch, is_large, release
+from p2pdiloco_daemon.storage.scratch import Scratch, is_large
 
 STATE_CHUNKS_IN_FLIGHT_MAX = 8
 """This bounds all downloads of states together. Merges have other slots: in one queue, each would

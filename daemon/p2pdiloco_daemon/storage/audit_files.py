@@ -12,9 +12,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pdiloco.optim.fragment_state import payload_digest
+from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX
 from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
-from p2pdiloco_daemon.storage.replica import Buffer, payload_digest
 
 BATCHES_MAX = 3 * ROLLBACK_MAX
 """Per fragment: for each version that can still be undone, our contribution, our group's and the

@@ -12,6 +12,8 @@ import numpy as np
 from pydantic import TypeAdapter
 
 from p2pdiloco.optim.averaging import Average, Position
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.paging import pieces
 from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,
@@ -22,8 +24,7 @@ from p2pdiloco_daemon.storage.files import (
     warn_skipped,
     write_whole,
 )
-from p2pdiloco_daemon.storage.replica import Vector
-from p2pdiloco_daemon.storage.scratch import Scratch, pieces
+from p2pdiloco_daemon.storage.scratch import Scratch
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,10 @@ import numpy as np
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.error_feedback import error_after
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.paging import Buffer, pieces
+from p2pdiloco.optim.replica import SparseGradient
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco_daemon.storage.replica import Buffer, SparseGradient, Vector
-from p2pdiloco_daemon.storage.scratch import pieces
 
 OFFERS_KEPT = 2
 """Offers for one version that are kept, at 4 bytes per parameter each. A synchronizer that was

@@ -23,8 +23,9 @@ from typing import BinaryIO
 import numpy as np
 
 from p2pdiloco.errors import DirectoryInUseError, StoreError, UserError
+from p2pdiloco.optim.paging import Buffer, pieces
 from p2pdiloco_daemon.storage.ownership import claim_directory
-from p2pdiloco_daemon.storage.scratch import Buffer, Scratch, pieces
+from p2pdiloco_daemon.storage.scratch import Scratch
 
 logger = logging.getLogger(__name__)
 

@@ -2,10 +2,11 @@
 
 from pathlib import Path
 
+from p2pdiloco.optim.fragment_state import genesis, state_parts, unpack_state
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.storage.files import write_whole
-from p2pdiloco_daemon.storage.replica import Vector, genesis, state_parts, unpack_state
 
 
 def genesis_path(directory: Path, fragment: int) -> Path:

@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from p2pdiloco.errors import PeerError, StoreError
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.paging import Buffer
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.lineage import (
     RECORDS_KEPT,
     ROLLBACK_MAX,
@@ -20,7 +23,6 @@ from p2pdiloco.protocol.lineage import (
     describe,
     unpack_record,
 )
-from p2pdiloco_daemon.storage.replica import Buffer, FragmentState, Replica
 from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
 
 Weight: TypeAlias = tuple[int, int]

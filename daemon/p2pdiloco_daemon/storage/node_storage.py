@@ -23,6 +23,16 @@ from typing import Any, ParamSpec, TypeVar
 
 from p2pdiloco.compress.codec import EncodedVector, wire_among
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.optim.fragment_state import (
+    FragmentState,
+    StateDamagedError,
+    pack_state,
+    payload_digest,
+    verify_digest,
+)
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.paging import Buffer
+from p2pdiloco.optim.replica import Replica, StaleBaseError
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
@@ -33,17 +43,6 @@ from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
 from p2pdiloco_daemon.storage.lineage_log import LineageLog, Weight, replay, snapshot_period
-from p2pdiloco_daemon.storage.replica import (
-    Buffer,
-    FragmentState,
-    Replica,
-    StaleBaseError,
-    StateDamagedError,
-    Vector,
-    pack_state,
-    payload_digest,
-    verify_digest,
-)
 from p2pdiloco_daemon.storage.rounds import (
     Merge,
     OurRound,

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pdiloco.optim.paging import Buffer, release
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     logging_store_errors,
@@ -21,8 +22,6 @@ from p2pdiloco_daemon.storage.files import (
     versioned,
     versions_in,
 )
-from p2pdiloco_daemon.storage.replica import Buffer
-from p2pdiloco_daemon.storage.scratch import release
 
 _HEAD = struct.Struct("<4sQ32s")
 """Begins VERSION.chunks: magic, bytes of the whole, digest of the state."""

@@ -4,10 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
 from p2pdiloco.optim.merge import token_weight
+from p2pdiloco.optim.paging import Buffer
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, period_of
-from p2pdiloco_daemon.storage.replica import Buffer, FragmentState, Replica, payload_digest
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,18 +15,12 @@ import sys
 import tempfile
 import threading
 import weakref
-from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pdiloco.compress.codec import PIECE_VALUES
-
-Buffer: TypeAlias = bytes | bytearray | memoryview
-
-T = TypeVar("T", bound=np.generic)
+from p2pdiloco.optim.paging import Allocator, PagedBuffer, buffer_of
 
 LARGE_BYTES = 8 << 20
 """The state of a fragment with a million parameters; less is not worth a file."""
@@ -34,14 +28,13 @@ LARGE_BYTES = 8 << 20
 IS_SUPPORTED = sys.platform == "linux"
 """Elsewhere MADV_DONTNEED does not drop private pages."""
 
-_PIECE_BYTES = 4 * PIECE_VALUES
 _BLOCK_BYTES = 1 << 18
 """The unit of `release`, a multiple of every page size."""
 
 logger = logging.getLogger(__name__)
 
 
-class Scratch:
+class Scratch(Allocator):
     """Allocates buffers in `directory`, or in plain memory without one."""
 
     def __init__(self, directory: Path | None = None) -> None:
@@ -66,22 +59,16 @@ class Scratch:
                 if not self._has_warned:
                     _warn(self._directory, error)
                 self._has_warned = True
-        return np.zeros(num_bytes, np.uint8)
+        return super().allocate(num_bytes)
 
-    def collect(
-        self, parts: Iterable[npt.NDArray[np.float32]], num_values: int
-    ) -> npt.NDArray[np.float32]:
-        """Concatenates the codec's pieces into a buffer that must not be written again. They go
-        straight to the file, which spares a page fault and two copies for each page."""
-        values, start = self.allocate(4 * num_values).view(np.float32), 0
-        mapping = _mapping_of(values)
-        for part in parts:
-            assert part.dtype == np.float32 and part.size == min(PIECE_VALUES, num_values - start)
-            if mapping is None or not mapping.file.keep(4 * start, part.data.cast("B")):
-                values[start : start + part.size] = part
-            start += part.size
-        assert start == num_values
-        return values
+    def _put(
+        self, values: npt.NDArray[np.float32], start: int, part: npt.NDArray[np.float32]
+    ) -> None:
+        """Writes straight to the file, which spares a page fault and two copies for each page."""
+        mapping = buffer_of(values)
+        file = mapping.file if isinstance(mapping, _Mapping) else None
+        if not (file and file.keep(4 * start, part.data.cast("B"))):
+            super()._put(values, start, part)
 
     def _map(self, directory: Path, num_bytes: int) -> "_Mapping":
         with self._lock:
@@ -97,31 +84,6 @@ class Scratch:
 def is_large(num_bytes: int) -> bool:
     """Whether a buffer of this size is worth keeping out of memory."""
     return num_bytes >= LARGE_BYTES
-
-
-def release(values: npt.NDArray[Any] | memoryview) -> None:
-    """Takes a contiguous part of a scratch buffer out of memory. It stays readable, and must never
-    be written again. Does nothing to other memory."""
-    if (mapping := _mapping_of(values)) is not None:
-        start = np.asarray(values).ctypes.data - np.frombuffer(mapping, np.uint8).ctypes.data
-        mapping.release(start, start + values.nbytes)
-
-
-def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
-    """Consecutive views of a flat array; for float32 they are the codec's pieces. Each is released
-    when the next is asked for."""
-    size = _PIECE_BYTES // values.itemsize
-    for start in range(0, values.size, size):
-        yield values[start : start + size]
-        release(values[max(0, start - size) : start + size])  # a block may lie across two pieces
-    release(values)  # a page fault maps the pages around it too
-
-
-def _mapping_of(values: npt.NDArray[Any] | memoryview) -> "_Mapping | None":
-    owner: object = values
-    while isinstance(owner, np.ndarray | memoryview):
-        owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
-    return owner if isinstance(owner, _Mapping) else None
 
 
 class _File:
@@ -149,7 +111,7 @@ class _File:
         return offset in self._written
 
 
-class _Mapping(mmap.mmap):
+class _Mapping(mmap.mmap, PagedBuffer):
     file: _File
 
     def release(self, start: int, stop: int) -> None:

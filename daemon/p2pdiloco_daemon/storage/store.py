@@ -28,6 +28,14 @@ from types import MappingProxyType
 from typing import BinaryIO, Self, TypeAlias
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.optim.fragment_state import (
+    FragmentState,
+    num_packed_values,
+    payload_digest,
+    state_parts,
+    unpack_state,
+)
+from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
@@ -47,14 +55,6 @@ from p2pdiloco_daemon.storage.files import (
 )
 from p2pdiloco_daemon.storage.ownership import TEMPORARY_NAMES
 from p2pdiloco_daemon.storage.part_files import PartFiles
-from p2pdiloco_daemon.storage.replica import (
-    Buffer,
-    FragmentState,
-    num_packed_values,
-    payload_digest,
-    state_parts,
-    unpack_state,
-)
 from p2pdiloco_daemon.storage.scratch import Scratch
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"

@@ -15,6 +15,8 @@ import pytest
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.optim.averaging import Average
+from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
@@ -24,7 +26,6 @@ from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
 from p2pdiloco_daemon.first_peer.scoring import Measured
 from p2pdiloco_daemon.storage.average_files import Averaged
-from p2pdiloco_daemon.storage.replica import NO_MOMENTUM, Vector, make_state
 
 SCORE_S = 10.0
 

@@ -6,11 +6,11 @@ import pytest
 from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm, rot
 
 from benchmarks.harness.virtual_swarm import VirtualNode
+from p2pdiloco.optim.fragment_state import pack_state
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.storage.lineage_log import PERIODS_PER_STATE, snapshot_period
 from p2pdiloco_daemon.storage.node_storage import LEASE_MERGES_MAX, LEASE_S
-from p2pdiloco_daemon.storage.replica import pack_state
 
 MINUTE = 60.0
 

@@ -19,6 +19,7 @@ from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.errors import PeerError
 from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import make_state, pack_state, verify_digest
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record
@@ -27,7 +28,6 @@ from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.shell.node_shell import INBOX_MAX, SENDS_PER_PEER_MAX
 from p2pdiloco_daemon.storage import disk_queue
-from p2pdiloco_daemon.storage.replica import make_state, pack_state, verify_digest
 
 E = TypeVar("E", bound=events.Event)
 

@@ -15,13 +15,13 @@ from benchmarks.harness.drifting_trainer import (
     member,
 )
 from benchmarks.harness.virtual_swarm import VirtualSwarm
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.orders import Amendment, Finish
 from p2pdiloco.spec import EndSpec, InnerSpec, SecuritySpec
 from p2pdiloco_daemon.export.checkpoint import current_model
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.storage import scratch
-from p2pdiloco_daemon.storage.replica import Vector
 
 
 class Run:

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco.optim.fragment_state import payload_digest
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX
 from p2pdiloco_daemon.storage import audit_files
 from p2pdiloco_daemon.storage.audit_files import BATCHES_MAX, AuditFiles
-from p2pdiloco_daemon.storage.replica import payload_digest
 
 
 def batch(*numbers: int) -> dict[str, bytes]:

@@ -14,6 +14,7 @@ from tiny_run import FRAGMENTS, GENESIS, RUN, A, B, open_storage, stalled_disk
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import encode
+from p2pdiloco.optim.fragment_state import pack_state
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
@@ -21,7 +22,6 @@ from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.ownership import claim_directory
-from p2pdiloco_daemon.storage.replica import pack_state
 
 HISTORY = make_history(9)
 ROUND = RoundId(P, 1, 0, 0)

@@ -7,11 +7,7 @@ import pytest
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
-from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.optim.outer import nesterov_step
-from p2pdiloco_daemon.storage.replica import (
-    Replica,
-    StaleBaseError,
+from p2pdiloco.optim.fragment_state import (
     StateDamagedError,
     genesis,
     make_state,
@@ -20,6 +16,9 @@ from p2pdiloco_daemon.storage.replica import (
     payload_digest,
     unpack_state,
 )
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.optim.outer import nesterov_step
+from p2pdiloco.optim.replica import Replica, StaleBaseError
 
 SIZE = 1000
 FRAGMENTS = plan_fragments({"a": (900,), "b": (100,)}, 1, [])

@@ -13,13 +13,7 @@ import psutil
 import pytest
 
 from p2pdiloco.compress.codec import decode, encode
-from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.optim.merge import merge
-from p2pdiloco.optim.outer import nesterov_step
-from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.part_files import PartInfo
-from p2pdiloco_daemon.storage.replica import (
-    Replica,
+from p2pdiloco.optim.fragment_state import (
     StateDamagedError,
     make_state,
     pack_state,
@@ -27,7 +21,14 @@ from p2pdiloco_daemon.storage.replica import (
     unpack_state,
     verify_digest,
 )
-from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED, LARGE_BYTES, Scratch, pieces, release
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.optim.merge import merge
+from p2pdiloco.optim.outer import nesterov_step
+from p2pdiloco.optim.paging import pieces, release
+from p2pdiloco.optim.replica import Replica
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.part_files import PartInfo
+from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED, LARGE_BYTES, Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.processes.shared_memory import (
     SharedTensors,

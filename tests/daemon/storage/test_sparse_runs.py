@@ -14,9 +14,17 @@ from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.compress.error_feedback import error_after
 from p2pdiloco.errors import PayloadError
+from p2pdiloco.optim.fragment_state import (
+    FragmentState,
+    StateDamagedError,
+    genesis,
+    pack_state,
+    unpack_state,
+)
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.optim.merge import norm
+from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.outer import nesterov_step
+from p2pdiloco.optim.replica import StaleBaseError, replica_of
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
@@ -24,16 +32,6 @@ from p2pdiloco.spec import OuterSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.export.checkpoint import newest_states
 from p2pdiloco_daemon.storage.lineage_log import snapshot_period
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import (
-    FragmentState,
-    StaleBaseError,
-    StateDamagedError,
-    Vector,
-    genesis,
-    pack_state,
-    replica_of,
-    unpack_state,
-)
 from p2pdiloco_daemon.storage.rounds import Prepared
 from p2pdiloco_daemon.storage.store import Store
 

@@ -29,6 +29,7 @@ from benchmarks.harness.virtual_clock import run_virtual
 from benchmarks.harness.virtual_learner import VirtualLearner
 from benchmarks.harness.virtual_network import VirtualNetwork
 from benchmarks.harness.virtual_swarm import VirtualNode
+from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import events
@@ -41,7 +42,6 @@ from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.dispatcher import Dispatcher
 from p2pdiloco_daemon.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
-from p2pdiloco_daemon.storage.replica import genesis
 
 ALL = list(range(NUM_TRAJECTORIES))
 

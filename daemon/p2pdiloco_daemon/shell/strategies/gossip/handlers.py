@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import MixId
@@ -14,7 +16,6 @@ from p2pdiloco_daemon.shell.strategies.gossip.disagreement import DisagreementMo
 from p2pdiloco_daemon.shell.strategies.gossip.outer_step import GossipOuterStep
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings, Vectors
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.storage.replica import FragmentState, Vector
 
 LEARNER_DIED = "the learner died before the round ended"
 

@@ -6,7 +6,8 @@ import numpy as np
 
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.compress.error_feedback import candidate_of
-from p2pdiloco.optim.merge import norm
+from p2pdiloco.optim.fragment_state import FragmentState, make_finite_state, verify_digest
+from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.mixing import (
     Continuation,
     WorkerState,
@@ -14,18 +15,11 @@ from p2pdiloco.optim.mixing import (
     mix_gradients,
     mix_parameters,
 )
+from p2pdiloco.optim.replica import Replica, StaleBaseError
 from p2pdiloco.protocol.actions import FinishRound
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco_bootstrap.http.peer_api import MixVector
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings, Swap, Vectors
-from p2pdiloco_daemon.storage.replica import (
-    FragmentState,
-    Replica,
-    StaleBaseError,
-    Vector,
-    make_finite_state,
-    verify_digest,
-)
 
 
 class GossipOuterStep:

@@ -20,11 +20,13 @@ from p2pdiloco.compress.codec import decode, encode, max_encoded_bytes
 from p2pdiloco.compress.difference import Sent, decode_difference
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PeerError
-from p2pdiloco.optim.merge import MergeRule
+from p2pdiloco.optim.merge import MergeRule, Vector
 from p2pdiloco.optim.mixing import (
     Exchanged,
     Part,
 )
+from p2pdiloco.optim.paging import Buffer
+from p2pdiloco.optim.replica import StaleBaseError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.spec import RunSpec
@@ -41,11 +43,6 @@ from p2pdiloco.strategies.gossip.settings import (
 from p2pdiloco_bootstrap.http.peer_api import MixVector
 from p2pdiloco_daemon.shell.interface import Expected, Shell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.replica import (
-    Buffer,
-    StaleBaseError,
-    Vector,
-)
 
 T = TypeVar("T")
 

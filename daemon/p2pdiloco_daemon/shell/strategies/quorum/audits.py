@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Record
@@ -12,7 +13,6 @@ from p2pdiloco_daemon.peers.checked_fetch import check_payload
 from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.shell.catch_up import fetch_checked
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
-from p2pdiloco_daemon.storage.replica import Buffer
 
 FETCHES_MAX = 4
 """Payloads that one audit downloads at once, with as many chunks in flight. It has slots of its

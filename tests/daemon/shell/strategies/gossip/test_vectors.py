@@ -11,13 +11,14 @@ from tiny_run import FRAGMENTS, GENESIS, A, B, C, mix_settings, open_storage
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.errors import PeerError
+from p2pdiloco.optim.fragment_state import make_state
+from p2pdiloco.optim.replica import StaleBaseError
 from p2pdiloco.protocol.actions import FinishRound
 from p2pdiloco.protocol.ids import MixId
 from p2pdiloco.protocol.mixing_plan import Row
 from p2pdiloco_bootstrap.http.peer_api import MixVector
 from p2pdiloco_daemon.shell.strategies.gossip.outer_step import GossipOuterStep
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import Vectors
-from p2pdiloco_daemon.storage.replica import StaleBaseError, make_state
 
 P = 0
 HALVES = Row(0.5, {B: 0.5})

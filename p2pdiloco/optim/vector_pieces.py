@@ -9,7 +9,7 @@ from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.error_feedback import candidate_of
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.merge import Vector, norm
-from p2pdiloco_daemon.storage.scratch import pieces
+from p2pdiloco.optim.paging import pieces
 
 
 def candidates(

@@ -1,0 +1,76 @@
+"""Walks large vectors piece by piece, so that their owner can page them out.
+
+The library allocates plain memory. The daemon's `storage.scratch` backs buffers with files.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, TypeAlias, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pdiloco.compress.codec import PIECE_VALUES
+
+T = TypeVar("T", bound=np.generic)
+Buffer: TypeAlias = bytes | bytearray | memoryview
+
+_PIECE_BYTES = 4 * PIECE_VALUES
+
+
+class PagedBuffer:
+    """The base class of buffers that can drop parts of themselves from memory."""
+
+    def release(self, start: int, stop: int) -> None:
+        """Drops the bytes between these offsets, which stay readable."""
+        raise NotImplementedError
+
+
+class Allocator:
+    """Allocates vectors in plain memory."""
+
+    def allocate(self, num_bytes: int) -> npt.NDArray[np.uint8]:
+        """Returns writable zeros."""
+        return np.zeros(num_bytes, np.uint8)
+
+    def collect(
+        self, parts: Iterable[npt.NDArray[np.float32]], num_values: int
+    ) -> npt.NDArray[np.float32]:
+        """Concatenates the codec's pieces into a buffer that must not be written again."""
+        values, start = self.allocate(4 * num_values).view(np.float32), 0
+        for part in parts:
+            assert part.dtype == np.float32 and part.size == min(PIECE_VALUES, num_values - start)
+            self._put(values, start, part)
+            start += part.size
+        assert start == num_values
+        return values
+
+    def _put(
+        self, values: npt.NDArray[np.float32], start: int, part: npt.NDArray[np.float32]
+    ) -> None:
+        values[start : start + part.size] = part
+
+
+def release(values: npt.NDArray[Any] | memoryview) -> None:
+    """Takes a contiguous part of a paged buffer out of memory. It stays readable, and must never
+    be written again. Does nothing to other memory."""
+    if isinstance(mapping := buffer_of(values), PagedBuffer):
+        start = np.asarray(values).ctypes.data - np.asarray(mapping).ctypes.data
+        mapping.release(start, start + values.nbytes)
+
+
+def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
+    """Consecutive views of a flat array; for float32 they are the codec's pieces. Each is released
+    when the next is asked for."""
+    size = _PIECE_BYTES // values.itemsize
+    for start in range(0, values.size, size):
+        yield values[start : start + size]
+        release(values[max(0, start - size) : start + size])  # a block may lie across two pieces
+    release(values)  # a page fault maps the pages around it too
+
+
+def buffer_of(values: npt.NDArray[Any] | memoryview) -> object:
+    """Returns the object that owns the memory; None for an array that owns its own."""
+    owner: object = values
+    while isinstance(owner, np.ndarray | memoryview):
+        owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
+    return owner
