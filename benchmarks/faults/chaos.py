@@ -26,10 +26,12 @@ from benchmarks.faults.chaos_faults import Fault, Kind, draw
 from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, Node, running_chaos_swarm, together
 from benchmarks.faults.chaos_watch import LOOK_EVERY_S, Look, Watch
 from benchmarks.harness.launchers import EXECUTED
-from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
 from benchmarks.harness.small_run import NUM_FRAGMENTS, SPECS
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation import promises
+from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "chaos"
@@ -260,11 +262,11 @@ def _spread(seconds: Sequence[float]) -> JsonObject:
 # -------------------------------------------------------------------- report
 
 
-def _keep(part: str, result: JsonObject) -> None:
+def _keep(part: str, result: JsonObject, settings: Settings) -> None:
     """Replaces one part of the kept result, and the report of all parts."""
     kept: JsonObject = read_json(OUTPUT)
     kept[part] = result
-    write(OUTPUT, kept, _report(kept))
+    write(OUTPUT, kept, _report(kept), settings, part)
 
 
 def _report(kept: JsonObject) -> str:
@@ -347,7 +349,8 @@ def main() -> int:
         print(broken, file=sys.stderr)
         return 1
     if arguments.seed is None and arguments.settings == "new":
-        _keep(part, result)
+        resolved = with_defaults(parse_spec(spec, "the chaos run"))
+        _keep(part, result, {"spec": resolved, "options": arguments})
     return 0
 
 

@@ -30,8 +30,11 @@ from benchmarks.faults.chaos_watch import Watch
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.small_run import require_algorithm
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
+SPEC = 'name = "demo"'
 OUTPUT = RESULTS / "soak"
 
 NUM_NODES = 3
@@ -61,7 +64,7 @@ class Sample:
 
 async def soak(minutes: float, seed: int) -> JsonObject:
     before = _traces()
-    with running_chaos_swarm(NUM_NODES, 'name = "demo"', EXECUTED, DISK_BYTES) as swarm:
+    with running_chaos_swarm(NUM_NODES, SPEC, EXECUTED, DISK_BYTES) as swarm:
         require_algorithm(swarm.first.spec)
         watch = Watch(swarm)
         await watch.heals({}, START_S)
@@ -291,7 +294,8 @@ def main() -> int:
         return 1
     plot(result)
     del result["samples"]  # the plot has them
-    write(OUTPUT, result, report(result))
+    resolved = with_defaults(parse_spec(SPEC, "the soak run"))
+    write(OUTPUT, result, report(result), {"spec": resolved, "options": arguments})
     return 0
 
 
