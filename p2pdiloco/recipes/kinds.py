@@ -69,7 +69,11 @@ def scaled() -> Recipe:
 
 
 def unscaled(base: Recipe) -> Recipe:
-    """A variant for runs whose batch and rates cannot follow the period."""
+    """A variant for runs whose batch and rates cannot follow the period.
+
+    On small models, keeping 0.75 of the work in flight was a little better than none or all. With
+    no lookahead and narrower merges, sparse payloads fell clearly further behind dense ones.
+    """
     recipe = base | {"inner.autoscale": False, "sync.keep_in_flight": 0.75}
     if base["sync.wire"] != "sparse":
         return recipe
@@ -179,7 +183,8 @@ def gossip(base: Recipe, is_new: bool) -> Recipe:
 
 
 def factored(base: Recipe, is_new: bool) -> Recipe:
-    """Mix2 averages the largest values. The rest stays with the node, and travels with Mix1."""
+    """Mix2 averages the largest values. The rest stays with the node, and travels with Mix1.
+    On small models that trained as well as a dense Mix2."""
     return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
 
 
