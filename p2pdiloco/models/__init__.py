@@ -1,1 +1,20 @@
-"""Models: presets, checkpoints, adapters, and how they fit a machine."""
+"""Models: presets, checkpoints, adapters, and how they fit a machine.
+
+adapters          LoRA by `peft`: only the adapter is trained, merged and sent.
+checkpoint        Loads pretrained checkpoints from a folder or the Hugging Face hub.
+experts           Finds the parts of a mixture of experts, by transformers 5's conventions.
+fit               Plans a learner's precision, micro-batch and gradient checkpointing.
+four_bit          A frozen base with 4-bit linear layers, by bitsandbytes.
+fragment_tensors  Reads and writes a model's tensors as fragments: flat float32 vectors.
+image_processing  An image processor in two halves that together match `pipeline`.
+module_file       The file that describes a model that members build in their own scripts.
+module_match      Checks a script's model against its run, and sets its fixed tensors.
+module_state      The tensors of any `nn.Module`, under the names that a run knows them by.
+presets           Builds causal language models from presets, configs or checkpoints.
+probes            Short passes that check that a model trains, and measure its memory.
+refusals          Explains why a would-be checkpoint cannot be trained, and what to do.
+run_model         Rebuilds a run's model from the signed spec and the run's files.
+sharding          Shards a model by FSDP2 among the ranks of the default process group.
+towers            Drops the towers of a multimodal model: the parts that text does not use.
+vision            Image classifiers: presets, any transformers configuration, any checkpoint.
+"""

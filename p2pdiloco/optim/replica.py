@@ -1,4 +1,4 @@
-"""The node's copy of the swarm's parameters: anchor and outer momentum of every fragment.
+"""The node's copy of the swarm's parameters, and the arithmetic on it.
 
 Every replica applies the same payloads in the same order and gets the same bits; `state_digest`
 detects a divergence. The arithmetic may take seconds, so it runs in one worker thread. States are

@@ -1,4 +1,4 @@
-"""The state that all parts of a node share: registers, membership, ledger, and pending actions."""
+"""The state that all parts of a node share."""
 
 import random
 import statistics

@@ -1,1 +1,38 @@
-"""The commands."""
+"""The commands.
+
+amend            `p2pdiloco amend`: changes a started run's learning rates or end.
+bootstrap        `p2pdiloco bootstrap FILE`: signs a run's spec and runs its first peer.
+check            `p2pdiloco check FILE`: tries a draft, and reports its data and costs.
+demo             `p2pdiloco demo`: several nodes on this machine train one model together.
+directories      The default directories, and the record of which run was joined last.
+doctor           `p2pdiloco doctor [INVITE]`: checks whether this machine can take part.
+draft_text       Renders a draft as TOML, in a short form and in one with every key.
+drafts           Builds a draft from the options `--model` and `--data`.
+export           `p2pdiloco export DIR`: writes the model as a Hugging Face checkpoint.
+finish           `p2pdiloco finish`: ends the run, at once or after a cool-down.
+forked           The entry point of a forked command: ORDER_FD OUTPUT_FD SUPERVISOR_FD.
+freshness        Checks whether a directory holds the newest model of its run.
+goodput_plot     Plots goodput over chips for `p2pdiloco simulate`, with published values.
+invite           `p2pdiloco invite`: a new invite, which can be revoked by itself.
+invite_argument  Rejoins an invite that the shell has split, before options are parsed.
+join             `p2pdiloco join [INVITE]`: runs a node until the run ends or Ctrl-C.
+last_first_peer  Remembers the first peer started last, for `export` and owner commands.
+leave            `p2pdiloco leave`: ends the node, so that only `join` brings it back.
+limit            `p2pdiloco limit`: sets what the node may use, and shows it.
+limit_flags      The flags that `limit` and `join` share.
+main             The command `p2pdiloco`: runs a subcommand and turns errors into sentences.
+members          `p2pdiloco members`: who is in the run, and which invites there are.
+new              `p2pdiloco new FILE`: writes a run spec and its owner's key.
+node_client      Finds the node that a command means, and talks to it over loopback HTTP.
+node_process     The process of `p2pdiloco join`, from its checks to its exit.
+numbers          argparse types for numeric options.
+owner            Finds the owner's run and key, and delivers a signed order.
+pause            `p2pdiloco pause [2h | until 18:00]`: gives the machine back for a while.
+ports            Parses port options and checks that the ports are free.
+resume           `p2pdiloco resume`: ends the pause that the node shows.
+revoke           `p2pdiloco revoke MEMBER|INVITE`: shuts a member out, or closes an invite.
+sample           `p2pdiloco sample DIR`: generates text or classifies with an export.
+service          `p2pdiloco service install | remove | status`: a node that starts at login.
+simulate         `p2pdiloco simulate`: goodput and uptime of a run under failures.
+status           `p2pdiloco status`: prints the state of the node on this machine.
+"""

@@ -1,1 +1,19 @@
-"""The owner's peer: it admits newcomers, follows the merges and keeps the best model."""
+"""The owner's peer: it admits newcomers, follows the merges and keeps the best model.
+
+app              The composition root of the first peer.
+best_model       The merged model with the lowest held-out loss so far.
+context          The options and the common parts of a first peer.
+curves           Writes the run's curves over merged tokens as TensorBoard event files.
+directory        The first peer's files, beside those of any node.
+evaluator        Schedules held-out scoring, and saves the curve and the best model.
+linger           Keeps a script's first peer running until the last member has left.
+member_registry  Collects facts about members, for the members file and the status page.
+members_file     The file in which the first peer tells owner commands about the members.
+messages         The first peer's messages to its owner, at the start and at the end.
+observer         The first peer's node without a learner, and the work on its model.
+order_delivery   Delivers the owner's orders directly, where no observer gossips them.
+order_watcher    Reads new orders from owner commands, and writes the members file.
+owner_files      The invites and orders that owner commands store with the first peer.
+scoring          Measures the held-out loss of a model in a child process.
+tally            Sums each member's tokens in the lineages that the first peer follows.
+"""

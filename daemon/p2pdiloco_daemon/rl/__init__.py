@@ -1,1 +1,7 @@
-"""The daemon's part of rl runs: rollout worker, dispatch and serving."""
+"""The I/O of rollouts: generating, dispatching, serving, and an owner's code.
+
+dispatch/   Dispatches turns, verifies episodes, and sends shares to learners.
+openai/     Serves the model in training through OpenAI's API.
+user_code/  An rl task written by a run's owner: prompts, and code in a subprocess.
+worker/     The rollout worker process, and the daemon's side of it.
+"""

@@ -1,4 +1,23 @@
 """Quorum merges by a rotating synchronizer.
 
 This is Decoupled DiLoCo (arXiv 2604.21428).
+
+aggregator    The aggregator role: merges one group's round for the synchronizer.
+announcer     Spreads a merge, so that the synchronizer uploads few copies of it.
+auditor       The auditor role: recomputes sampled merges, and spreads proofs of fraud.
+contributor   The contributor role: answers rounds, and accounts for its tokens.
+election      Elects the synchronizer of each attempt by a weighted rendezvous hash.
+follower      The replica role: learns of newer versions, and catches up with them.
+groups        Divides a large round into about sqrt(n) groups, each with an aggregator.
+records       Builds the record of a round that this node merged, and describes records.
+rollback      Decides when a lineage must give way to a lighter one.
+round         One round at the synchronizer: open, gather, pull, merge, commit.
+spreader      Finds the spreader: a peer with the uplink to serve every merge to all.
+state         The state that the quorum roles share: leases, the plan, and due rounds.
+strategy      Routes events and messages to a node's roles in quorum merges.
+synchronizer  The synchronizer role: opens, closes and commits rounds.
+timing        A synchronizer's invitations and deadlines, in fixed and adaptive runs.
+transfer      Plans the catch-up with a donor, after a join, sleep, fork or damage.
+validation    Checks the merge records that peers send, before any of them is followed.
+vetting       A synchronizer's or aggregator's checks of its contributors.
 """

@@ -1,4 +1,4 @@
-"""The synchronizer role: opens, closes and commits rounds of the fragments that it leads.
+"""The synchronizer role: opens, closes and commits rounds.
 
 It holds no state of its own that another could not make anew: a round that dies with its
 synchronizer is opened again by the next attempt, and contributors still have their tokens.

@@ -1,1 +1,6 @@
-"""The I/O of quorum merges."""
+"""The I/O of quorum merges.
+
+audits     Fetches the contributions that a record names, and recomputes its merge.
+handlers   Prepares contributions; at the synchronizer, pulls and merges them.
+screening  Screens the contributions that this node has pulled, beside the round.
+"""
