@@ -3,6 +3,7 @@
 import argparse
 import re
 import shlex
+from contextlib import ExitStack
 from pathlib import Path
 from typing import get_args
 
@@ -209,7 +210,7 @@ def owner_key_path(spec_path: Path) -> Path:
 
 
 def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:
-    """Writes spec and key; refuses to overwrite either."""
+    """Writes spec and key; refuses to overwrite either, and leaves neither if one fails."""
     if not path.name:
         raise UserError(f"{path} is a directory; name a file, for example {path / 'run.toml'}")
     if path.suffix == ".key":
@@ -221,12 +222,16 @@ def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:
                     f"{existing} exists already and is not overwritten; name another file"
                 )
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(draft_text(draft, all_keys=all_keys), encoding="utf-8")
+        with ExitStack() as undo:
+            path.touch(exist_ok=False)
+            undo.callback(path.unlink)
+            path.write_text(draft_text(draft, all_keys=all_keys), encoding="utf-8")
+            Identity.load_or_create(owner_key_path(path))
+            undo.pop_all()
     except OSError as error:
         raise UserError(
             f"{path}: cannot be written: {error.strerror}; name another file"
         ) from error
-    Identity.load_or_create(owner_key_path(path))
 
 
 def _name_from(path: Path) -> str:

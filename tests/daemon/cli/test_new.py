@@ -1,5 +1,6 @@
 """`p2pdiloco new`: its short and its long file describe the run that was asked for."""
 
+import errno
 import json
 import re
 import stat
@@ -325,3 +326,18 @@ def test_it_offers_what_is_registered(
     with pytest.raises(SystemExit):
         main(["new", "--help"])
     assert f"--task {{{','.join(registry.DATA_TASKS)},rl}}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("failing", ["pathlib.Path.write_text", "os.fsync"], ids=["spec", "key"])
+def test_a_full_disk_leaves_nothing_that_blocks_the_next_try(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str
+) -> None:
+    def no_space(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    words = ["new", str(tmp_path / "new" / "run.toml")]
+    with monkeypatch.context() as full:
+        full.setattr(failing, no_space)
+        assert main(words) == 2
+    assert list((tmp_path / "new").iterdir()) == []
+    assert main(words) == 0
