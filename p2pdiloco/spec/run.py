@@ -75,8 +75,8 @@ class RunSpec(Section):
     def _defaults_are_known(cls, value: object) -> object:
         if value not in (None, DEFAULTS):
             raise ValueError(
-                f'expected "{DEFAULTS}", in quotes, got {value!r:.40}; the defaults of a later '
-                "release need an update of p2pdiloco"
+                f'expected "{DEFAULTS}", in quotes, got {value!r:.40}; earlier releases had no '
+                "such key, and a later one's needs an update of p2pdiloco"
             )
         return value
 

@@ -1,4 +1,6 @@
-"""`p2pdiloco doctor`. Only `torch_process` and `visit` import torch, which may be broken.
+"""Checks whether this machine can take part in a run.
+
+Only child processes and `visit` import torch, which may be broken.
 
 checks         Runs the doctor's checks, in the order in which they need each other.
 deadline       Bounds a blocking call without a timeout of its own, such as a DNS lookup.
