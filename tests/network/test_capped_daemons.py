@@ -113,7 +113,8 @@ def test_capped_nodes_merge_and_serve_a_newcomer_below_their_caps(lab: Lab, tmp_
         peaks = [watch.peak_bytes_per_s(WINDOW_S) for watch in watches]
         assert CAP / 2 < max(peaks) <= CAP, peaks
 
-        say(home, "limit", "--upload", "none")
+        for node in (home, town):  # a plan follows the median uplink, where that is slower
+            say(node, "limit", "--upload", "none")
         wait_until("the link's own speed", lambda: planned_uplink(home) > CAP)
         for node in (home, town, newcomer):
             assert node.get()["network"]["restarts"] == 0

@@ -145,6 +145,7 @@ def test_two_nodes_behind_nats_merge_through_the_first_peer(swarm: LabSwarm) -> 
 def test_when_their_only_relay_dies_they_say_that_they_are_alone_and_train_on(
     swarm: LabSwarm,
 ) -> None:
+    wait_for_merge_of(swarm.nodes["home-a"], swarm.nodes["home-b"])
     swarm.first.kill()
     for node in swarm.nodes.values():
         wait_for_page(node, "alone", lambda status: status["state"] == "isolated")
