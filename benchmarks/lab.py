@@ -37,6 +37,11 @@ HOST_NAME_LENGTH_MAX = 12
 LAN = "192.168.1"
 """In every home the same, as in life: a private address of one means another machine elsewhere."""
 
+VPN = "100.100.1"
+"""Each host has a single address of it and a route to the others, as with Tailscale."""
+
+IPV6 = "2a0f:1:0"
+
 QUEUE_S = 0.1
 """What a shaped link holds back before it drops: a home router's buffer, on the small side."""
 
@@ -44,6 +49,7 @@ _BURST_BYTES = 32 * 1024
 _PREFIX = "p2plab"
 _serials = count()
 
+_IPV6_FORWARDING = Path("/proc/sys/net/ipv6/conf/all/forwarding")
 _DELAY_DEVICE = "delay_line"
 _DELAY_TABLE = "100"
 _TUNSETIFF = 0x400454CA
@@ -137,6 +143,11 @@ class Host:
         """Turns segmentation offload off, so that the interface counts each packet's headers."""
         _ip("-n", self.namespace, "link", "set", "dev", "eth0", "gso_max_segs", "1")
 
+    def remote_addresses(self) -> set[str]:
+        """Returns the IP addresses to which this host has a TCP connection."""
+        lines = _run([*self.prefix, "ss", "-Htn", "state", "established"]).splitlines()
+        return {line.split()[3].rpartition(":")[0].strip("[]") for line in lines}
+
     def process_ids(self) -> list[int]:
         """Of everything that runs here now."""
         return _process_ids(self.namespace)
@@ -191,6 +202,34 @@ class Lab:
         _address(host.namespace, "eth0", f"{LAN}.2", gateway=f"{LAN}.1")
         self._attach(host, router, "wan", rate)
         return host
+
+    def private_network(self, hosts: Sequence[Host]) -> list[str]:
+        """Joins the hosts by a second network, as a VPN does, and returns their addresses on it."""
+        switch = f"{self._tag}vpn"
+        _add_namespace(switch)
+        _ip("-n", switch, "link", "add", "name", "switch", "up", "type", "bridge")
+        addresses = [f"{VPN}.{number}" for number in range(1, len(hosts) + 1)]
+        for host, address in zip(hosts, addresses, strict=True):
+            _pair(switch, host.name, host.namespace, "vpn0")
+            _ip("-n", switch, "link", "set", "dev", host.name, "master", "switch")
+            _ip("-n", host.namespace, "address", "add", f"{address}/32", "dev", "vpn0")
+            _ip("-n", host.namespace, "route", "add", f"{VPN}.0/24", "dev", "vpn0")
+        return addresses
+
+    def leave_private_network(self, host: Host) -> None:
+        _ip("-n", host.namespace, "link", "del", "dev", "vpn0")
+
+    def add_ipv6(self, host: Host) -> str:
+        """Gives a host without a home router a public IPv6 address as well, and returns it."""
+        subnet = f"{IPV6}:{next(self._subnets)}:"
+        for namespace, device, last in (
+            (self._internet, host.name, 1),
+            (host.namespace, "eth0", 2),
+        ):
+            _ip("-n", namespace, "address", "add", f"{subnet}:{last}/64", "dev", device, "nodad")
+        _ip("-n", host.namespace, "route", "add", "default", "via", f"{subnet}:1")
+        _call_in(self._internet, lambda: _IPV6_FORWARDING.write_text("1"))
+        return f"{subnet}:2"
 
     def narrow(self, host: Host, mbit: float) -> None:
         """From now on the host's link carries so much each way."""

@@ -4,7 +4,6 @@ Where a checksum or a zstd frame would stop nearly every mutation, a target also
 content and wraps it soundly, as a faulty peer could.
 """
 
-import base64
 import struct
 import warnings
 import zlib
@@ -33,7 +32,7 @@ from p2pdiloco.tasks.rl import episodes
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 from p2pdiloco_bootstrap.libp2p import discovery
 from p2pdiloco_bootstrap.libp2p.member_records import DHTRecord, MemberRecords  # type: ignore[attr-defined]
-from p2pdiloco_bootstrap.membership import addresses, certificate, gate, invite, protobuf
+from p2pdiloco_bootstrap.membership import addresses, certificate, gate, invite, protobuf, tokens
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_daemon.rl.dispatch import share_receiver, turn_wire
 from p2pdiloco_daemon.shell.catch_up import unpack_page
@@ -179,12 +178,12 @@ def _invite() -> Target:
     def parse(data: bytes) -> invite.Invite:
         text = data.decode(errors="surrogateescape")
         if text[:3] != invite.PREFIX[:3]:
-            text = invite.PREFIX + base64.urlsafe_b64encode(data + invite._checksum(data)).decode()
+            text = invite.PREFIX + tokens.encode(data)
         return invite.parse_invite(text, samples.NOW)
 
     make = partial(invite.make_invite, samples.OWNER, samples.RUN, [samples.ADDRESS])
     texts = [make(samples.NOW + 60, key) for key in (None, samples.INVITE_KEY)]
-    bare = [invite._packed_in(text) for text in texts]
+    bare = [tokens.content_of(text.removeprefix(invite.PREFIX)) for text in texts]
     return Target(parse, [*map(str.encode, texts), *bare], UserError, is_signed=True)
 
 

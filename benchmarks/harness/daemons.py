@@ -16,11 +16,12 @@ from typing import TypeVar
 
 import psutil
 
-from benchmarks.harness.launchers import FORKED, LOOPBACK, Launcher, Machine
+from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, Machine
 from benchmarks.harness.small_run import ALGORITHMS, SPEC, require_algorithm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
+from p2pdiloco_bootstrap.membership import relay_ticket
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
@@ -96,6 +97,17 @@ class Daemon:
     def words(self) -> str:
         """Returns its log, which includes that of earlier processes in its directory."""
         return self.log.read_text(errors="replace")
+
+    def line_starting(self, prefix: str) -> str:
+        """Waits for the first such line of its log. Fails if it ends."""
+
+        def look() -> str | None:
+            assert self.is_alive, self.words()
+            return next(
+                (each for each in self.words().splitlines() if each.startswith(prefix)), None
+            )
+
+        return wait_until(f"{self.name} to say {prefix}", look)
 
     def daemon(self) -> psutil.Process:
         return psutil.Process(self.process.pid)
@@ -175,6 +187,7 @@ class BootstrapProcess(Daemon):
         spec: str | None = SPEC,
         launcher: Launcher = FORKED,
         evaluates: bool = False,
+        options: Sequence[str] = (),
     ) -> None:
         described, directory = root / "run.toml", root / "boot"
         if spec:
@@ -184,10 +197,10 @@ class BootstrapProcess(Daemon):
         Identity.load_or_create(root / "run.key")
         directory.with_suffix(".log").unlink(missing_ok=True)
         where = ["--dir", str(directory), "--listen", _listen_host(machine), "--port", str(port)]
-        options = ["--status-port", "0", *([] if evaluates else ["--no-evaluate"])]
+        options = ["--status-port", "0", *([] if evaluates else ["--no-evaluate"]), *options]
         arguments = ["bootstrap", str(described), *where, *options]
         super().__init__(directory, arguments, machine, launcher)
-        self.invite = wait_until("the invite", self._read_invite)
+        self.invite = self.line_starting(PREFIX)
         if spec in ALGORITHMS:
             require_algorithm(self.spec, ALGORITHMS[spec])
         if spec and spec not in _RUNS:
@@ -200,10 +213,18 @@ class BootstrapProcess(Daemon):
         assert signed
         return signed.spec
 
-    def _read_invite(self) -> str | None:
-        assert self.is_alive, self.words()
-        lines = self.words().splitlines()
-        return next((line for line in lines if line.startswith(PREFIX)), None)
+
+class RelayProcess(Daemon):
+    """One `p2pdiloco relay`. It is never forked, since the forkserver has imported torch."""
+
+    def __init__(self, directory: Path, machine: Machine = LOOPBACK, *options: str) -> None:
+        directory.with_suffix(".log").unlink(missing_ok=True)
+        where = ["--dir", str(directory), "--listen", _listen_host(machine), "--port", "0"]
+        super().__init__(directory, ["relay", *where, *options], machine, EXECUTED)
+
+    @property
+    def ticket(self) -> str:
+        return self.line_starting(relay_ticket.PREFIX)
 
 
 class NodeProcess(Daemon):

@@ -37,13 +37,16 @@ class Swarm:
         port: int = 0,
         launcher: Launcher = FORKED,
         evaluates: bool = False,
+        options: Sequence[str] = (),
     ) -> None:
         self.root = root
         self.nodes: dict[str, NodeProcess] = {}
         """The newest process of each name, living or not."""
         self._launcher = launcher
         self._started: list[Daemon] = []
-        self._bootstrap = partial(BootstrapProcess, root, machine, port, spec, launcher, evaluates)
+        self._bootstrap = partial(
+            BootstrapProcess, root, machine, port, spec, launcher, evaluates, options
+        )
         self.start_first()
 
     def __enter__(self) -> Self:

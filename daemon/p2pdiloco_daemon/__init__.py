@@ -12,6 +12,7 @@ node/        A member's node: startup, standby and status.
 peers/       The node's side of the network: its host, and requests to peers.
 preflight/   Builds, tries and describes a run before it is signed.
 provision/   Gets what a node needs beside the trained weights: tokenizer, base model and data.
+relay/       A relay and meeting point for one run, without a model.
 rl/          The I/O of rollouts: generating, dispatching, serving, and an owner's code.
 service/     Runs a node at login, through systemd or launchd.
 shell/       Runs the core, and carries out its actions.

@@ -14,8 +14,8 @@ import pytest
 from aiohttp import ClientError, web
 
 from benchmarks import lab
-from p2pdiloco_bootstrap.libp2p import connection_pruning, tcp_meter
 from p2pdiloco_bootstrap.libp2p import host as host_module
+from p2pdiloco_bootstrap.libp2p import interfaces, tcp_meter
 from p2pdiloco_bootstrap.libp2p import p2pd as p2pd_module
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
@@ -42,8 +42,8 @@ def put_p2pd_into_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
         return await spawn(Path(ip), [*rest, str(binary), *arguments], one_thread)
 
     monkeypatch.setattr(p2pd_module, "_spawn", spawn_there)
-    look = connection_pruning.local_addresses
-    monkeypatch.setattr(connection_pruning, "local_addresses", lambda: _machine.get().call(look))
+    look = interfaces.local_interfaces
+    monkeypatch.setattr(interfaces, "local_interfaces", lambda: _machine.get().call(look))
     ask = tcp_meter._open_netlink
     monkeypatch.setattr(tcp_meter, "_open_netlink", lambda: _machine.get().call(ask))
     monkeypatch.setattr(host_module, "_check_port_is_free", lambda host, port: None)

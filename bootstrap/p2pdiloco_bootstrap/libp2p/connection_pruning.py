@@ -6,16 +6,13 @@ even if a direct one is possible.
 """
 
 import asyncio
-import ipaddress
 import logging
-import socket
-from collections.abc import Awaitable, Callable, Sequence
-
-import psutil
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 
@@ -29,26 +26,22 @@ DIRECT_RETRY_S = (20.0, 600.0)
 attempt interrupts the relayed transfers."""
 
 
-def local_addresses() -> frozenset[str]:
-    """Returns the IP addresses at which peers may know this machine, or raises OSError."""
-    found = (a for each in psutil.net_if_addrs().values() for a in each)
-    texts = (a.address for a in found if a.family in (socket.AF_INET, socket.AF_INET6))
-    return frozenset(text for text in texts if not _is_link_scoped(text))
-
-
-async def close_dead_links(control: P2pdClient) -> None:
-    """Disconnects from all peers whenever this machine loses an address."""
-    before: frozenset[str] = frozenset()
+async def close_dead_links(
+    control: P2pdClient, close_if_dead: Callable[[str], Coroutine[None, None, None]]
+) -> None:
+    """Tests the connection to each peer whenever this machine loses an address."""
+    before: set[str] = set()
     while True:
         try:
-            now = local_addresses()
+            now = {str(each.ip) for each in interfaces.local_interfaces()}
             lost, before = before - now, now
             if lost:
-                log.info("this machine lost its address %s: dialing anew", ", ".join(sorted(lost)))
-                for peer in await control.connections():
-                    await control.disconnect(peer)
-        except OSError as error:  # no file can be opened, or p2pd is gone, which `Host.watch` tells
-            log.debug("cannot look after connections: %s", error)
+                log.info("this machine lost its address %s", ", ".join(sorted(lost)))
+                async with asyncio.TaskGroup() as tasks:
+                    for peer in await control.connections():
+                        tasks.create_task(close_if_dead(peer), name="is it dead")
+        except* OSError as errors:  # no file can be opened, or p2pd is gone: `Host.watch` tells
+            log.debug("cannot look after connections: %s", errors.exceptions[0])
         await asyncio.sleep(POLL_S)
 
 
@@ -57,16 +50,19 @@ async def replace_relayed_links(
     addresses_of: Callable[[str], Sequence[str]],
     connect: Callable[[str], Awaitable[None]],
 ) -> None:
-    """Keeps replacing relayed connections to peers that announce a public address."""
+    """Keeps replacing relayed connections to peers that can be dialed, or share a VPN."""
     tries = Backoff(*DIRECT_RETRY_S)
     while True:
         await asyncio.sleep(POLL_S)
         now = asyncio.get_running_loop().time()
         try:
-            for peer, found in (await control.connections()).items():
-                relayed = all(multiaddrs.is_relayed(address) for address in found)
-                is_due = relayed and tries.over(PeerId(peer), now)
-                if is_due and _can_be_dialed(addresses_of(peer)):
+            if not (relayed := multiaddrs.only_relayed(await control.connections())):
+                continue
+            ours = await control.addresses(), interfaces.local_interfaces()
+            for peer in relayed:
+                theirs = addresses_of(peer)
+                is_near = interfaces.shares_private_network(theirs, *ours)
+                if tries.over(PeerId(peer), now) and (is_near or _is_dialable(theirs)):
                     tries.begin(PeerId(peer), now)
                     log.info("dialing %s, instead of its relay", short_id(peer))
                     await control.disconnect(peer)
@@ -75,14 +71,7 @@ async def replace_relayed_links(
             log.debug("no direct connection: %s", error)
 
 
-def _can_be_dialed(addresses: Sequence[str]) -> bool:
+def _is_dialable(addresses: Sequence[str]) -> bool:
     """Whether a peer with these addresses needs no relay."""
-    return any(multiaddrs.is_public(address) for address in addresses) and not any(
-        multiaddrs.is_relayed(address) for address in addresses
-    )
-
-
-def _is_link_scoped(text: str) -> bool:
-    """Whether it is loopback or link-local; the latter come and go with containers."""
-    address = ipaddress.ip_address(text.partition("%")[0])
-    return address.is_loopback or address.is_link_local
+    is_public = any(map(multiaddrs.is_public, addresses))
+    return is_public and not any(map(multiaddrs.is_relayed, addresses))

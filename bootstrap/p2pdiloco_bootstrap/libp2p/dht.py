@@ -12,6 +12,7 @@ from uuid import UUID
 from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S
 from p2pdiloco_bootstrap.libp2p.handshake import Handshakes
 from p2pdiloco_bootstrap.libp2p.member_records import MemberRecords
+from p2pdiloco_bootstrap.libp2p.round_trips import TRIPS
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.membership.identity import Identity
 
@@ -29,7 +30,10 @@ with warnings.catch_warnings():
 log = logging.getLogger(__name__)
 
 DHT_WAIT_S = 0.5
-"""The timeout of a DHT call. With hivemind's 3 s, one hung peer made a store take 6 s."""
+"""The timeout of a DHT call on fast links. With hivemind's 3 s, one hung peer made a store take
+6 s."""
+
+CALLS_IN_A_ROW = 4
 
 CALL_BYTES = 400
 """Each DHT call opens a stream, names its protocol, and closes it again."""
@@ -162,6 +166,16 @@ async def dht_node(p2p: Any, identity: Identity) -> AsyncIterator[Any]:
         node.is_alive = False
         if node.cache_refresh_task is not None:
             node.cache_refresh_task.cancel()
+
+
+def allow_for(node: Any, round_trip_s: float) -> None:
+    """Extends the timeout of DHT calls, which is one for all peers, for the slowest of them."""
+    node.protocol.wait_timeout = DHT_WAIT_S + TRIPS * round_trip_s
+
+
+def search_timeout_s(node: Any, base_s: float) -> float:
+    """Returns the timeout of a look-up or a store, which makes some calls in a row."""
+    return base_s + CALLS_IN_A_ROW * float(node.protocol.wait_timeout)
 
 
 def note_lost_connection(task: asyncio.Task[None]) -> None:

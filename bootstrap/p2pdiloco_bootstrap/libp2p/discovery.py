@@ -18,7 +18,9 @@ from typing import Any
 import msgpack
 from google.protobuf.message import DecodeError
 
+from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
 from p2pdiloco_bootstrap.libp2p.host import ANNOUNCE_RETRY_S, Host
+from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.invite import unpack_or_none
 
 with warnings.catch_warnings():
@@ -38,8 +40,10 @@ without goodbye is forgotten in ten minutes."""
 ADDRESSES_MAX = 16
 ROLES_MAX = 8
 
+RELAY_ROLE = "relay"
+
 DHT_TIMEOUT_S = 10.0
-"""The timeout of one store or look-up of all shards. 30 ms is usual; a hung peer adds 0.5 s."""
+"""The timeout of one store or look-up of all shards, beside four calls. 30 ms is usual."""
 
 CLOCK_TOLERANCE_S = 5.0
 """Latency and drift explain less than this, and ten-minute records tolerate much more."""
@@ -59,6 +63,12 @@ class Announcement:
     expires_at: float
     credential: object = None
     """In a members-only run; see `Gate.record_proof`."""
+    via: tuple[str, ...] = ()
+    """The relays that carry some of its connections. Earlier releases name none."""
+
+    def depends_on(self, relay: str) -> bool:
+        """Whether it would lose members without this relay, having no other."""
+        return relay in self.via and multiaddrs.relays_in(self.addresses) == (relay,)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +107,14 @@ class Discovery:
         now = time.time()
         addresses = (await self._host.addresses())[:ADDRESSES_MAX]
         fields: dict[str, object] = {"addresses": addresses, "roles": list(roles), "at": now}
+        if via := await self._host.relays_in_use():
+            fields["via"] = list(via[:ROLES_MAX])
         if gate := self._host.gate:
             fields["credential"] = gate.record_proof()
         content = msgpack.packb(fields)
         peer = self._host.peer_id
         key = self._key(_shard_of(peer))
-        async with asyncio.timeout(DHT_TIMEOUT_S):
+        async with asyncio.timeout(search_timeout_s(self._host.dht, DHT_TIMEOUT_S)):
             return bool(await self._host.dht.store(key, content, now + lifetime_s, subkey=peer))
 
     async def announce_again(self) -> None:
@@ -127,14 +139,22 @@ class Discovery:
                 said = problem
             await asyncio.sleep(RECORD_LIFETIME_S / 2 if stored else ANNOUNCE_RETRY_S)
 
-    async def members(self, shards: Iterable[int] = range(NUM_SHARDS)) -> tuple[Announcement, ...]:
+    async def members(self) -> tuple[Announcement, ...]:
         """Returns everyone with an unexpired record, ourselves included, sorted by peer id.
         A members-only run leaves out peers that were never invited, or are revoked.
 
-        The host remembers their addresses, so that they can be dialed from now on.
+        The host remembers their addresses, so that they can be dialed from now on, and uses the
+        relays among them.
         """
+        members, host = await self._read(range(NUM_SHARDS)), self._host
+        host.use_relays([member.peer for member in members if RELAY_ROLE in member.roles])
+        dependents = {member.peer for member in members if member.depends_on(host.peer_id)}
+        host.num_dependents = len(dependents & (await host.connections()).keys())
+        return members
+
+    async def _read(self, shards: Iterable[int]) -> tuple[Announcement, ...]:
         keys = [self._key(shard) for shard in shards]
-        async with asyncio.timeout(DHT_TIMEOUT_S):
+        async with asyncio.timeout(search_timeout_s(self._host.dht, DHT_TIMEOUT_S)):
             found = await self._host.dht.get_many(keys, sufficient_expiration_time=float("inf"))
         gate, listed = self._host.gate, _members_in(found.values())
         invited = (m for m in listed if not gate or gate.accepts_record(m.peer, m.credential))
@@ -145,7 +165,7 @@ class Discovery:
 
     async def look_up(self, peer: str) -> None:
         """Reads the newest record of one member, whose addresses the host remembers from now on."""
-        await self.members([_shard_of(peer)])
+        await self._read([_shard_of(peer)])
 
     async def clock_offset(self) -> ClockOffset | None:
         """Asks a few neighbours in the DHT for the time; None when nobody answers."""
@@ -187,8 +207,14 @@ def _member_of(peer: str, content: object, expires_at: float) -> Announcement | 
                 announced_at=announced_at,
                 expires_at=expires_at,
                 credential=rest.get("credential"),
+                via=_texts(rest.get("via")),
             )
     return None
+
+
+def _texts(listed: object) -> tuple[str, ...]:
+    items = listed[:ROLES_MAX] if isinstance(listed, list) else ()
+    return tuple(item for item in items if isinstance(item, str))
 
 
 async def _time_ahead(protocol: Any, peer: Any) -> float | None:

@@ -17,6 +17,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient, Stream
+from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.serving import counted
 from p2pdiloco_bootstrap.membership import gate as gates
 from p2pdiloco_bootstrap.membership.certificate import Refusal
@@ -54,8 +55,9 @@ class NotAdmitted(ConnectionError):
 class Handshakes:
     """The certificate handshakes of one host. `run` must be running for `check` to finish."""
 
-    def __init__(self, gate: Gate, control: P2pdClient) -> None:
+    def __init__(self, gate: Gate, control: P2pdClient, round_trips: RoundTrips) -> None:
         self.gate = gate
+        self._round_trips = round_trips
         self._control = control
         self._wanted: asyncio.Queue[str] = asyncio.Queue()
         self._pending: dict[str, asyncio.Future[Refusal | OSError | None]] = {}
@@ -80,6 +82,10 @@ class Handshakes:
             self.gate.count(peer, refusal)
         return refusal
 
+    def greet(self, peer: str) -> None:
+        """Shakes hands with a member again, which brings the orders that we lack."""
+        self._start(peer)
+
     async def answer(self, info: Any, reader: Any, writer: Any) -> None:
         """Handles a stream that a peer has opened."""
         peer, answering = info.peer_id.to_base58(), self._answering
@@ -87,7 +93,7 @@ class Handshakes:
             writer.transport.abort()
             return
         with counted(answering, peer), suppress(OSError):
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            async with asyncio.timeout(self._round_trips.timeout_s(peer, HANDSHAKE_TIMEOUT_S)):
                 await self._meet(peer, (reader, writer))
 
     async def run(self) -> None:
@@ -122,7 +128,7 @@ class Handshakes:
     async def _call(self, peer: str) -> None:
         outcome: Refusal | OSError | None = ConnectionError("the network process p2pd has ended")
         try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            async with asyncio.timeout(self._round_trips.timeout_s(peer, HANDSHAKE_TIMEOUT_S)):
                 stream = await self._control.open_stream(peer, ADMISSION_PROTOCOL)
                 outcome = await self._meet(peer, stream)
         except OSError as error:
@@ -167,7 +173,7 @@ class Handshakes:
                 strangers = (p for p in connected if not self.gate.admits(p))
                 since = {p: since.get(p, now()) for p in strangers if p not in self.gate.visits}
                 for peer, first_seen in list(since.items()):
-                    if now() < first_seen + GRACE_S:
+                    if now() < first_seen + self._round_trips.timeout_s(peer, GRACE_S):
                         self._start(peer)
                     else:
                         del since[peer]

@@ -8,10 +8,11 @@ and serves members only.
 import asyncio
 import errno
 import logging
-from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any, Literal, NoReturn, Protocol
 
@@ -20,18 +21,21 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.connection_pruning import close_dead_links, replace_relayed_links
 from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, P2pdClient, Stream
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.libp2p.dht import dht_node, p2p_client, translated
+from p2pdiloco_bootstrap.libp2p.dht import allow_for, dht_node, p2p_client, translated
+from p2pdiloco_bootstrap.libp2p.dialer import Dialer
 from p2pdiloco_bootstrap.libp2p.handshake import ADMISSION_PROTOCOL, Handshakes, NotAdmitted
 from p2pdiloco_bootstrap.libp2p.limits import FIRST_PEER, MEMBER, raise_descriptor_limit
 from p2pdiloco_bootstrap.libp2p.neighbours import BootstrapStatus, Neighbours
 from p2pdiloco_bootstrap.libp2p.p2pd import NetworkDaemon, running_p2pd
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_bootstrap.libp2p.reachability import Reachability
+from p2pdiloco_bootstrap.libp2p.reachability import Reachability, one_per_family
 from p2pdiloco_bootstrap.libp2p.redial import Redialer
 from p2pdiloco_bootstrap.libp2p.relay import running_relay, stop_relaying
+from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.serving import (
     MAX_REQUESTS,
     MAX_REQUESTS_PER_PEER,
@@ -42,6 +46,7 @@ from p2pdiloco_bootstrap.libp2p.streams import PackedStream, attach, new_session
 from p2pdiloco_bootstrap.libp2p.tcp_meter import TcpMeter
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
+from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.visits import VISIT_HEADER
@@ -53,24 +58,19 @@ PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
 HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
 """The preferred one comes first. Earlier releases speak only the last."""
 
-PING_PROTOCOL = "/ipfs/ping/1.0.0"
-PING = bytes(32)
 PING_TIMEOUT_S = 3.0
-"""Many times a round trip, relayed ones included."""
+"""A connection is dead if a ping takes this long, beside some round trips."""
 
-CONNECT_TIMEOUT_S = 8.0
-"""The timeout for dialing all of a peer's addresses at once, relayed ones included."""
+RELAYS_MAX = 4
+"""The most dedicated relays that a host uses. Its record has room for no more addresses."""
 
 CLOSE_TIMEOUT_S = 2.0
 """The timeout of each step of the shutdown."""
 
-ANNOUNCE_RETRY_S = 5.0
+ANNOUNCE_POLL_S, ANNOUNCE_RETRY_S = 2.0, 5.0
 
 RELAY_BUFFER_BYTES = 16 * 1024
 """Two per relayed connection, of which a relay may carry thousands. p2pd's default is 16 MiB."""
-
-ADDRESS_BOOK_PEERS = 4096
-"""Peers whose addresses we remember; those not heard of for longest go first."""
 
 CONNECTIONS_PER_PEER = 2 * MAX_REQUESTS_PER_PEER
 CONNECTIONS = 2 * MAX_REQUESTS
@@ -85,9 +85,11 @@ _SERVER_KEEP_ALIVE_S = 30.0
 class HostOptions:
     identity_path: Path
     listen: tuple[str, int] = ("0.0.0.0", 0)
-    """IP address and port; port 0 takes a free one."""
+    """IP address and port. A wildcard address stands for both families, and port 0 for any."""
     bootstraps: tuple[str, ...] = ()
     """Multiaddrs with `/p2p/PEER`; also the first that a host behind NAT asks for a relay slot."""
+    relays: tuple[str, ...] = ()
+    """Multiaddrs of dedicated relays, beside those through which `bootstraps` lead."""
     reachability: Literal["auto", "public", "private"] = "auto"
     """public: be a relay from the start; private: nobody can dial it; auto: let peers find out."""
     announced: tuple[str, ...] = ()
@@ -97,6 +99,7 @@ class HostOptions:
     throttle: Throttle | None = None
     """It caps and counts the traffic, except what p2pd relays for others."""
     may_relay: bool = True
+    round_trips: RoundTrips = field(default_factory=RoundTrips, compare=False)
 
 
 class Directory(Protocol):
@@ -126,6 +129,8 @@ class Host:
         self.gate = options.gate
         self.last_addresses: tuple[str, ...] = ()
         """The last result of `addresses`."""
+        self.num_dependents = 0
+        """The members that have no relay but this host and need one, as the DHT said last."""
         self.dht = dht
         """hivemind's DHTNode."""
         self._options = options
@@ -134,17 +139,23 @@ class Host:
         self._p2p = p2p
         self._handshakes = handshakes
         self._session = new_session(self.open_stream, self.seek, options.throttle)
-        self._address_book: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         bootstraps = _by_peer(options.bootstraps)
-        self._neighbours = Neighbours(bootstraps, control, self.connect, dht, self._require_member)
-        self._addresses_changed = asyncio.Event()
+        relays = _by_peer((*options.relays, *_relay_addresses(options.bootstraps)))
+        for configured in (bootstraps, relays):
+            configured.pop(self.peer_id, None)
+        self._given_relays = tuple(relays)
+        self._dialer = Dialer(control, options.round_trips, relays | bootstraps)
+        self._neighbours = Neighbours(bootstraps, control, self._reach, dht, self._require_member)
         self._directory: Directory | None = None
         self._redialer = Redialer(self._find)
         self._maintenance: list[asyncio.Task[None]] = []
         self._reachability: Reachability | None = None
-        if _may_need_relays(options):
-            asks, on_change = options.reachability == "auto", self._addresses_changed.set
-            self._reachability = Reachability(control, self.peer_id, bootstraps, asks, on_change)
+        if relays or _may_need_relays(options):
+            asks = options.reachability != "private" and not options.announced
+            self._reachability = Reachability(
+                control, self.peer_id, bootstraps, asks, options.round_trips, self._admits
+            )
+        self.use_relays(())
 
     @property
     def peer_id(self) -> str:
@@ -160,19 +171,54 @@ class Host:
 
     async def addresses(self) -> list[str]:
         """Our multiaddrs with `/p2p/PEER`, as they are now; relayed ones last."""
-        if self._options.announced:
-            found = list(self._options.announced)
-        else:
-            found = await self._control.addresses()
-        elsewhere = [address for address in found if not multiaddrs.is_loopback(address)]
+        found = list(self._options.announced) or await self._direct_addresses()
         relayed = self._reachability.relayed_addresses() if self._reachability else []
-        ours = [f"{address}/p2p/{self.peer_id}" for address in (*(elsewhere or found), *relayed)]
+        ours = [f"{address}/p2p/{self.peer_id}" for address in (*found, *relayed)]
         self.last_addresses = tuple(ours)
         return ours
 
+    async def _direct_addresses(self) -> list[str]:
+        confirmed = self._reachability and self._reachability.confirmed
+        is_wildcard = len(multiaddrs.listen_addresses(*self._options.listen)) > 1
+        local = interfaces.local_interfaces() if is_wildcard else ()
+        reported = await self._control.addresses()
+        return interfaces.own_addresses([confirmed, *reported] if confirmed else reported, local)
+
+    @property
+    def is_dialable(self) -> bool | None:
+        """The result of the last dial-back, if a peer has tried one."""
+        return self._reachability.dialable if self._reachability else None
+
+    async def entry_addresses(self) -> list[str]:
+        """Our addresses for an invite. They lead through each dedicated relay that answers, also
+        without a slot there: a newcomer then finds the members while we are away."""
+        ours, connected = await self.addresses(), await self.connections()
+        for relay in self._reachability.relays if self._reachability else ():
+            is_missing = relay not in multiaddrs.relays_in(ours)
+            if is_missing and relay in connected and self._admits(relay):
+                direct = (a for a in self._dialer.latest(relay) if not multiaddrs.is_relayed(a))
+                circuits = (multiaddrs.through(each, relay) for each in one_per_family(direct))
+                ours += [f"{circuit}/p2p/{self.peer_id}" for circuit in circuits]
+        return ours
+
     def reach(self) -> str | None:
-        """Describes how others reach this host. Returns None if the options settle that."""
+        """Describes how others reach this host. Returns None if all are on this machine."""
+        if self._options.announced:
+            return "other nodes dial this one at the address that it announces"
         return self._reachability.sentence() if self._reachability else None
+
+    def use_relays(self, found: Iterable[str]) -> None:
+        """Stays connected to the dedicated relays: the given ones, and those `found` in the DHT."""
+        known = (relay for relay in (*self._given_relays, *found) if self._dialer.latest(relay))
+        relays = tuple(dict.fromkeys(known))[:RELAYS_MAX]
+        self._neighbours.keep_relays({relay: self._dialer.latest(relay) for relay in relays})
+        if self._reachability:
+            self._reachability.relays = relays
+
+    async def relays_in_use(self) -> tuple[str, ...]:
+        """Returns the relays of the peers to which we have no direct connection."""
+        relayed = multiaddrs.only_relayed(await self.connections())
+        return multiaddrs.relays_in(chain.from_iterable(relayed.values()))
 
     def consult(self, directory: Directory) -> None:
         """Uses `directory` to announce our new addresses and to look up lost peers."""
@@ -188,28 +234,34 @@ class Host:
 
     def remember(self, peer: str, addresses: Sequence[str]) -> None:
         """Keeps addresses (with or without `/p2p/PEER`) to dial `peer` when a request needs it."""
-        if peer == self.peer_id or not addresses:
-            return
-        self._address_book[peer] = tuple(a.removesuffix(f"/p2p/{peer}") for a in addresses)
-        self._address_book.move_to_end(peer)
-        if len(self._address_book) > ADDRESS_BOOK_PEERS:
-            self._address_book.popitem(last=False)
-
-    def _remembered(self, peer: str) -> tuple[str, ...]:
-        return self._address_book.get(peer, ())
+        if peer != self.peer_id and addresses:
+            self._dialer.remember(peer, addresses)
 
     async def connect(self, peer: str, addresses: Sequence[str] = ()) -> None:
         """Dials `peer` at all addresses known; ConnectionError names the reason for each."""
         self.remember(peer, addresses)
-        encoded = []
-        for address in self._remembered(peer):
-            with suppress(UserError):  # written by another peer: a strange one is just not used
-                encoded.append(multiaddrs.encode(address))
+        await self._dialer.connect(peer)
+
+    def greet(self, peer: str) -> None:
+        """Asks a member for the owner's orders, as a host without heartbeats must."""
+        if self._handshakes:
+            self._handshakes.greet(peer)
+
+    async def call(self, peer: str, protocol: str, message: bytes, timeout_s: float) -> bytes:
+        """Exchanges one short message with a peer that need not be a member, or raises OSError."""
+        await self.connect(peer)
+        timeout_s = self._options.round_trips.timeout_s(peer, timeout_s)
+        request = protobuf.delimited(message)
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await self._control.connect(peer, encoded)
-        except TimeoutError:
-            raise ConnectionError(f"no answer within {CONNECT_TIMEOUT_S:.0f} s") from None
+            async with self._control.calling(peer, protocol, request, timeout_s) as reply:
+                return await protobuf.read_delimited(reply)
+        except EOFError as error:
+            raise ConnectionError("it hung up") from error
+
+    async def answer(self, protocol: str, handler: Callable[..., Awaitable[None]]) -> None:
+        """Passes (info, reader, writer) of each stream of `protocol` to `handler`, from anybody."""
+        async with asyncio.timeout(CONTROL_TIMEOUT_S):
+            await translated(self._p2p.add_binary_stream_handler(protocol, handler))
 
     @asynccontextmanager
     async def serving(self, app: web.Application) -> AsyncIterator[None]:
@@ -227,7 +279,7 @@ class Host:
         async def on_stream(info: Any, *stream: Any) -> None:
             peer = info.peer_id.to_base58()
             open_streams, most = of_members, CONNECTIONS
-            if self.gate and not self.gate.admits(peer):
+            if not self._admits(peer):
                 open_streams, most = of_strangers, STRANGERS_CONNECTIONS
             if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= most:
                 stream[1].transport.abort()
@@ -237,9 +289,8 @@ class Host:
                 await attach(server(), _marked(info.proto, stream), self._options.throttle).ended
 
         try:
-            async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                for protocol in HTTP_PROTOCOLS:
-                    await translated(self._p2p.add_binary_stream_handler(protocol, on_stream))
+            for protocol in HTTP_PROTOCOLS:
+                await self.answer(protocol, on_stream)
             yield
         finally:
             with suppress(OSError):  # p2pd may be gone
@@ -278,7 +329,7 @@ class Host:
         try:
             return await self._open_to_member(peer)
         except ConnectionError as error:
-            if peer not in self._address_book or isinstance(error, NotAdmitted):
+            if not self._dialer.latest(peer) or isinstance(error, NotAdmitted):
                 raise
         await self.connect(peer)
         return await self._open_to_member(peer)
@@ -291,49 +342,60 @@ class Host:
         if self._handshakes:
             await self._handshakes.require(peer)
 
+    def _admits(self, peer: str) -> bool:
+        return self.gate is None or self.gate.admits(peer)
+
+    def _adapt_dht(self, connected: Iterable[str]) -> None:
+        trips = (self._options.round_trips.to(peer) for peer in connected if self._admits(peer))
+        allow_for(self.dht, max(trips, default=0.0))
+
     async def _maintain(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._neighbours.maintain(), name="neighbours")
             tasks.create_task(self._redialer.run(), name="redial")
-            tasks.create_task(close_dead_links(self._control), name="dead links")
-            replacing = replace_relayed_links(self._control, self._remembered, self.connect)
+            pruning = close_dead_links(self._control, self._close_if_dead)
+            tasks.create_task(pruning, name="dead links")
+            replacing = replace_relayed_links(self._control, self._dialer.latest, self.connect)
             tasks.create_task(replacing, name="relayed links")
             if self._reachability:
                 tasks.create_task(self._reachability.maintain(), name="reachability")
                 tasks.create_task(self._announce_changes(), name="new addresses")
 
-    async def _find(self, peer: str) -> None:
-        """Looks up and dials a peer that a request did not reach, or raises ConnectionError.
+    async def _reach(self, peer: str) -> None:
+        """Dials a bootstrap peer or relay. One that is not there is looked up, as it may move."""
+        try:
+            await self.connect(peer)
+        except ConnectionError:
+            self.seek(peer)
+            raise
 
-        A silently dead connection is closed first: p2pd would keep it for 40 seconds, and prefer it
-        to a relayed one that works.
-        """
-        if peer in await self._control.connections() and not await self._answers(peer):
-            await self._control.disconnect(peer)
+    async def _find(self, peer: str) -> None:
+        """Looks up and dials a peer that a request did not reach, or raises ConnectionError."""
+        if peer in await self._control.connections():
+            await self._close_if_dead(peer)
         if self._directory:
             await self._directory.look_up(peer)
         await self.connect(peer)
 
-    async def _answers(self, peer: str) -> bool:
-        """Whether the peer's p2pd sends a ping back."""
-        try:
-            async with self._control.calling(peer, PING_PROTOCOL, PING, PING_TIMEOUT_S) as reply:
-                return await reply.readexactly(len(PING)) == PING
-        except (OSError, EOFError):
-            return False
+    async def _close_if_dead(self, peer: str) -> None:
+        """p2pd would keep a dead connection for 40 s, and prefer it to a relayed one that works."""
+        trips = self._options.round_trips
+        if not await trips.ping(self._control, peer, trips.timeout_s(peer, PING_TIMEOUT_S)):
+            await self._control.disconnect(peer)
 
     async def _announce_changes(self) -> None:
-        """Writes our record anew when our addresses have changed."""
+        """Writes our record anew whenever our addresses or the relays in use have changed."""
+        announced = None
         while True:
-            await self._addresses_changed.wait()
-            self._addresses_changed.clear()
-            if self._directory:
-                try:
+            await asyncio.sleep(ANNOUNCE_POLL_S)
+            try:
+                present = set(await self.addresses()), await self.relays_in_use()
+                if self._directory and present != announced:
                     await self._directory.announce_again()
-                except OSError as error:
-                    log.debug("cannot renew our record in the DHT: %s", error)
-                    self._addresses_changed.set()
-                    await asyncio.sleep(ANNOUNCE_RETRY_S)
+                    announced = present
+            except OSError as error:
+                log.debug("cannot renew our record in the DHT: %s", error)
+                await asyncio.sleep(ANNOUNCE_RETRY_S)
 
     async def _close(self) -> None:
         with suppress(TimeoutError):
@@ -345,9 +407,9 @@ class Host:
 async def open_host(options: HostOptions) -> AsyncIterator[Host]:
     """A host on the network; UserError when this machine or the options do not allow one."""
     identity = Identity.load_or_create(options.identity_path)
-    listen = multiaddrs.listen_address(*options.listen)
+    listen = ",".join(multiaddrs.listen_addresses(*options.listen))
     _check_port_is_free(*options.listen)
-    _by_peer(options.bootstraps)
+    _by_peer((*options.bootstraps, *options.relays))
     raise_descriptor_limit()
     async with AsyncExitStack() as stack:
         sockets = stack.enter_context(socket_prefix(options.identity_path))
@@ -359,7 +421,8 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         )
         daemon = await stack.enter_async_context(starting)
         control = P2pdClient(f"{sockets}p2pd.sock")
-        handshakes = Handshakes(options.gate, control) if options.gate else None
+        gate = options.gate
+        handshakes = Handshakes(gate, control, options.round_trips) if gate else None
         p2p = await stack.enter_async_context(p2p_client(sockets, handshakes, options.throttle))
         if not options.may_relay:
             await stop_relaying(p2p)
@@ -375,9 +438,8 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             maintain(options.throttle.follow(TcpMeter(daemon.pid)), "traffic meter")
         if handshakes:
             maintain(handshakes.run(), "handshakes")
-            async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                adding = p2p.add_binary_stream_handler(ADMISSION_PROTOCOL, handshakes.answer)
-                await translated(adding)
+            await host.answer(ADMISSION_PROTOCOL, handshakes.answer)
+        maintain(options.round_trips.measure(control, host._adapt_dht), "round trips")
         await host._neighbours.refresh()
         maintain(host._maintain(), "host")
         yield host
@@ -404,11 +466,9 @@ def _members_only(handshakes: Handshakes) -> Middleware:
 
 
 def _may_need_relays(options: HostOptions) -> bool:
-    """Returns False if we are known to be dialable, or all peers are on this machine."""
-    if options.reachability == "auto":
-        local = multiaddrs.is_loopback(multiaddrs.listen_address(*options.listen))
-        return not local and not options.announced
-    return options.reachability == "private"
+    """Returns False if we announce where we are dialed, or all peers are on this machine."""
+    local = multiaddrs.is_loopback(multiaddrs.listen_address(*options.listen))
+    return options.reachability == "private" or not (local or options.announced)
 
 
 def _p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]:
@@ -453,6 +513,11 @@ def _by_peer(bootstraps: Iterable[str]) -> dict[str, tuple[str, ...]]:
         transport, peer = multiaddrs.split_peer(address)
         grouped[peer] = (*grouped.get(peer, ()), transport)
     return grouped
+
+
+def _relay_addresses(addresses: Iterable[str]) -> list[str]:
+    """Returns the addresses of the relays through which these addresses lead."""
+    return ["/p2p/".join(found) for each in addresses if (found := multiaddrs.relay_of(each))]
 
 
 def _check_port_is_free(host: str, port: int) -> None:

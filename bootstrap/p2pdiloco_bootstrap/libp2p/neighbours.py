@@ -1,4 +1,4 @@
-"""Keeps a host connected to bootstrap peers, and its routing table filled.
+"""Keeps a host connected to bootstrap peers and relays, and in the DHT.
 
 A p2pd connection does not add a peer to the routing table, and the DHT drops a peer after one late
 answer. Two halves of a swarm that drop each other would stay partitioned, so every connected peer
@@ -10,7 +10,7 @@ import logging
 import re
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
@@ -19,6 +19,7 @@ with warnings.catch_warnings():
     from hivemind.p2p import PeerID
 
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
 
 log = logging.getLogger(__name__)
 
@@ -47,12 +48,18 @@ class BootstrapStatus:
     connected: bool
     reasons: tuple[tuple[str, str], ...]
     """(address, why) of the last attempt; empty when connected."""
+    is_relay: bool = False
+
+    @property
+    def is_untried(self) -> bool:
+        return not (self.connected or self.reasons)
 
     def sentence(self) -> str:
+        who = f"{'relay' if self.is_relay else 'bootstrap peer'} {self.peer}"
         if self.connected:
-            return f"connected to bootstrap peer {self.peer}"
+            return f"connected to {who}"
         tried = ", ".join(f"{address}: {why}" for address, why in self.reasons) or "not tried yet"
-        return f"cannot reach bootstrap peer {self.peer} ({tried}); trying again"
+        return f"cannot reach {who} ({tried}); trying again"
 
 
 class Neighbours:
@@ -62,7 +69,7 @@ class Neighbours:
         self,
         bootstraps: Mapping[str, Sequence[str]],
         control: P2pdClient,
-        connect: Callable[[str, Sequence[str]], Awaitable[None]],
+        connect: Callable[[str], Awaitable[None]],
         dht: Any,
         require_member: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
@@ -71,11 +78,20 @@ class Neighbours:
         self._control = control
         self._connect = connect
         self._dht = dht
+        self._kept = dict(bootstraps)
         self._statuses = {peer: BootstrapStatus(peer, False, ()) for peer in bootstraps}
         self._alone = True
 
     def statuses(self) -> tuple[BootstrapStatus, ...]:
-        return tuple(self._statuses.values())
+        return tuple(self._statuses[peer] for peer in self._bootstraps)
+
+    def keep_relays(self, relays: Mapping[str, Sequence[str]]) -> None:
+        """Stays connected to these as well, in place of the relays named before."""
+        self._kept = {**relays, **self._bootstraps}
+        self._statuses = {
+            peer: self._statuses.get(peer) or BootstrapStatus(peer, False, (), is_relay=True)
+            for peer in self._kept
+        }
 
     async def maintain(self) -> None:
         pause, longest = RETRY_S
@@ -87,7 +103,7 @@ class Neighbours:
                 pause = min(pause, ALONE_RETRY_S_MAX)
 
     async def _wait_for_disconnect(self, timeout_s: float) -> bool:
-        """Waits for `timeout_s`, or returns True as soon as a bootstrap peer disconnects."""
+        """Waits for `timeout_s`, or returns True as soon as a peer is lost or a relay is new."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         while (left := deadline - asyncio.get_running_loop().time()) > 0:
             await asyncio.sleep(min(POLL_S, left))
@@ -95,7 +111,8 @@ class Neighbours:
                 connected = await self._control.connections()
             except OSError:  # as in `refresh`
                 continue
-            if any(s.connected and s.peer not in connected for s in self._statuses.values()):
+            missing = [s for s in self._statuses.values() if s.peer not in connected]
+            if any(s.connected or (s.is_relay and s.is_untried) for s in missing):
                 return True
         return False
 
@@ -104,11 +121,11 @@ class Neighbours:
         try:
             connected = await self._control.connections()
             async with asyncio.TaskGroup() as group:
-                for peer in self._bootstraps:
+                for peer, addresses in self._kept.items():
                     if peer in connected:
-                        self._set(BootstrapStatus(peer, True, ()))
+                        self._set(peer, True, {})
                     else:
-                        group.create_task(self._reach(peer))
+                        group.create_task(self._reach(peer, addresses))
             connected = await self._control.connections()
             self._alone = not connected
             await self._ping_unknown(connected)
@@ -118,33 +135,32 @@ class Neighbours:
         reached = [status for status in self._statuses.values() if status.connected]
         return len(reached) == len(self._statuses) and all(self._knows(s.peer) for s in reached)
 
-    async def _reach(self, peer: str) -> None:
-        addresses = self._bootstraps[peer]
+    async def _reach(self, peer: str, addresses: Sequence[str]) -> None:
+        before = dict(self._statuses[peer].reasons) if peer in self._statuses else {}
         try:
-            await self._connect(peer, addresses)
+            await self._connect(peer)
         except ConnectionError as error:
-            before = dict(self._statuses[peer].reasons)
-            reasons = tuple(_reasons(str(error), addresses, before).items())
-            self._set(BootstrapStatus(peer, False, reasons))
+            self._set(peer, False, _reasons(str(error), addresses, before))
         else:
-            self._set(BootstrapStatus(peer, True, ()))
+            self._set(peer, True, {})
 
-    def _set(self, status: BootstrapStatus) -> None:
-        before = self._statuses[status.peer]
-        self._statuses[status.peer] = status
-        first_failure = not status.connected and not before.reasons
-        if status.connected != before.connected or first_failure:
-            log.log(logging.INFO if status.connected else logging.WARNING, status.sentence())
+    def _set(self, peer: str, connected: bool, reasons: Mapping[str, str]) -> None:
+        if (before := self._statuses.get(peer)) is None:  # a relay that was dropped meanwhile
+            return
+        status = replace(before, connected=connected, reasons=tuple(reasons.items()))
+        self._statuses[peer] = status
+        if connected != before.connected or before.is_untried:
+            log.log(logging.INFO if connected else logging.WARNING, status.sentence())
 
     async def _ping_unknown(self, connected: Iterable[str]) -> None:
         strangers = [peer for peer in connected if not self._knows(peer)]
-        strangers.sort(key=lambda peer: peer not in self._bootstraps)  # those first
+        strangers.sort(key=lambda peer: peer not in self._kept)  # those first
         if not strangers:
             return
         async with asyncio.TaskGroup() as group:
             for peer in islice(strangers, PINGS_PER_REFRESH):
                 group.create_task(self._ping(peer))
-        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+        async with asyncio.timeout(search_timeout_s(self._dht, LOOKUP_TIMEOUT_S)):
             await self._dht.find_nearest_nodes([self._dht.node_id])
 
     async def _ping(self, peer: str) -> None:

@@ -1,9 +1,12 @@
 """NAT traversal: reachability checks, relay slots and hole punching.
 
-A host that nobody can dial keeps slots at relays: bootstrap peers first, then any peer that it is
-connected to and that relays whole bodies, which is every member that can be dialed. A relay that
-dies is replaced by another one within seconds. p2pd could do this only with relays that are named
-when it starts. Peers test whether we can be dialed by dialing back (AutoNAT, libp2p specs).
+A host that nobody can dial keeps a slot at each of the run's dedicated relays. If those are few, it
+adds bootstrap peers, and then any peer that it is connected to and that relays whole bodies, which
+is every member that can be dialed. A relay that dies is replaced by another one within seconds.
+p2pd could do this only with relays that are named when it starts.
+
+Peers test whether we can be dialed by dialing back (AutoNAT, libp2p specs). Their answer also tells
+the outer address of a forwarded port, which p2pd would believe only from four peers.
 
 Two hosts behind NATs that give all connections of a host the same port become connected directly:
 p2pd punches a hole for each *new* relayed connection (DCUtR, libp2p specs), once it knows its own
@@ -23,8 +26,9 @@ from itertools import islice
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.backoff import Backoff, backoff_s
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, P2pdClient
 from p2pdiloco_bootstrap.libp2p.relay import reserve
+from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import base58_decode
@@ -32,7 +36,7 @@ from p2pdiloco_bootstrap.membership.identity import base58_decode
 log = logging.getLogger(__name__)
 
 RELAYS = 2
-"""The number of slots kept: when one relay dies, everybody already knows the other."""
+"""The least number of slots sought: when one relay dies, everybody already knows the other."""
 
 POLL_S = 2.0
 """The interval between polls, each two queries to p2pd that take 2 ms."""
@@ -49,6 +53,9 @@ RELAYS_ASKED = 4
 
 ASK_S = (10.0, 300.0)
 """The first and longest delay between requests for a dial-back; it doubles."""
+
+CONFIRM_S = 60.0
+"""The longest delay while we can be dialed. Nothing else shows a router's new address."""
 
 ASK_TIMEOUT_S = 30.0
 """The timeout of a dial-back; the peer gives up after 15 s."""
@@ -85,22 +92,34 @@ class Reachability:
         peer: str,
         bootstraps: Iterable[str],
         asks: bool,
-        on_change: Callable[[], object],
+        round_trips: RoundTrips,
+        is_member: Callable[[str], bool],
     ) -> None:
         self.dialable: bool | None = None
         """None while nobody could tell."""
+        self.confirmed: str | None = None
+        """The address at which a peer has dialed us last."""
+        self.relays: tuple[str, ...] = ()
+        """The dedicated relays."""
         self._control = control
         self._peer = peer
         self._bootstraps = tuple(bootstraps)
         self._asks = asks
-        self._on_change = on_change
+        self._round_trips = round_trips
+        self._is_member = is_member
         self._slots: dict[str, HeldSlot] = {}
         self._refusals = Backoff(*REFUSAL_S)
         self._own_addresses: tuple[str, ...] = ()
         self._punches: Backoff | None = None
         """None while no hole can be punched."""
         self._started_at = asyncio.get_running_loop().time()
+        self._has_contact = False
         self._recheck = asyncio.Event()
+
+    @property
+    def needs_relays(self) -> bool:
+        """Whether some peers cannot dial us. Many have no IPv6."""
+        return not self.dialable or (self.confirmed or "").startswith("/ip6")
 
     def relayed_addresses(self) -> list[str]:
         """Returns our addresses through relays, without our peer id."""
@@ -108,14 +127,19 @@ class Reachability:
 
     def sentence(self) -> str:
         """Describes the reachability for the log and the status page."""
-        if self.dialable:
+        if not self.needs_relays:
             return "other nodes can dial this one"
+        known = {
+            True: "only nodes with IPv6 are known to dial this one",
+            False: "nobody can dial this node",
+            None: "nobody has tried to dial this node",
+        }[self.dialable]
         if self._slots:
             relays = " and ".join(short_id(relay) for relay in self._slots)
-            known = "nobody can dial this node" if self.dialable is False else "if nobody can dial"
+            known = "if nobody can dial" if self.dialable is None else known
             return f"{known}, it is reached through {relays}"
-        tried = "nobody can dial" if self.dialable is False else "nobody has tried to dial"
-        return f"{tried} this node, and it has found no relay yet: it can only dial others"
+        outcome = ": it can only dial others" if self.dialable is False else ""
+        return f"{known}, and it has found no relay yet{outcome}"
 
     async def maintain(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -128,25 +152,26 @@ class Reachability:
         connected = await self._control.connections()
         direct = {peer: found for peer, found in connected.items() if _direct(found)}
         before = (self._own_addresses, self.relayed_addresses())
-        self._own_addresses = tuple(await self._control.addresses())
-        if self._own_addresses != before[0]:
+        self._own_addresses = tuple(sorted(await self._control.addresses()))
+        is_first_contact = self.dialable is None and bool(direct) and not self._has_contact
+        self._has_contact = bool(direct)
+        if self._own_addresses != before[0] or is_first_contact:
             self._recheck.set()
         for relay in [relay for relay in self._slots if relay not in direct]:
             log.info("the relay %s is gone", short_id(relay))
             del self._slots[relay]
-        if self.dialable:
+        if not self.needs_relays:
             self._slots.clear()
         else:
             await self._renew(direct)
             await self._fill(direct)
             await self._have_holes_punched([peer for peer in connected if peer not in direct])
-        if (self._own_addresses, self.relayed_addresses()) != before:
+        if self.relayed_addresses() != before[1] and self.needs_relays:
             log.info("%s", self.sentence())
-            self._on_change()
 
     async def _have_holes_punched(self, relayed: Iterable[str]) -> None:
         now = asyncio.get_running_loop().time()
-        known = any(multiaddrs.is_public(address) for address in self._own_addresses)
+        known = any(map(_is_public_ipv4, self._own_addresses))
         if not known or self.dialable is None or now < self._started_at + PUNCHES_AFTER_S:
             self._punches = None
             return
@@ -177,78 +202,83 @@ class Reachability:
 
     async def _fill(self, direct: Mapping[str, tuple[str, ...]]) -> None:
         now = asyncio.get_running_loop().time()
-        others = sorted(direct.keys() - set(self._bootstraps), key=self._rank)
         candidates = (
             peer
-            for peer in (*self._bootstraps, *others)
-            if peer in direct and peer not in self._slots and self._refusals.over(PeerId(peer), now)
+            for peer in self._by_preference(direct.keys() - self._slots.keys())
+            if self._is_member(peer) and self._refusals.over(PeerId(peer), now)
         )
         for relay in islice(candidates, RELAYS_ASKED):
-            if len(self._slots) >= RELAYS:
+            if len(self._slots) >= RELAYS and relay not in self.relays:
                 break
             if await self._reserve(relay, direct[relay]):
                 self._refusals.forgive(PeerId(relay))
             else:
                 self._refusals.begin(PeerId(relay), now)
 
-    def _rank(self, peer: str) -> bytes:
-        """Orders the relays differently on each host, to spread the load."""
-        return blake2b(f"{self._peer}{peer}".encode(), digest_size=8).digest()
+    def _by_preference(self, peers: Iterable[str]) -> list[str]:
+        """Dedicated relays, bootstrap peers, and then the others in an order that differs on each
+        host, to spread the load."""
+
+        def rank(peer: str) -> tuple[bool, bool, bytes]:
+            spread = blake2b(f"{self._peer}{peer}".encode(), digest_size=8).digest()
+            return peer not in self.relays, peer not in self._bootstraps, spread
+
+        return sorted(peers, key=rank)
 
     async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool:
         """Reserves or renews a slot. Returns whether the relay granted a usable one."""
         try:
-            slot = await reserve(self._control, relay)
+            timeout_s = self._round_trips.timeout_s(relay, CONTROL_TIMEOUT_S)
+            slot = await reserve(self._control, relay, timeout_s)
         except ConnectionError as error:
             log.debug("no slot at %s: %s", relay, error)
             return False
         dialed_at = tuple(multiaddrs.through(address, relay) for address in _direct(found_at))
         if slot.is_good:
             now = asyncio.get_running_loop().time()
-            self._slots[relay] = HeldSlot(slot.addresses or dialed_at, now)
+            self._slots[relay] = HeldSlot(one_per_family(slot.addresses or dialed_at), now)
         return slot.is_good
 
     async def _keep_asking(self) -> None:
         num_tries = 1
         while True:
             self._recheck.clear()
+            before = self.sentence()
             try:
-                dialable = await self._ask_peers()
+                await self._ask_peers()
             except OSError as error:
                 log.debug("cannot ask whether this node can be dialed: %s", error)
-                dialable = None
-            if dialable is not None and dialable != self.dialable:
-                self.dialable = dialable
+            if self.dialable is not None and self.sentence() != before:
                 log.info("%s", self.sentence())
+            longest_s = CONFIRM_S if self.dialable else ASK_S[1]
             try:
-                async with asyncio.timeout(backoff_s(ASK_S[0], num_tries, ASK_S[1])):
+                async with asyncio.timeout(backoff_s(ASK_S[0], num_tries, longest_s)):
                     await self._recheck.wait()
                 num_tries = 1
             except TimeoutError:
                 num_tries += 1
 
-    async def _ask_peers(self) -> bool | None:
-        """Whether a peer could dial us; None when none could tell."""
+    async def _ask_peers(self) -> None:
+        """Asks until a peer has tried to dial us, and keeps the result."""
         connected = await self._control.connections()
-        direct = [peer for peer, found in connected.items() if _direct(found)]
-        direct.sort(key=lambda peer: (peer not in self._bootstraps, self._rank(peer)))
-        for peer in direct[:PEERS_ASKED]:
-            status = await self._dial_back(peer)
-            if status in (_DIALED, _NOT_DIALED):
-                return status == _DIALED
-        return None
+        direct = (p for p, found in connected.items() if _direct(found) and self._is_member(p))
+        for peer in self._by_preference(direct)[:PEERS_ASKED]:
+            answer = await self._dial_back(peer)
+            if (status := dial_status(answer)) in (_DIALED, _NOT_DIALED):
+                self.dialable = status == _DIALED
+                self.confirmed = dialed_address(answer) if self.dialable else None
+                return
 
-    async def _dial_back(self, peer: str) -> int | None:
-        """Returns AutoNAT's status of the peer's dial-back, or None if it does not answer."""
+    async def _dial_back(self, peer: str) -> bytes:
+        """Returns the peer's AutoNAT message, which is empty if it does not answer."""
         request = dial_request(self._peer, map(multiaddrs.encode, self._own_addresses))
+        timeout_s = self._round_trips.timeout_s(peer, ASK_TIMEOUT_S)
         try:
-            async with self._control.calling(
-                peer, AUTONAT_PROTOCOL, request, ASK_TIMEOUT_S
-            ) as reply:
-                return dial_status(await protobuf.read_delimited(reply))
+            async with self._control.calling(peer, AUTONAT_PROTOCOL, request, timeout_s) as reply:
+                return await protobuf.read_delimited(reply)
         except (OSError, EOFError) as error:
             log.debug("%s does not tell whether it can dial this node: %s", peer, error)
-            return None
+            return b""
 
 
 def dial_request(peer: str, encoded_addresses: Iterable[bytes]) -> bytes:
@@ -265,6 +295,27 @@ def dial_status(answer: bytes) -> int | None:
     if not response or not isinstance(response[-1], bytes):
         return None
     return protobuf.number_in(protobuf.unpack(response[-1]), 1)
+
+
+def dialed_address(answer: bytes) -> str | None:
+    """The public address at which, by its AutoNAT message, a peer has dialed us."""
+    response = protobuf.unpack(protobuf.bytes_in(protobuf.unpack(answer), 3))
+    address = multiaddrs.decode(protobuf.bytes_in(response, 3))
+    is_plain = address and multiaddrs.is_public(address) and address.split("/")[3::2] == ["tcp"]
+    return address if is_plain else None
+
+
+def one_per_family(addresses: Iterable[str]) -> tuple[str, ...]:
+    """Keeps the first IPv6 address and the first other one, so that a record has room for all
+    relays."""
+    first: dict[bool, str] = {}
+    for address in addresses:
+        first.setdefault(address.startswith("/ip6"), address)
+    return tuple(first.values())
+
+
+def _is_public_ipv4(address: str) -> bool:
+    return address.startswith("/ip4") and multiaddrs.is_public(address)
 
 
 def _direct(addresses: Iterable[str]) -> tuple[str, ...]:

@@ -57,13 +57,13 @@ class Slot:
         return self.bytes_max >= GRANTED_BYTES_MIN
 
 
-async def reserve(control: P2pdClient, relay: str) -> Slot:
+async def reserve(control: P2pdClient, relay: str, timeout_s: float = CONTROL_TIMEOUT_S) -> Slot:
     """Reserves a slot at a relay that our p2pd can reach. Raises ConnectionError without an answer.
 
     The slot is ours for an hour, and as long as we stay connected.
     """
     try:
-        async with control.calling(relay, HOP_PROTOCOL, _RESERVE, CONTROL_TIMEOUT_S) as reply:
+        async with control.calling(relay, HOP_PROTOCOL, _RESERVE, timeout_s) as reply:
             return slot_in(await protobuf.read_delimited(reply))
     except (TimeoutError, EOFError) as error:
         raise ConnectionError(f"the relay {relay} does not answer") from error

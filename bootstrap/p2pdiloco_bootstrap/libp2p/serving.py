@@ -18,6 +18,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from p2pdiloco.bandwidth.uplink import Uplink
+from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.libp2p.throttled_stream import ThrottledStream
 
@@ -78,6 +79,7 @@ class Traffic:
     """Bodies that yield to others line up here for each write."""
     throttle: Throttle = field(default_factory=Throttle, compare=False, repr=False)
     """The user's upload cap, and the count of all bytes on the wire."""
+    round_trips: RoundTrips = field(default_factory=RoundTrips, compare=False, repr=False)
 
 
 def sender() -> str:

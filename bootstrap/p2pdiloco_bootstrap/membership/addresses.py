@@ -7,6 +7,7 @@ multihash that go-libp2p expects.
 
 import ipaddress
 import warnings
+from collections.abc import Iterable, Mapping, Sequence
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode, public_key_of
@@ -14,6 +15,8 @@ from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
     from hivemind.utils.multiaddr import Multiaddr
+
+IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 ADDRESS_LENGTH_MAX = 512
 """The longest address, in characters or bytes. One with a DNS name and two peer ids has 400;
@@ -81,18 +84,35 @@ def through(relay_address: str, relay: str) -> str:
     return f"{relay_address}/p2p/{relay}{_CIRCUIT}"
 
 
+def relay_of(address: str) -> tuple[str, str] | None:
+    """Returns the relay's transport and peer id, or None for a direct address."""
+    relay_address, circuit, _ = address.partition(_CIRCUIT)
+    transport, _, relay = relay_address.rpartition("/p2p/")
+    return (transport, relay) if circuit else None
+
+
+def relays_in(addresses: Iterable[str]) -> tuple[str, ...]:
+    """Returns the peer ids of the relays through which these addresses lead."""
+    return tuple(sorted({found[1] for address in addresses if (found := relay_of(address))}))
+
+
 def is_relayed(address: str) -> bool:
     return _CIRCUIT in address
 
 
+def only_relayed(connections: Mapping[str, Sequence[str]]) -> dict[str, Sequence[str]]:
+    """Keeps the peers to which there is no direct connection."""
+    return {peer: found for peer, found in connections.items() if all(map(is_relayed, found))}
+
+
 def is_public(address: str) -> bool:
     """Whether an address can be dialed from anywhere, if nothing is in between."""
-    ip = _ip_of(address)
+    ip = ip_of(address)
     return ip is not None and ip.is_global and not is_relayed(address)
 
 
 def is_loopback(address: str) -> bool:
-    ip = _ip_of(address)
+    ip = ip_of(address)
     return ip is not None and ip.is_loopback
 
 
@@ -107,7 +127,15 @@ def listen_address(host: str, port: int) -> str:
     return f"/ip{version}/{host}/tcp/{port}"
 
 
-def _ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def listen_addresses(host: str, port: int) -> tuple[str, ...]:
+    """Like `listen_address`, but either wildcard stands for both families."""
+    address = listen_address(host, port)
+    if not ipaddress.ip_address(host).is_unspecified:
+        return (address,)
+    return listen_address("0.0.0.0", port), listen_address("::", port)
+
+
+def ip_of(address: str) -> IpAddress | None:
     """Returns the address's leading IP address, or None if it has no valid one."""
     _, protocol, host, *_ = [*address.split("/"), "", ""]
     try:

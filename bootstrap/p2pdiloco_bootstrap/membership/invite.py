@@ -8,17 +8,15 @@ An invite to a members-only run has version 2. Its body also holds a private key
 grant for it, from which a joiner makes its certificate. Peers never see the invite.
 """
 
-import base64
 import re
-import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from hashlib import blake2b
 from typing import Any
 
 import msgpack
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership import tokens
 from p2pdiloco_bootstrap.membership.certificate import (
     NEVER,
     Certificate,
@@ -37,13 +35,8 @@ BOOTSTRAPS_MAX = 16
 """Addresses in an invite: a handful of peers with a LAN and a public address each."""
 
 _MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
-_MARKUP = re.compile(r"\x1b\[[\d;]*[A-Za-z~]|&[a-z]{2,4};|</?(?:br|wbr|p|div) ?/?>|\\r|\\n")
-"""A terminal's colours, and the line breaks and entities of HTML and JSON."""
-_DASHES = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2212", "-") | {"\u2014": "--"})
-"""Undoes the dashes that editors and phones put in place of one hyphen or two."""
 
 _OPEN_VERSION, _KEYED_VERSION = 1, 2
-_CHECKSUM_BYTES = 4
 _SIGNED_PREFIX = b"p2pdiloco invite\0"
 """Prefix of what the owner signs, so that the signature fits nothing else the key ever signs."""
 
@@ -98,7 +91,7 @@ def make_invite(
         fields |= {"secret": key.secret, "grant": grant.signature}
     body = msgpack.packb(fields)
     packed = msgpack.packb([body, owner.sign(_SIGNED_PREFIX + body)])
-    return PREFIX + _encode(packed)
+    return PREFIX + tokens.encode(packed)
 
 
 def parse_invite(text: str, now: float) -> Invite:
@@ -110,7 +103,7 @@ def parse_invite(text: str, now: float) -> Invite:
 
 def read_invite(text: str) -> Invite:
     """Checks form, damage and signature of the invite in `text`. Raises UserError."""
-    match unpack_or_none(_packed_in(text)):
+    match unpack_or_none(tokens.content_of(find_invite(text).removeprefix(PREFIX))):
         case [bytes(body), bytes(signature)]:
             invite = _invite_of(body)
         case _:
@@ -124,7 +117,7 @@ def read_invite(text: str) -> Invite:
 
 
 def mentions_invite(text: str) -> bool:
-    return _MENTION.search(_plain(text)) is not None
+    return _MENTION.search(tokens.plain(text)) is not None
 
 
 def find_invite(text: str) -> str:
@@ -133,7 +126,7 @@ def find_invite(text: str) -> str:
     Chats and mails wrap, quote and decorate it. An invite tells its own length and has a checksum,
     so all around it, and all inside it that is not base64, can be dropped without a misreading.
     """
-    _, *candidates = _MENTION.split(_plain(text))
+    _, *candidates = _MENTION.split(tokens.plain(text))
     if not candidates:
         raise UserError(
             f"an invite starts with {PREFIX!r}, got {text.strip()[:20]!r}; copy the whole line "
@@ -144,44 +137,12 @@ def find_invite(text: str) -> str:
             f"an invite has at most {INVITE_LENGTH_MAX} characters, got {length}; copy only the "
             "one line"
         )
-    found = {encoded for each in candidates if (encoded := _undamaged_start(each))}
+    found = {encoded for each in candidates if (encoded := tokens.undamaged_start(each))}
     if len(found) > 1:
         raise UserError(f"this text holds {len(found)} different invites; copy only one of them")
     if not found:
         raise _damaged()
     return PREFIX + found.pop()
-
-
-def _packed_in(text: str) -> bytes:
-    return _decode(find_invite(text).removeprefix(PREFIX))[:-_CHECKSUM_BYTES]
-
-
-def _plain(text: str) -> str:
-    visible = "".join(c for c in text if unicodedata.category(c) != "Cf")
-    return _MARKUP.sub(" ", unicodedata.normalize("NFKC", visible).translate(_DASHES))
-
-
-def _undamaged_start(text: str) -> str | None:
-    """The base64 of one msgpack value and its checksum, if `text` starts with that."""
-    letters = re.sub(r"[^A-Za-z0-9_-]", "", text)
-    raw, unpacker = _decode(letters), msgpack.Unpacker()
-    unpacker.feed(raw)
-    try:
-        unpacker.skip()
-    except (ValueError, msgpack.UnpackException):
-        return None
-    encoded = _encode(raw[: unpacker.tell()])
-    return encoded if letters.startswith(encoded) else None
-
-
-def _encode(packed: bytes) -> str:
-    return base64.urlsafe_b64encode(packed + _checksum(packed)).decode().rstrip("=")
-
-
-def _decode(letters: str) -> bytes:
-    """Decodes base64, dropping a last letter that is alone in its group and so holds no byte."""
-    whole = letters[:-1] if len(letters) % 4 == 1 else letters
-    return base64.urlsafe_b64decode(whole + "=" * (-len(whole) % 4))
 
 
 def _invite_of(body: bytes) -> Invite:
@@ -223,10 +184,6 @@ def unpack_or_none(buffer: object) -> Any:
         return msgpack.unpackb(buffer) if isinstance(buffer, bytes) else None
     except (ValueError, msgpack.UnpackException):
         return None
-
-
-def _checksum(packed: bytes) -> bytes:
-    return blake2b(packed, digest_size=_CHECKSUM_BYTES).digest()
 
 
 def _damaged() -> UserError:

@@ -28,7 +28,8 @@ node_process     The process of `p2pdiloco join`, from its checks to its exit.
 numbers          argparse types for numeric options.
 owner            Finds the owner's run and key, and delivers a signed order.
 pause            `p2pdiloco pause [2h | until 18:00]`: gives the machine back for a while.
-ports            Parses port options and checks that the ports are free.
+ports            Parses addresses and ports, and checks that the ports are free.
+relay            `p2pdiloco relay [INVITE]`: a relay and meeting point for one run.
 resume           `p2pdiloco resume`: ends the pause that the node shows.
 revoke           `p2pdiloco revoke MEMBER|INVITE`: shuts a member out, or closes an invite.
 sample           `p2pdiloco sample DIR`: generates text or classifies with an export.

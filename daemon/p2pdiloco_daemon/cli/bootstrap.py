@@ -2,10 +2,9 @@
 
 import argparse
 import asyncio
-import ipaddress
 import logging
-import re
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,12 +16,17 @@ from p2pdiloco.spec.files import sha256_of
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
+from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.directories import bootstrap_directory, directory_path
 from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
-from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
+from p2pdiloco_daemon.cli.ports import (
+    add_announce_option,
+    announced_addresses,
+    port_number,
+    require_free,
+)
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.preflight.signing import (
     AnyReport,
@@ -41,8 +45,6 @@ PORT = 8600
 PAGE_PORT = 8699
 """The port of its status page. Nodes take 8700, and those of a demo count up from there."""
 
-_DNS_NAME = re.compile(r"(?=.{1,253}$)([a-z0-9][a-z0-9-]{0,62}\.)*[a-z][a-z0-9-]{0,62}")
-
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
@@ -51,15 +53,16 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Checks the run that FILE describes as `p2pdiloco check` does, signs it with "
         "the owner's key beside FILE, and stays the peer through which others find the run until "
         "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite, follows "
-        "the merges, and keeps the newest and the best model for `p2pdiloco export`. Once nodes "
-        "have joined they find each other without it.",
+        "the merges, and keeps the newest and the best model for `p2pdiloco export`. It says "
+        "who can use the invite. Members behind home routers go on without it only if the run "
+        "has a relay, or a member that can be dialed.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
     parser.add_argument(
         "--listen",
         default="0.0.0.0",
         metavar="HOST",
-        help="IP address to be reached at (default: all of this machine's)",
+        help="IP address to be reached at (default: all of this machine's, IPv4 and IPv6)",
     )
     parser.add_argument(
         "--port",
@@ -73,14 +76,14 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="directory of the peer: its key, first weights and data (default: one per run "
         "name under the person's data directory)",
     )
+    add_announce_option(parser)
     parser.add_argument(
-        "--announce",
-        type=announced_address,
+        "--relay",
         action="append",
         default=[],
-        metavar="HOST:PORT",
-        help="where others reach this peer, on a cloud machine or behind a forwarded port: an IP "
-        "address or a DNS name; may be repeated (default: the addresses that it listens at)",
+        metavar="TICKET",
+        help="be reached through a relay, for when nobody can dial this machine: the line that "
+        "`p2pdiloco relay` prints on a machine that can be dialed; may be repeated",
     )
     parser.add_argument(
         "--status-port",
@@ -103,32 +106,14 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.set_defaults(run=run)
 
 
-def announced_address(text: str) -> str:
-    """Parses HOST:PORT into a multiaddr. A name is resolved by whoever dials it."""
-    host, port = host_and_port(text) if ":" in text else (text, 0)
-    try:
-        ip = ipaddress.ip_address(host)
-    except ValueError:
-        if port and _DNS_NAME.fullmatch(name := host.lower().removesuffix(".")):
-            return f"/dns/{name}/tcp/{port}"
-    else:
-        is_plain = ip.version == 4 or (text.startswith("[") and "%" not in host)
-        if port and is_plain and not (ip.is_unspecified or ip.is_multicast):
-            return f"/ip{ip.version}/{ip}/tcp/{port}"
-    raise argparse.ArgumentTypeError(
-        "expected an address that others can dial, such as 203.0.113.7:8600, [2001:db8::7]:8600 "
-        f"or run.example.org:8600, got {text!r}"
-    )
-
-
 def run(arguments: argparse.Namespace) -> int:
     draft = read_spec_file(arguments.file)
     owner = _read_owner(owner_key_path(arguments.file))
     require_free(arguments.listen, arguments.port, "--port")
     if arguments.status_port:
         require_free("127.0.0.1", arguments.status_port, "--status-port")
-    if len(arguments.announce) > BOOTSTRAPS_MAX:
-        raise UserError(f"an invite has room for {BOOTSTRAPS_MAX} addresses; --announce fewer")
+    announced_addresses(arguments.announce)
+    _tickets(arguments.relay)
     directory: Path = arguments.dir or bootstrap_directory(draft.name)
     with lock_after_commands(directory):
         started = read_signed_spec(directory)
@@ -146,6 +131,10 @@ def run(arguments: argparse.Namespace) -> int:
             OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
         _serve(arguments, owner, signed, directory)
     return 0
+
+
+def _tickets(texts: Sequence[str]) -> tuple[RelayTicket, ...]:
+    return tuple(dict.fromkeys(map(read_ticket, texts)))
 
 
 def _show(report: AnyReport) -> None:
@@ -177,7 +166,8 @@ def _serve(
         say=partial(print, flush=True),
         listen=(arguments.listen, arguments.port),
         files=files,
-        announced=tuple(dict.fromkeys(arguments.announce)),
+        announced=announced_addresses(arguments.announce),
+        relays=_tickets(arguments.relay),
         status_ports=(PAGE_PORT, 0) if arguments.status_port is None else (arguments.status_port,),
         follows=not arguments.no_follow,
         evaluates=not arguments.no_evaluate,

@@ -48,6 +48,10 @@ def bootstrap_directory(name: str) -> Path:
     return data_directory() / "bootstrap" / name
 
 
+def relay_directory() -> Path:
+    return data_directory() / "relay"
+
+
 def remember_last_node(directory: Path) -> None:
     """Makes `directory` the result of `last_node`."""
     note = data_directory() / _LAST_NODE_FILE

@@ -15,7 +15,7 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX, find_invite, mentions_
 WORDS_MAX = 128
 """The longest invite, wrapped at 40 columns and quoted in a mail."""
 
-_LEADING_WORD = re.compile(r"[$>%#*•-]|.*p2pdiloco|join|doctor|invite:?", re.IGNORECASE)
+_LEADING_WORD = re.compile(r"[$>%#*•-]|.*p2pdiloco|join|doctor|relay|invite:?", re.IGNORECASE)
 _PUNCTUATION = re.compile(r"[^\w-]*")
 _OPTION = re.compile(r"(?<!\S)--[a-z][a-z-]+(?![^\s=])")
 

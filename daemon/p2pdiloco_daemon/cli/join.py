@@ -8,7 +8,7 @@ import argparse
 from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.cli.ports import STATUS_PORT, host_and_port, port_number
+from p2pdiloco_daemon.cli.ports import STATUS_PORT, add_announce_option, host_and_port, port_number
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
 from p2pdiloco_daemon.rl.user_code.consent import digest_prefix
 from p2pdiloco_daemon.system.signals import add_supervisor_option
@@ -86,8 +86,9 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
         type=host_and_port,
         default=("0.0.0.0", 0),
         metavar="HOST:PORT",
-        help="address for the other nodes (default: any address, any free port)",
+        help="address for the other nodes (default: every interface, IPv4 and IPv6, any free port)",
     )
+    add_announce_option(group)
     group.add_argument(
         "--name",
         help="what the other members see as this node's name; is remembered, and an empty one "

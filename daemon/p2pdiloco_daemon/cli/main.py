@@ -24,6 +24,7 @@ COMMANDS = {
     "new": "write a run's description and its owner's key",
     "check": "try a run's description before it is signed",
     "bootstrap": "start a run: its first peer, and the invite to it",
+    "relay": "connect the members of a run who cannot dial each other",
     "doctor": "check whether this machine can take part",
     "join": "take part in a run",
     "status": "show what the node on this machine is doing",
@@ -43,7 +44,7 @@ COMMANDS = {
 }
 """Each is a module of this package with `add_parser`. A test keeps the summaries equal."""
 
-_READ_INVITES = {"doctor", "join", "revoke", "service"}
+_READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
 _OUTPUT_ERRORS = "p2pdiloco-output"
 
 

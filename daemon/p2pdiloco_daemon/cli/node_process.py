@@ -31,7 +31,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
 from p2pdiloco_daemon.cli.limit_flags import given_limits
-from p2pdiloco_daemon.cli.ports import require_free
+from p2pdiloco_daemon.cli.ports import announced_addresses, require_free
 from p2pdiloco_daemon.limits.backends import require_backend
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, load_record, note_page
@@ -117,6 +117,11 @@ def _claim_directory(
     require_free("127.0.0.1", arguments.port, "--port")
     host, port = arguments.listen
     require_free(host, port, "--listen")
+    if announced_addresses(arguments.announce) and not port:
+        raise UserError(
+            "--announce names a port that leads to this node, so the node needs a fixed one; "
+            "add --listen 0.0.0.0:PORT"
+        )
     if arguments.is_default_dir:
         remember_last_node(directory)
     configure_logging()
@@ -181,6 +186,7 @@ def _options(arguments: argparse.Namespace, forkserver: Forkserver | None) -> No
         directory=arguments.dir,
         via=tuple(arguments.via),
         listen=arguments.listen,
+        announced=announced_addresses(arguments.announce),
         device=device,
         more_devices=tuple(more_devices),
         is_sharded=arguments.shard,

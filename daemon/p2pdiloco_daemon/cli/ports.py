@@ -1,7 +1,10 @@
-"""Parses port options and checks that the ports are free."""
+"""Parses addresses and ports, and checks that the ports are free."""
 
 import argparse
 import errno
+import ipaddress
+import re
+from collections.abc import Sequence
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
@@ -9,6 +12,10 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 STATUS_PORT = 8700
 """The default port of the status page, which is always on loopback."""
 PORT_MAX = 65535
+ANNOUNCED_MAX = 16
+"""An invite and a DHT record have room for no more addresses."""
+
+_DNS_NAME = re.compile(r"(?=.{1,253}$)([a-z0-9][a-z0-9-]{0,62}\.)*[a-z][a-z0-9-]{0,62}")
 
 
 def port_number(text: str) -> int:
@@ -30,6 +37,50 @@ def host_and_port(text: str) -> tuple[str, int]:
             f"expected HOST:PORT, for example 0.0.0.0:4001, got {text!r}"
         )
     return host.removeprefix("[").removesuffix("]"), port_number(port)
+
+
+def add_announce_option(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument(
+        "--announce",
+        type=_announcement,
+        action="append",
+        default=[],
+        metavar="HOST:PORT",
+        help="where others reach this machine, if it is rented or behind a forwarded port: an IP "
+        "address or a DNS name, and the outer port; may be repeated (default: the addresses of its "
+        "interfaces, and those that the router or a peer tells)",
+    )
+
+
+def _announcement(text: str) -> str:
+    """Checks the text and keeps it as typed, so that a service can repeat it."""
+    announced_address(text := text.strip())
+    return text
+
+
+def announced_addresses(texts: Sequence[str]) -> tuple[str, ...]:
+    """Returns the multiaddrs of `--announce`. Raises UserError for too many."""
+    if len(texts) > ANNOUNCED_MAX:
+        raise UserError(f"an invite has room for {ANNOUNCED_MAX} addresses; --announce fewer")
+    return tuple(dict.fromkeys(map(announced_address, texts)))
+
+
+def announced_address(text: str) -> str:
+    """Parses HOST:PORT into a multiaddr. A name is resolved by whoever dials it."""
+    host, port = host_and_port(text) if ":" in text else (text, 0)
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        if port and _DNS_NAME.fullmatch(name := host.lower().removesuffix(".")):
+            return f"/dns/{name}/tcp/{port}"
+    else:
+        is_plain = ip.version == 4 or (text.startswith("[") and "%" not in host)
+        if port and is_plain and not (ip.is_unspecified or ip.is_multicast):
+            return f"/ip{ip.version}/{ip}/tcp/{port}"
+    raise argparse.ArgumentTypeError(
+        "expected an address that others can dial, such as 203.0.113.7:8600, [2001:db8::7]:8600 "
+        f"or run.example.org:8600, got {text!r}"
+    )
 
 
 def require_free(host: str, port: int, option: str) -> None:

@@ -1,9 +1,8 @@
 """Checks first peer, clock, reach and upload, by a visit or a node's status."""
 
-import re
-
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
+from p2pdiloco_bootstrap.membership.addresses import ip_of
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.finding import Finding, Level
@@ -21,7 +20,6 @@ SLOW_BYTES_PER_S = 125_000
 """1 Mbit/s."""
 
 _FORWARD = "forward a TCP port of the router to this machine, and join with --listen 0.0.0.0:PORT"
-_PRIVATE = re.compile(r"/ip4/(127|10|192\.168|172\.(1[6-9]|2\d|3[01]))\.|/ip6/(::1/|f[cde])")
 
 
 def network_findings(target: Target, report: VisitReport) -> list[Finding]:
@@ -64,9 +62,10 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
         return "another program has that port, or the first peer hangs: tell the owner"
     if any("refused" in (each.failure or "") for each in attempts):
         return "ask the owner to start `p2pdiloco bootstrap` again"
-    if all(_PRIVATE.match(each.address) for each in attempts):
+    if all((ip := ip_of(each.address)) and not ip.is_global for each in attempts):
         return (
-            "these are addresses of a private network: ask the owner for a public one (--announce)"
+            "these are addresses of a private network: join its VPN, or ask the owner for a public "
+            "one (--announce) or a relay (--relay)"
         )
     return (
         "check this machine's connection and firewall, and ask the owner whether the port is open"

@@ -18,7 +18,8 @@ from p2pdiloco.bandwidth.capacity import CAPACITY_MAX, PROBES_MAX, Probe
 from p2pdiloco.errors import PeerError, UserError, one_line
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.libp2p.host import CONNECT_TIMEOUT_S, HTTP_PROTOCOL
+from p2pdiloco_bootstrap.libp2p.dialer import CONNECT_TIMEOUT_S
+from p2pdiloco_bootstrap.libp2p.host import HTTP_PROTOCOL
 from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
 from p2pdiloco_bootstrap.libp2p.reachability import (
     ASK_TIMEOUT_S,

@@ -5,6 +5,7 @@ best_model       The merged model with the lowest held-out loss so far.
 context          The options and the common parts of a first peer.
 curves           Writes the run's curves over merged tokens as TensorBoard event files.
 directory        The first peer's files, beside those of any node.
+entrance         Claims the owner's relays, and keeps the addresses of invites current.
 evaluator        Schedules held-out scoring, and saves the curve and the best model.
 linger           Keeps a script's first peer running until the last member has left.
 member_registry  Collects facts about members, for the members file and the status page.

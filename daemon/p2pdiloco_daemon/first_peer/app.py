@@ -6,8 +6,7 @@ Teardown is the reverse of the reading order.
 """
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
@@ -17,16 +16,15 @@ from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.first_peer import messages
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
+from p2pdiloco_daemon.first_peer.entrance import Entrance
 from p2pdiloco_daemon.first_peer.linger import linger
 from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
 from p2pdiloco_daemon.first_peer.order_delivery import carry_orders, first_peer_gate
 from p2pdiloco_daemon.first_peer.order_watcher import OrderWatcher
-from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
 from p2pdiloco_daemon.limits.resources import require_resources_to_follow
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
@@ -35,27 +33,13 @@ from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.processes.command import send_event
-from p2pdiloco_daemon.system.signals import stop_signals
+from p2pdiloco_daemon.system.signals import run_until, stop_signals
 
 
 async def run_first_peer(options: FirstPeerOptions) -> None:
     """Runs until one of `stop_signals`. Raises NetworkError if p2pd does not stay."""
     with stop_signals(None if options.outlasts else options.supervisor_fd) as stop:
-        await _until(stop, _serve(options, stop))
-
-
-async def _until(event: asyncio.Event, work: Coroutine[None, None, None]) -> None:
-    """Cancels endless work at the event, and waits for it. A single error is raised unwrapped."""
-    try:
-        async with asyncio.TaskGroup() as tasks:
-            working = tasks.create_task(work, name="first peer")
-            await event.wait()
-            working.cancel()
-    except ExceptionGroup as group:
-        error: Exception = group
-        while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
-            error = error.exceptions[0]
-        raise error from error.__cause__
+        await run_until(stop, _serve(options, stop))
 
 
 async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
@@ -70,12 +54,13 @@ async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
             peer.status.page_url = page_url = await _open_page(peer, stack)
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, observer.why_unscored)
-        is_serving, watcher = asyncio.Event(), OrderWatcher(peer, observer)
-        work = partial(_on_the_network, peer, observer, is_serving)
+        entrance, watcher = Entrance(peer), OrderWatcher(peer, observer)
+        work = partial(_on_the_network, peer, observer, entrance)
         await stack.enter_async_context(peer.network.working(work))
         if options.outlasts:
             await stack.enter_async_context(_lingering(options, observer, stop))
-        await _until(ended, _attend(peer, watcher, duties, is_serving))
+        stack.callback(_warn_of_dependents, peer)
+        await run_until(ended, _attend(peer, watcher, duties, entrance))
 
 
 @asynccontextmanager
@@ -92,20 +77,22 @@ async def _lingering(
 
 
 async def _attend(
-    peer: FirstPeer, watcher: OrderWatcher, duties: list[str], is_serving: asyncio.Event
+    peer: FirstPeer, watcher: OrderWatcher, duties: list[str], entrance: Entrance
 ) -> None:
-    await is_serving.wait()
+    audience = await entrance.first_audience()
     await watcher.write()
-    options, addresses = peer.options, peer.registry.run.addresses
-    invite = await asyncio.to_thread(_invite, options, addresses)
+    invite = await entrance.invite(audience)
     send_event("invite", invite)
-    options.say(messages.welcome(options, invite, addresses, duties))
-    await watcher.run()
+    peer.options.say(messages.welcome(peer.options, invite, audience, duties))
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(entrance.tell_of_changes(audience), name="new invites")
+        await watcher.run()
 
 
-def _invite(options: FirstPeerOptions, addresses: tuple[str, ...]) -> str:
-    expires_at = int(time.time()) + INVITE_DAYS * 86400
-    return options.owner_files.default_invite(options.owner, addresses, expires_at)
+def _warn_of_dependents(peer: FirstPeer) -> None:
+    if count := peer.network.num_dependents():
+        with suppress(OSError):  # the terminal is gone
+            peer.options.say(messages.leaving_dependents(count))
 
 
 def _why_not_following(options: FirstPeerOptions) -> str | None:
@@ -134,7 +121,9 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
         listen=(host, port or node_dir.listen_port(host)),  # invites name it, so it must stay
         reachability="public",
         announced=options.announced,
+        relays=tuple(address for ticket in options.relays for address in ticket.addresses),
         gate=gate,
+        round_trips=status.traffic.round_trips,
     )
     async with running_network(lambda: host_options, on_end=ended.set) as network:
         status.network = network
@@ -161,7 +150,7 @@ async def _open_page(peer: FirstPeer, stack: AsyncExitStack) -> str:
 
 
 async def _on_the_network(
-    peer: FirstPeer, observer: Observer | None, is_serving: asyncio.Event, host: Host
+    peer: FirstPeer, observer: Observer | None, entrance: Entrance, host: Host
 ) -> None:
     """Serves the peer API and stays announced, for as long as this host lives."""
     options, signed = peer.options, peer.options.signed
@@ -169,12 +158,9 @@ async def _on_the_network(
     genesis = GenesisContent(signed, paths)
     app = observer.application(genesis) if observer else exchange_application(genesis, peer.traffic)
     add_files(app, options.files, peer.traffic)
-    async with host.serving(app):
-        addresses = tuple((await host.addresses())[:BOOTSTRAPS_MAX])
-        peer.registry.update_run(
-            peer=host.peer_id, addresses=addresses, page_url=peer.status.page_url
-        )
-        is_serving.set()
+    async with host.serving(app), asyncio.TaskGroup() as tasks:
+        peer.registry.update_run(peer=host.peer_id, page_url=peer.status.page_url)
+        tasks.create_task(entrance.keep(host), name="entrance")
         await (observer.discover(host) if observer else _stay_announced(peer, host))
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
 from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.node.assembly import PeerContext
@@ -25,6 +26,7 @@ class FirstPeerOptions:
     """The run's files by SHA-256."""
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
+    relays: tuple[RelayTicket, ...] = ()
     status_ports: tuple[int, ...] = (0,)
     """The page takes the first one that is free."""
     follows: bool = True

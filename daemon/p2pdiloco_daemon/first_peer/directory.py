@@ -3,6 +3,7 @@
 DIR/first-peer/members.json   the run and its members, for the owner's commands
 DIR/first-peer/owner.json     the invites that were made, and where the owner's key is
 DIR/first-peer/invite.key     the key of the invite that `bootstrap` prints
+DIR/first-peer/relay-invite.key   that of the invite for its relays
 DIR/first-peer/issued.log     the orders that the owner's commands have signed
 DIR/first-peer/tally.json     the tokens of each member in the merges so far
 DIR/first-peer/scores.json    the held-out curve

@@ -9,7 +9,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco_bootstrap.membership.addresses import is_public
+from p2pdiloco_bootstrap.membership.addresses import is_public, is_relayed
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.status.whole_run import Account
@@ -48,8 +48,8 @@ class MemberRegistry:
 
     def take_addresses(self, members: Iterable[Sequence[str]]) -> None:
         """Takes those of the live members, public ones first. If none lives, the last stay."""
-        ranked = [sorted(each, key=_is_local)[:ADDRESSES_KEPT] for each in members if each]
-        ranked.sort(key=lambda each: _is_local(each[0]))
+        ranked = [sorted(each, key=_rank)[:ADDRESSES_KEPT] for each in members if each]
+        ranked.sort(key=lambda each: _rank(each[0]))
         if ranked:
             self.update_run(member_addresses=tuple(chain.from_iterable(ranked[:MEMBERS_KEPT])))
 
@@ -104,8 +104,9 @@ class MemberRegistry:
         ]
 
 
-def _is_local(address: str) -> bool:
-    return not is_public(address)
+def _rank(address: str) -> tuple[bool, bool]:
+    """Orders addresses: public, relayed, private."""
+    return not is_public(address), not is_relayed(address)
 
 
 def _importance(entry: MemberEntry) -> tuple[bool, int, float, str]:

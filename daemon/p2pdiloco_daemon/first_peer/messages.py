@@ -4,34 +4,67 @@ import shlex
 from collections.abc import Sequence
 
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
+from p2pdiloco_daemon.peers.audience import Audience
 from p2pdiloco_daemon.preflight.report import sharing_of
 from p2pdiloco_daemon.status.whole_run import Evaluation
 
 OWNERS_COMMANDS = "to manage the run: p2pdiloco invite, members, revoke, amend, finish"
 
+WAYS_OUT = """\
+for people elsewhere, do one of these (docs/how-to/connecting.md):
+  - share a VPN with them, such as Tailscale; its address is used without a flag
+  - forward this peer's TCP port on your router, and add --announce OUTER_ADDRESS:PORT
+  - run `p2pdiloco relay` on any machine that can be dialed, and add --relay TICKET"""
+
 
 def welcome(
-    options: FirstPeerOptions, invite: str, addresses: Sequence[str], duties: Sequence[str]
+    options: FirstPeerOptions, invite: str, audience: Audience, duties: Sequence[str]
 ) -> str:
     """Returns the start message. The invite has a line of its own, for copying."""
     spec = options.signed.spec
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",
-        f"reached at {', '.join(addresses)}",
+        f"reached at {', '.join(audience.addresses)}",
         f"data: {sharing_of(spec)}",
         *duties,
         f"invite, good for {INVITE_DAYS} days; whoever has it can join:",
-        "",
-        invite,
-        "",
+        f"\n{invite}\n",
+        *_who_can_use(options, audience),
         f"next: {_how_to_join(spec)}",
         *([OWNERS_COMMANDS] if spec.security.members_only else []),
-        "Ctrl-C stops this peer; nodes that have joined go on without it",
+        "Ctrl-C stops this peer; members go on without it if they have a relay or dial each other",
     ]
     return "\n".join(lines)
+
+
+def new_invite(options: FirstPeerOptions, invite: str, audience: Audience) -> str:
+    lines = ["this peer's addresses have changed; newcomers need this invite:", f"\n{invite}\n"]
+    return "\n".join([*lines, *_who_can_use(options, audience)])
+
+
+def leaving_dependents(count: int) -> str:
+    who = "1 member depends" if count == 1 else f"{count} members depend"
+    return (
+        f"warning: {who} on this peer to reach the others, and cannot merge with them until it is "
+        "back. Start it again, or run `p2pdiloco relay INVITE` on a machine that can be dialed "
+        "before you stop it next time"
+    )
+
+
+def _who_can_use(options: FirstPeerOptions, audience: Audience) -> list[str]:
+    lines = [f"who can use it: {audience.words}"]
+    answering = relays_in(audience.addresses)
+    if silent := [ticket for ticket in options.relays if ticket.peer not in answering]:
+        return lines + [
+            f"warning: the relay at {', '.join(ticket.transports)} does not answer; see that it "
+            "runs and that its port is open. A new invite is printed when it does"
+            for ticket in silent
+        ]
+    return lines if audience.is_open or audience.is_local else [*lines, WAYS_OUT]
 
 
 def following(options: FirstPeerOptions, page_url: str, why_unscored: str | None) -> list[str]:

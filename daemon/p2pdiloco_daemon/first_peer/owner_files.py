@@ -27,6 +27,8 @@ from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_
 
 DEFAULT_INVITE = "default"
 """The name of the invite that `bootstrap` prints."""
+RELAY_INVITE = "relay"
+"""The name of the one that it hands to the relays of `--relay`."""
 INVITE_DAYS = 30
 """The lifetime of an invite; `bootstrap` prints a new one at each start."""
 ID_CHARS = 8
@@ -111,11 +113,13 @@ class OwnerFiles:
             entry = self._record(key, name, expires_at) if key else None
         return make_invite(owner, self.signed.run_id, addresses, expires_at, key), entry
 
-    def default_invite(self, owner: Identity, addresses: Sequence[str], expires_at: int) -> str:
+    def default_invite(
+        self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str = DEFAULT_INVITE
+    ) -> str:
         """Its key stays the same until it is revoked, so that one order closes all its copies."""
         if not self.signed.spec.security.members_only:
             return make_invite(owner, self.signed.run_id, addresses, expires_at)
-        path = self._path("invite.key")
+        path = self._path("invite.key" if name == DEFAULT_INVITE else f"{name}-invite.key")
         with self.locked():
             key = Identity.load_or_create(path)
             if is_closed(self.orders(), key.public_key):
@@ -123,7 +127,7 @@ class OwnerFiles:
                     path.unlink()
                 key = Identity.load_or_create(path)
             with logging_store_errors():  # a full disk must not keep the first peer from serving
-                self._record(key, DEFAULT_INVITE, expires_at)
+                self._record(key, name, expires_at)
         return make_invite(owner, self.signed.run_id, addresses, expires_at, key)
 
     def _record(self, key: Identity, name: str, expires_at: int) -> InviteEntry:

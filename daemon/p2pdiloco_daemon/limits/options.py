@@ -28,6 +28,8 @@ class NodeOptions:
     """Whether a script is the learner, and the node starts none."""
     via: tuple[str, ...] = ()
     """Addresses of members to try, beside those of the invite."""
+    announced: tuple[str, ...] = ()
+    """See `HostOptions.announced`."""
     rollouts: bool = False
     """Whether to answer completions, too; in an rl run a node generates in any case."""
     rollout_backend: str = TORCH

@@ -12,6 +12,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import HostOptions
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -83,7 +84,7 @@ async def node_context(
             await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
         status.network = network = await stack.enter_async_context(
             running_network(
-                partial(_host_options, options, node_dir, gate),
+                partial(_host_options, options, node_dir, gate, traffic),
                 on_end=stop.set,
                 traffic=traffic,
                 upload_cap=control.upload_bytes_per_s,
@@ -158,7 +159,9 @@ async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncItera
             relaying.cancel()
 
 
-def _host_options(options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None) -> HostOptions:
+def _host_options(
+    options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None, traffic: Traffic
+) -> HostOptions:
     """Returns the host's options. Port 0 reuses the last port, where peers look for this node."""
     host, port = options.listen
     if port == 0:
@@ -167,5 +170,7 @@ def _host_options(options: NodeOptions, node_dir: NodeDirectory, gate: Gate | No
         identity_path=node_dir.identity_path,
         listen=(host, port),
         bootstraps=node_dir.bootstraps,
+        announced=options.announced,
         gate=gate,
+        round_trips=traffic.round_trips,
     )

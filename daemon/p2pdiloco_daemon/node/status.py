@@ -50,6 +50,7 @@ class NetworkReport(Protocol):
     def isolation_reason(self) -> str | None: ...
     def refusal(self) -> str | None: ...
     def reach(self) -> str | None: ...
+    def num_dependents(self) -> int: ...
     def addresses(self) -> Sequence[str]: ...
     def refusals(self) -> Mapping[str, int]: ...
 
@@ -176,7 +177,11 @@ def _saved_ledger(path: Path) -> Ledger:
 
 def _network(network: NetworkReport) -> view.Network:
     return view.snapshot(
-        view.Network, network, connected=network.problem is None, reach=network.reach()
+        view.Network,
+        network,
+        connected=network.problem is None,
+        reach=network.reach(),
+        num_dependents=network.num_dependents() or None,
     )
 
 

@@ -1,5 +1,6 @@
 """The node's side of the network: its host, and requests to peers.
 
+audience       Tells who can reach a host at its addresses: anybody, or only neighbours.
 capacity       Measures the uplink, by the probes of `p2pdiloco.bandwidth.capacity`.
 checked_fetch  Checks a download against its digest, and finds who sent wrong bytes.
 client         The HTTP client of the peer API.

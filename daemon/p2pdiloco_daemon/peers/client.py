@@ -19,6 +19,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 
 import aiohttp
 from yarl import URL
@@ -50,7 +51,7 @@ from p2pdiloco_daemon.peers.checked_fetch import Check, CheckedFetch, Fetched, c
 from p2pdiloco_daemon.peers.download import Download, gather_chunks
 
 CONNECT_TIMEOUT_S = 8.0
-"""A relayed connection takes seconds; a hung peer never answers."""
+"""A hung peer never answers. This and the timeouts below grow with the peer's round trip."""
 
 MESSAGE_TIMEOUT_S = 8.0
 """This includes connecting. The protocol repeats what matters."""
@@ -150,14 +151,15 @@ class Exchange:
         """Delivers a message into the peer's inbox; returns when it lies there."""
         if len(message) > MESSAGE_BYTES_MAX:
             raise ValueError(f"a message has at most {MESSAGE_BYTES_MAX} bytes, got {len(message)}")
-        timeout = aiohttp.ClientTimeout(total=MESSAGE_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
+        timeout_s = self._traffic.round_trips.timeout_s(peer, MESSAGE_TIMEOUT_S)
+        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=timeout_s)
         now = asyncio.get_running_loop().time
         started, uplink = now(), self._traffic.uplink
         try:
             await self._post(peer, "/v1/message", message, timeout)
         except Unreachable:
-            if now() >= started + MESSAGE_TIMEOUT_S:
-                uplink.round_trip(peer, MESSAGE_TIMEOUT_S, now())
+            if now() >= started + timeout_s:
+                uplink.round_trip(peer, timeout_s, now())
             raise
         uplink.round_trip(peer, now() - started, now())
         self._traffic.up["message"] += len(message)
@@ -165,7 +167,7 @@ class Exchange:
     async def hand(self, peer: str, path: str, body: bytes) -> None:
         """Gives the peer a body, piece by piece; returns when it has taken it."""
         headers = {"Content-Length": str(len(body))}
-        timeout = _timeout(len(body), HANDED_TIMEOUT_S)
+        timeout = self._timeout(peer, len(body), HANDED_TIMEOUT_S)
         await self._post(peer, path, self._pieces(_kind(path), body), timeout, headers)
 
     async def time_upload(self, peer: str, num_bytes: int) -> float:
@@ -278,7 +280,7 @@ class Exchange:
         """Puts the chunk into its place."""
         start, stop = chunk.start, chunk.start + len(chunk.place)
         asked = {"Range": f"bytes={start}-{stop - 1}"}
-        timeout = _timeout(len(chunk.place), chunk.idle_timeout_s)
+        timeout = self._timeout(donor, len(chunk.place), chunk.idle_timeout_s)
         url = self._url(donor, chunk.path)
         try:
             async with (
@@ -336,7 +338,7 @@ class Exchange:
         idle_timeout_s: float,
         query: Mapping[str, str] | None = None,
     ) -> tuple[bytearray, Mapping[str, str]]:
-        timeout = _timeout(max_bytes, idle_timeout_s)
+        timeout = self._timeout(peer, max_bytes, idle_timeout_s)
         url = self._url(peer, path)
         async with (
             asking(peer),
@@ -353,6 +355,14 @@ class Exchange:
             data = bytearray(size)
             await self._receive(peer, response, memoryview(data), _kind(path))
             return data, response.headers
+
+    def _timeout(self, peer: str, num_bytes: int, idle_timeout_s: float) -> aiohttp.ClientTimeout:
+        timeout_s = partial(self._traffic.round_trips.timeout_s, peer)
+        return aiohttp.ClientTimeout(
+            total=timeout_s(60.0 + num_bytes / BYTES_PER_S_MIN),
+            sock_connect=timeout_s(CONNECT_TIMEOUT_S),
+            sock_read=timeout_s(idle_timeout_s),
+        )
 
     async def _pieces(self, kind: str, body: bytes) -> AsyncIterator[memoryview]:
         for start in range(0, len(body), CHUNK_BYTES):
@@ -403,14 +413,6 @@ async def require_success(peer: str, response: aiohttp.ClientResponse) -> None:
     words = (await response.content.read(_ANSWER_BYTES_MAX)).decode(errors="replace")
     kind = Busy if response.status == 503 else Refused
     raise kind(peer, response.status, words)
-
-
-def _timeout(num_bytes: int, idle_timeout_s: float) -> aiohttp.ClientTimeout:
-    return aiohttp.ClientTimeout(
-        total=60.0 + num_bytes / BYTES_PER_S_MIN,
-        sock_connect=CONNECT_TIMEOUT_S,
-        sock_read=idle_timeout_s,
-    )
 
 
 def _kind(path: str) -> str:

@@ -20,7 +20,7 @@ from p2pdiloco_bootstrap.libp2p.control import Stream
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.libp2p.streams import new_session
-from p2pdiloco_bootstrap.membership.addresses import is_relayed
+from p2pdiloco_bootstrap.membership.addresses import only_relayed
 from p2pdiloco_bootstrap.membership.gate import Gate
 
 HEALTHY_S = 60.0
@@ -163,6 +163,10 @@ class Network:
         """Returns a sentence on how other nodes reach this one, if that is known."""
         return self._current.host.reach() if self._current else None
 
+    def num_dependents(self) -> int:
+        """Counts the members that lose others when this peer stops, having no other relay."""
+        return self._current.host.num_dependents if self._current else 0
+
     def addresses(self) -> Sequence[str]:
         """Returns the addresses that this node has announced last."""
         return self._current.host.last_addresses if self._current else ()
@@ -177,7 +181,7 @@ class Network:
             connected = await self.host.connections() if self.host else {}
         except OSError:
             return set()
-        return {peer for peer, found in connected.items() if not all(map(is_relayed, found))}
+        return connected.keys() - only_relayed(connected).keys()
 
     @asynccontextmanager
     async def working(self, work: Work) -> AsyncIterator[None]:

@@ -174,6 +174,11 @@ class Network:
     last_error: str | None = None
     """Why it ended last."""
     reach: Annotated[str | None, Figure("Reached by others", "text")] = None
+    num_dependents: Annotated[
+        int | None,
+        Figure("Members that depend on it", note="they have no other relay", optional=True),
+    ] = None
+    """The members that lose others when this peer stops; null if there are none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,7 +4,7 @@ import argparse
 import asyncio
 import logging
 import signal
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 
 from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG
@@ -57,6 +57,20 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
         for number in numbers:
             loop.remove_signal_handler(number)
             signal.signal(number, before[number])  # process 1 would drop it without a handler
+
+
+async def run_until(event: asyncio.Event, work: Coroutine[None, None, None]) -> None:
+    """Cancels endless work at the event, and waits for it. A single error is raised unwrapped."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            working = tasks.create_task(work, name="until stopped")
+            await event.wait()
+            working.cancel()
+    except ExceptionGroup as group:
+        error: Exception = group
+        while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        raise error from error.__cause__
 
 
 def hold_stop_signals() -> None:

@@ -1,0 +1,146 @@
+"""Can five homes train together when nobody has a public address?
+
+    python -m benchmarks.network.homes                    every case but the soak
+    python -m benchmarks.network.homes soak --minutes 120
+
+An owner and four members are each behind a NAT of their own, one of them symmetric, on links of 10
+Mbit/s up and 50 down. The relay has 100 Mbit/s. Daemons are real and have the default settings.
+They train a Llama of 0.12 M parameters, each slowed to 512 tokens/s so that two cores do.
+
+relay        the first peer is stopped for 10 minutes; goal: 85 % merged into one lineage
+vpn          a second, shared network and no relay; goal: every pair is connected directly
+moved        the owner's router gets a new address; goal: everybody is back within 2 minutes
+moved-port   the same without a relay, where the owner and one member can be dialed
+slow         1.5 s of round trip between any two hosts, and 2 % loss each way; goal: all merge
+soak         see `benchmarks.network.homes_soak`; the owner's link is not shaped
+"""
+
+import argparse
+import json
+import time
+from collections.abc import Callable
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from benchmarks.harness.daemons import wait_until
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.swarm import all_reached, settle_on_one_lineage
+from benchmarks.lab import UNSHAPED
+from benchmarks.network.homes_soak import soak
+from benchmarks.network.homes_swarm import MEMBERS, Homes, Layout, running_homes
+
+Figures = dict[str, Any]
+
+SETTLED_S = 60.0
+"""Before a move, peers have this long to find out who can be dialed."""
+
+
+def without_first_peer(homes: Homes, minutes: float) -> Figures:
+    found = _meet(homes)
+    homes.swarm.first.leave()
+    return found | _merged_within(homes, minutes)
+
+
+def on_a_vpn(homes: Homes, minutes: float) -> Figures:
+    found, hosts = _meet(homes), [homes.lab.hosts[name] for name in ("owner", *MEMBERS)]
+    pairs = list(combinations(zip(hosts, homes.vpn_addresses, strict=True), 2))
+    num_direct = sum(address in host.remote_addresses() for (host, _), (_, address) in pairs)
+    homes.swarm.first.leave()
+    return (
+        found | {"direct_pairs": f"{num_direct} of {len(pairs)}"} | _merged_within(homes, minutes)
+    )
+
+
+def after_a_move(homes: Homes, _minutes: float) -> Figures:
+    """Back: the first peer hears every member, and holds merges of tokens trained since."""
+    found = _meet(homes)
+    time.sleep(SETTLED_S)
+    homes.lab.move(homes.lab.hosts["owner"])
+    moved_at = time.time()
+    homes.wait_for_merges_of_all()
+    head, known_at = homes.swarm.head(), time.time()
+
+    def is_back() -> bool:
+        view = homes.owners_view()
+        heard = sum((member.last_seen or 0) > known_at for member in view.members)
+        return heard == len(MEMBERS) and all_reached(view.versions, head)
+
+    wait_until("the first peer to be back", is_back)
+    homes.swarm.wait_until_together()
+    return found | {"back_after_s": round(time.time() - moved_at)}
+
+
+def on_slow_links(homes: Homes, minutes: float) -> Figures:
+    return _meet(homes) | _merged_within(homes, minutes)
+
+
+CASES: dict[str, tuple[Layout, Callable[[Homes, float], Figures], float]] = {
+    "relay": (Layout(), without_first_peer, 10),
+    "vpn": (Layout(has_relay=False, has_vpn=True), on_a_vpn, 1),
+    "moved": (Layout(), after_a_move, 0),
+    "moved-port": (Layout(has_relay=False, dialable=("owner", MEMBERS[0])), after_a_move, 0),
+    "slow": (Layout(round_trip_s=1.5, loss=0.02), on_slow_links, 5),
+    "soak": (Layout(owners_link=UNSHAPED), soak, 120),
+}
+"""The layout, the scenario and its minutes."""
+
+
+def _meet(homes: Homes) -> Figures:
+    """The time includes the members' start, of which importing torch is most."""
+    started = time.monotonic()
+    homes.swarm.wait_until_together()
+    homes.wait_for_merges_of_all()
+    return {"all_merge_after_s": round(time.monotonic() - started)}
+
+
+def _merged_within(homes: Homes, minutes: float) -> Figures:
+    """Counts the tokens of the next minutes that are in the one lineage left at the end."""
+    before = [node.get()["tokens"] for node in homes.nodes]
+    time.sleep(60 * minutes)
+    settle_on_one_lineage(homes.nodes)
+    after = [node.get()["tokens"] for node in homes.nodes]
+    shares = [
+        (end["merged"] - start["merged"] - start["pending"])
+        / (end["processed"] - start["processed"])
+        for start, end in zip(before, after, strict=True)
+    ]
+    return {"minutes": minutes, "merged_share_by_member": [round(share, 3) for share in shares]}
+
+
+def report(stored: dict[str, Figures]) -> str:
+    rows = [
+        (case, name.replace("_", " "), json.dumps(value).replace('"', ""))
+        for case in CASES
+        for name, value in stored.get(case, {}).items()
+    ]
+    heading = "# Five homes\n\nMade by `python -m benchmarks.network.homes`, which has the method."
+    return f"{heading}\n\n{table(('case', 'figure', 'value'), rows)}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.network.homes",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
+    parser.add_argument("--minutes", type=float, help="instead of each case's own")
+    parser.add_argument("--keep", type=Path, help="a folder in which directories and logs stay")
+    parser.add_argument("--output", type=Path, default=RESULTS / "homes")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.cases) - CASES.keys():
+        parser.error(f"there is no case {min(unknown)}; choose from {', '.join(CASES)}")
+    for case in arguments.cases or [name for name in CASES if name != "soak"]:
+        layout, scenario, minutes = CASES[case]
+        if keep := arguments.keep and arguments.keep / case:
+            keep.mkdir(parents=True)
+        with running_homes(layout, keep) as homes:
+            found = scenario(homes, arguments.minutes or minutes) | machine()
+            settings = {"layout": layout, "spec": homes.swarm.first.spec}
+        stored = read_json(arguments.output) | {case: found}
+        write(arguments.output, stored, report(stored), settings, case)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""Measures the round trip to each peer, by which timeouts grow."""
+
+import asyncio
+import logging
+import statistics
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+
+log = logging.getLogger(__name__)
+
+PING_PROTOCOL = "/ipfs/ping/1.0.0"
+PING = bytes(32)
+
+ROUND_TRIP_MAX_S = 6.0
+"""Two links of 3 s, joined by a relay. A peer cannot stretch its timeouts beyond that."""
+
+TRIPS = 4
+"""A request on a new stream takes two round trips, and a lost packet as much again."""
+
+POLL_S, PERIOD_S = 1.0, 30.0
+"""A new connection is measured within the first, and again after the second. It takes 400 bytes."""
+
+PINGS_MAX = 16
+"""The most pings in flight."""
+
+PEERS_MAX = 4096
+"""The most peers remembered; those measured longest ago go first."""
+
+
+class RoundTrips:
+    """The smoothed round trips of one node. They outlive a restart of p2pd."""
+
+    def __init__(self) -> None:
+        self._seconds: OrderedDict[str, float] = OrderedDict()
+        self._unknown_s = 0.0
+
+    def to(self, peer: str) -> float:
+        """Returns the round trip. An unmeasured peer is taken to be behind a typical relay."""
+        return self._seconds.get(peer, self._unknown_s)
+
+    def timeout_s(self, peer: str, base_s: float) -> float:
+        """Extends a timeout that suits a fast link by the time that this peer's link takes."""
+        return base_s + TRIPS * self.to(peer)
+
+    def add(self, peer: str, seconds: float) -> None:
+        """Takes a sample. A longer one counts at once, and a shorter one by half."""
+        seconds = min(seconds, ROUND_TRIP_MAX_S)
+        self._seconds[peer] = max(seconds, (self._seconds.pop(peer, 0.0) + seconds) / 2)
+        if len(self._seconds) > PEERS_MAX:
+            self._seconds.popitem(last=False)
+        recent = islice(reversed(self._seconds.values()), PINGS_MAX)
+        self._unknown_s = min(2 * statistics.median_low(recent), ROUND_TRIP_MAX_S)
+
+    async def ping(self, control: P2pdClient, peer: str, timeout_s: float) -> bool:
+        """Returns whether the peer's p2pd answers, and takes the time as a sample."""
+        now = asyncio.get_running_loop().time
+        started = now()
+        try:
+            async with control.calling(peer, PING_PROTOCOL, PING, timeout_s) as reply:
+                await reply.readexactly(len(PING))
+        except (OSError, EOFError):
+            return False
+        self.add(peer, now() - started)
+        return True
+
+    async def measure(self, control: P2pdClient, then: Callable[[Iterable[str]], None]) -> None:
+        """Pings the connected peers until cancelled, and passes them to `then` at each poll."""
+        now, due_at = asyncio.get_running_loop().time, dict[str, float]()
+        pinging: set[asyncio.Task[bool]] = set()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await asyncio.sleep(POLL_S)
+                try:
+                    due_at = {peer: due_at.get(peer, 0.0) for peer in await control.connections()}
+                except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
+                    log.debug("cannot measure round trips: %s", error)
+                    continue
+                then(due_at)
+                pinging = {task for task in pinging if not task.done()}
+                for peer in sorted(due_at, key=due_at.__getitem__)[: PINGS_MAX - len(pinging)]:
+                    if due_at[peer] <= now():
+                        due_at[peer] = now() + PERIOD_S
+                        ping = self.ping(control, peer, TRIPS * ROUND_TRIP_MAX_S)
+                        pinging.add(tasks.create_task(ping, name="ping"))

@@ -1,0 +1,53 @@
+"""Tokens that people paste: msgpack and a checksum in base64url."""
+
+import base64
+import re
+import unicodedata
+from hashlib import blake2b
+
+import msgpack
+
+_CHECKSUM_BYTES = 4
+_MARKUP = re.compile(r"\x1b\[[\d;]*[A-Za-z~]|&[a-z]{2,4};|</?(?:br|wbr|p|div) ?/?>|\\r|\\n")
+"""A terminal's colours, and the line breaks and entities of HTML and JSON."""
+_DASHES = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2212", "-") | {"\u2014": "--"})
+"""Undoes the dashes that editors and phones put in place of one hyphen or two."""
+
+
+def plain(text: str) -> str:
+    """Removes the markup and the invisible characters that chats and mails add."""
+    visible = "".join(c for c in text if unicodedata.category(c) != "Cf")
+    return _MARKUP.sub(" ", unicodedata.normalize("NFKC", visible).translate(_DASHES))
+
+
+def undamaged_start(text: str) -> str | None:
+    """The base64 of one msgpack value and its checksum, if `text` starts with that."""
+    letters = re.sub(r"[^A-Za-z0-9_-]", "", text)
+    raw, unpacker = _decode(letters), msgpack.Unpacker()
+    unpacker.feed(raw)
+    try:
+        unpacker.skip()
+    except (ValueError, msgpack.UnpackException):
+        return None
+    encoded = encode(raw[: unpacker.tell()])
+    return encoded if letters.startswith(encoded) else None
+
+
+def encode(packed: bytes) -> str:
+    """Returns the token of one msgpack value."""
+    return base64.urlsafe_b64encode(packed + _checksum(packed)).decode().rstrip("=")
+
+
+def content_of(token: str) -> bytes:
+    """Returns the msgpack of an undamaged token."""
+    return _decode(token)[:-_CHECKSUM_BYTES]
+
+
+def _decode(letters: str) -> bytes:
+    """Decodes base64, dropping a last letter that is alone in its group and so holds no byte."""
+    whole = letters[:-1] if len(letters) % 4 == 1 else letters
+    return base64.urlsafe_b64decode(whole + "=" * (-len(whole) % 4))
+
+
+def _checksum(packed: bytes) -> bytes:
+    return blake2b(packed, digest_size=_CHECKSUM_BYTES).digest()

@@ -1,0 +1,85 @@
+"""`p2pdiloco relay [INVITE]`: a relay and meeting point for one run."""
+
+import argparse
+import asyncio
+from functools import partial
+from pathlib import Path
+
+from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
+from p2pdiloco_daemon.cli.directories import directory_path, relay_directory
+from p2pdiloco_daemon.cli.ports import (
+    add_announce_option,
+    announced_addresses,
+    port_number,
+    require_free,
+)
+from p2pdiloco_daemon.relay.directory import (
+    RelaySettings,
+    join_run,
+    lock_relay_directory,
+    remember_settings,
+    remembered_settings,
+)
+from p2pdiloco_daemon.system.log import configure_logging
+from p2pdiloco_daemon.system.signals import add_supervisor_option
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "relay",
+        help="connect the members of a run who cannot dial each other",
+        description="Serves one run as relay and meeting point, on a machine that others can "
+        "dial, until you press Ctrl-C. It holds no model and no data, and does not load torch. "
+        "With an INVITE it serves a run that has started. Without one it prints a ticket for the "
+        "owner's `p2pdiloco bootstrap --relay`, or goes on with the run that it served before. "
+        "Without --listen, --port and --announce it keeps those of its last start.",
+    )
+    parser.add_argument(
+        "invite",
+        nargs="?",
+        metavar="INVITE",
+        help="the line starting with p2pdiloco: that the run's owner sent",
+    )
+    parser.add_argument(
+        "--listen",
+        metavar="HOST",
+        help="IP address to be reached at (default: all of this machine's, IPv4 and IPv6)",
+    )
+    parser.add_argument(
+        "--port",
+        type=port_number,
+        help=f"TCP port for the members; open it to the outside (default: {RelaySettings().port})",
+    )
+    add_announce_option(parser)
+    parser.add_argument(
+        "--dir",
+        type=directory_path,
+        help="directory of the relay: its key and its run (default: one under the person's data "
+        "directory)",
+    )
+    add_supervisor_option(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    directory: Path = arguments.dir or relay_directory()
+    configure_logging()
+    with lock_relay_directory(directory):
+        settings = _given_settings(arguments) or remembered_settings(directory)
+        require_free(settings.listen, settings.port, "--port")
+        remember_settings(directory, settings)
+        if arguments.invite:
+            join_run(directory, arguments.invite)
+        leave_out_torch()
+        from p2pdiloco_daemon.relay.app import run_relay  # imported late: it imports hivemind
+
+        say = partial(print, flush=True)
+        asyncio.run(run_relay(directory, settings, say, arguments.supervisor_fd))
+    return 0
+
+
+def _given_settings(arguments: argparse.Namespace) -> RelaySettings | None:
+    announced = announced_addresses(arguments.announce) or None
+    named = {"listen": arguments.listen, "port": arguments.port, "announced": announced}
+    given = {name: value for name, value in named.items() if value is not None}
+    return RelaySettings.model_validate(given) if given else None

@@ -1,0 +1,73 @@
+"""Claims the owner's relays, and keeps the addresses of invites current."""
+
+import asyncio
+import time
+from contextlib import suppress
+
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_daemon.first_peer import messages
+from p2pdiloco_daemon.first_peer.context import FirstPeer
+from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, INVITE_DAYS, RELAY_INVITE
+from p2pdiloco_daemon.peers.audience import Audience, present_audience, wait_for_audience
+from p2pdiloco_daemon.relay.claims import claim
+
+POLL_S = 2.0
+STEADY_S = 15.0
+"""A change is told once it has lasted this long, which a relay's restart does not."""
+
+
+class Entrance:
+    """The ways by which newcomers reach the first peer."""
+
+    def __init__(self, peer: FirstPeer) -> None:
+        self._peer = peer
+        self._audience: Audience | None = None
+        self._is_known = asyncio.Event()
+
+    async def keep(self, host: Host) -> None:
+        """Runs for as long as the host lives. Raises UserError if a relay refuses the run."""
+        options = self._peer.options
+        async with asyncio.TaskGroup() as tasks:
+            for ticket in options.relays:
+                invite = await self._invite(RELAY_INVITE, ticket.addresses[:1])
+                tasks.create_task(claim(host, ticket, invite), name="claim")
+            if self._audience is None:
+                relays = [ticket.peer for ticket in options.relays]
+                self._take(await wait_for_audience(host, options.say, relays))
+            while True:
+                await asyncio.sleep(POLL_S)
+                with suppress(OSError):  # p2pd hangs or is gone, which `Host.watch` tells
+                    self._take(await present_audience(host))
+
+    async def first_audience(self) -> Audience:
+        """Waits until the router or the relays have had their time."""
+        await self._is_known.wait()
+        assert self._audience
+        return self._audience
+
+    async def invite(self, audience: Audience) -> str:
+        return await self._invite(DEFAULT_INVITE, audience.addresses)
+
+    async def tell_of_changes(self, told: Audience) -> None:
+        """Prints a new invite whenever the last one is outdated."""
+        was_outdated = False
+        while True:
+            await asyncio.sleep(STEADY_S)
+            assert self._audience
+            is_outdated = self._audience.outdates(told)
+            if is_outdated and was_outdated:
+                told, is_outdated = self._audience, False
+                words = messages.new_invite(self._peer.options, await self.invite(told), told)
+                with suppress(OSError):  # the terminal is gone, but `invite` has the addresses too
+                    self._peer.options.say(words)
+            was_outdated = is_outdated
+
+    def _take(self, audience: Audience) -> None:
+        self._audience = audience
+        self._peer.registry.update_run(addresses=audience.addresses)
+        self._is_known.set()
+
+    async def _invite(self, name: str, addresses: tuple[str, ...]) -> str:
+        options, expires_at = self._peer.options, int(time.time()) + INVITE_DAYS * 86400
+        make = options.owner_files.default_invite
+        return await asyncio.to_thread(make, options.owner, addresses, expires_at, name)

@@ -1,0 +1,116 @@
+"""The composition root of a relay: it waits for its run, and then serves it.
+
+Before a claim it relays for nobody. p2pd grants a slot to whoever asks, so afterwards the gate
+disconnects each peer that shows no certificate of the run within seconds.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
+from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, secret_of
+from p2pdiloco_daemon.node.admission import keeping_membership
+from p2pdiloco_daemon.peers.audience import Audience, wait_for_audience
+from p2pdiloco_daemon.peers.network import Work, running_network
+from p2pdiloco_daemon.relay.claims import answer_claims
+from p2pdiloco_daemon.relay.directory import RelaySettings, join_run, relay_gate
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, NodeDirectory, joined_run
+from p2pdiloco_daemon.system.signals import run_until, stop_signals
+
+LOOK_S = 20.0
+"""The interval at which the relay reads the DHT, and asks a member for the owner's orders."""
+
+UNREACHABLE = (
+    "a relay is of use only where members can dial it: open or forward its TCP port, and name the "
+    "outer address with --announce HOST:PORT"
+)
+
+Say = Callable[[str], None]
+
+logger = logging.getLogger(__name__)
+
+
+async def run_relay(
+    directory: Path, settings: RelaySettings, say: Say, supervisor_fd: int | None = None
+) -> None:
+    """Runs until one of `stop_signals`. The caller has locked the directory."""
+    with stop_signals(supervisor_fd) as stop:
+        await run_until(stop, _serve(directory, settings, say))
+
+
+async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
+    port = settings.port or NodeDirectory(directory, "", "", ()).listen_port(settings.listen)
+    options = HostOptions(
+        identity_path=directory / IDENTITY_FILE,
+        listen=(settings.listen, port),
+        announced=settings.announced,
+    )
+    while (run := await asyncio.to_thread(joined_run, directory)) is None:
+        claimed = asyncio.Event()
+        await _run_host(options, partial(_wait_for_claim, directory, say, claimed), claimed)
+    ended, gate = asyncio.Event(), await asyncio.to_thread(relay_gate, run)
+    options = replace(options, bootstraps=run.bootstraps, reachability="public", gate=gate)
+    async with AsyncExitStack() as stack:
+        if gate:
+            await stack.enter_async_context(keeping_membership(gate, directory, ended.set))
+        await _run_host(options, partial(_relay, run, say), ended)
+
+
+async def _run_host(options: HostOptions, work: Work, ended: asyncio.Event) -> None:
+    is_idle = options.reachability != "public"
+    network = running_network(lambda: options, ended.set, is_traffic_limited=is_idle)
+    async with network as running, running.working(work):
+        await ended.wait()
+
+
+async def _wait_for_claim(directory: Path, say: Say, done: asyncio.Event, host: Host) -> None:
+    claimed = await answer_claims(host, partial(join_run, directory))
+    audience = await wait_for_audience(host, say)
+    transports = (address.removesuffix(f"/p2p/{host.peer_id}") for address in audience.addresses)
+    ticket = RelayTicket(host.peer_id, tuple(transports), secret_of(host.identity))
+    lines = [
+        *_reach(audience),
+        "ticket; send it privately to the run's owner, since whoever has it can claim this relay:",
+        f"\n{ticket}\n",
+        "next, on the owner's machine: p2pdiloco bootstrap FILE --relay TICKET",
+    ]
+    say("\n".join(lines))
+    await claimed.wait()
+    done.set()
+
+
+async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
+    await answer_claims(host, partial(join_run, run.directory))
+    host.consult(discovery := Discovery(host, run.run_id))
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(discovery.keep_announced((RELAY_ROLE,)), name="announcing")
+        tasks.create_task(_watch_members(host, discovery), name="members")
+        audience = await wait_for_audience(host, say)
+        serving = f"relaying for the run {run.run_id[:16]}; Ctrl-C stops it"
+        say("\n".join([*_reach(audience), serving]))
+
+
+async def _watch_members(host: Host, discovery: Discovery) -> None:
+    said = (0, 0)
+    while True:
+        await asyncio.sleep(LOOK_S)
+        with suppress(OSError):  # the DHT is slow, or p2pd is gone, which `Host.watch` tells
+            found = {member.peer for member in await discovery.members()}
+            connected = sorted(found & (await host.connections()).keys())
+            if connected:
+                host.greet(random.choice(connected))
+            if (counts := (len(connected), host.num_dependents)) != said:
+                logger.info("peers connected: %d; depending on this relay: %d", *counts)
+                said = counts
+
+
+def _reach(audience: Audience) -> list[str]:
+    advice = [] if audience.is_open else [UNREACHABLE]
+    return [f"who can reach this relay: {audience.words}", *advice]

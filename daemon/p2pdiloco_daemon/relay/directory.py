@@ -1,0 +1,90 @@
+"""The relay's files. All calls block.
+
+DIR/relay.json   the options of its last start
+
+Its key, its run and its certificate are stored as a node's are; see `storage.node_directory`.
+"""
+
+import time
+from pathlib import Path
+from typing import BinaryIO
+
+from pydantic import BaseModel, Field, ValidationError
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_daemon.node.admission import open_gate
+from p2pdiloco_daemon.storage.files import lock_directory, read_small, write_whole
+from p2pdiloco_daemon.storage.node_directory import (
+    IDENTITY_FILE,
+    JOIN_FILE,
+    SPEC_FILE,
+    NodeDirectory,
+    joined_run,
+    open_directory,
+)
+from p2pdiloco_daemon.storage.order_file import empty_log
+from p2pdiloco_daemon.storage.ownership import is_ours, require_absent
+
+SETTINGS_FILE = "relay.json"
+
+
+class RelaySettings(BaseModel, frozen=True):
+    listen: str = "0.0.0.0"
+    port: int = Field(default=8601, ge=0, lt=1 << 16)
+    """One above a first peer's, so that a machine can run both."""
+    announced: tuple[str, ...] = ()
+    """See `HostOptions.announced`."""
+
+
+def lock_relay_directory(directory: Path) -> BinaryIO:
+    """As `lock_directory`, but refuses that of a node or a first peer, whose key is its own."""
+    if not is_ours(directory):
+        require_absent(directory, [SETTINGS_FILE, f"{SETTINGS_FILE}.tmp"])
+    elif not (directory / SETTINGS_FILE).exists() and any(
+        (directory / name).exists() for name in (JOIN_FILE, SPEC_FILE)
+    ):
+        raise UserError(f"{directory} belongs to a node or a first peer; choose another --dir")
+    return lock_directory(directory)
+
+
+def remembered_settings(directory: Path) -> RelaySettings:
+    """Returns the settings of the last start, or the defaults."""
+    path = directory / SETTINGS_FILE
+    try:
+        return RelaySettings.model_validate_json(read_small(path) or b"" if path.exists() else "{}")
+    except ValidationError as error:
+        raise UserError(f"{path} is damaged; start the relay with --port to replace it") from error
+
+
+def remember_settings(directory: Path, settings: RelaySettings) -> None:
+    """Saves them if they have changed, so that a full disk does not prevent a restart."""
+    path, content = directory / SETTINGS_FILE, settings.model_dump_json().encode()
+    if not path.exists() or read_small(path) != content:
+        write_whole(path, content, ())
+
+
+def join_run(directory: Path, text: str) -> None:
+    """Makes the relay a member of the invite's run. Raises UserError if it serves another."""
+    invite = read_invite(text)
+    if (served := joined_run(directory)) is None:
+        invite.require_unexpired(time.time())
+    elif served.run_id != invite.run_id:
+        raise UserError(
+            f"this relay serves another run, {served.run_id[:16]}; start one for this run with "
+            "`p2pdiloco relay --dir FOLDER`, and another --port if both are to run"
+        )
+    # The certificate comes first: a run without one would be taken to be open to anybody.
+    relay_gate(NodeDirectory(directory, invite.run_id, invite.owner, invite.bootstraps), text)
+    open_directory(directory, text)
+
+
+def relay_identity(directory: Path) -> Identity:
+    return Identity.load_or_create(directory / IDENTITY_FILE)
+
+
+def relay_gate(run: NodeDirectory, invite: str | None = None) -> Gate | None:
+    """Returns None for a run that is open to anybody. Members bring the owner's orders."""
+    return open_gate(run, relay_identity(run.directory), invite, empty_log(run.run_id, run.owner))
