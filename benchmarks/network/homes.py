@@ -5,7 +5,7 @@
 
 An owner and four members are each behind a NAT of their own, one of them symmetric, on links of 10
 Mbit/s up and 50 down. The relay has 100 Mbit/s. Daemons are real and have the default settings.
-They train a Llama of 0.12 M parameters, each slowed to 512 tokens/s so that two cores do.
+They train a Llama of 0.12 M parameters, each slowed to 128 tokens/s so that two cores do.
 
 relay        the first peer is stopped for 10 minutes; goal: 85 % merged into one lineage
 vpn          a second, shared network and no relay; goal: every pair is connected directly

@@ -10,7 +10,7 @@ from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco_daemon.learner import process
 from p2pdiloco_daemon.learner.learner import Learner
 
-TOKENS_PER_S = 512
+TOKENS_PER_S = 128
 
 
 def as_learner() -> AbstractContextManager[object]:
