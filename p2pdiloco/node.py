@@ -18,7 +18,7 @@ from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import Ledger
+from p2pdiloco.protocol.ledger import Ledger, Totals
 from p2pdiloco.protocol.lineage import Chain, Record, Signer, unpack_record
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.orders import Order, OrderLog
@@ -131,6 +131,14 @@ class Node:
             return Condition.SETTLED
         alone = not state.membership.ready(state.now)
         return Condition.ISOLATED if alone else Condition.TRAINING
+
+    @property
+    def tokens(self) -> Totals:
+        """The ledger's totals. A step trains all fragments, so the last one that some fragment
+        needs may come too late for the others."""
+        state = self.state
+        closed = [r.index for r in state.registers if r.installed == r.version]
+        return state.ledger.totals(closed if self.ending.is_finished else ())
 
     @property
     def is_settled(self) -> bool:

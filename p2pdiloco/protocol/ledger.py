@@ -16,7 +16,7 @@ merged from then on.
 
 import heapq
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,6 +24,7 @@ from p2pdiloco.protocol.lineage import RECORDS_KEPT
 
 OVERLAP = "trained between snapshot and receipt, then overwritten"
 NOT_ASKED = "not in any round before the fragment was overwritten"
+AFTER_END = "trained after the fragment's last merge"
 CARRIED_MAX = RECORDS_KEPT
 """Beyond this many versions per fragment, the oldest carried tokens are counted together."""
 BRANCH = "merged on a lineage that lost"
@@ -185,11 +186,16 @@ class Ledger:
             settlement.add(tokens, 0, tokens, "lost", reason)
             self._deposit(fragment, later, settlement)
 
-    def totals(self) -> Totals:
+    def totals(self, closed: Collection[int] = ()) -> Totals:
+        """The pending tokens of `closed` fragments count as lost. They are not settled, since an
+        amendment may take the run up again."""
+        late = sum(self.pending[fragment] for fragment in closed)
         split: dict[str, dict[str, int]] = {"rejected": {}, "lost": {}}
         for (kind, reason), tokens in sorted(self._fates.items()):
             split[kind][reason] = tokens
-        pending = sum(self.pending) + sum(sum(each.values()) for each in self.carried)
+        if late:
+            split["lost"][AFTER_END] = late
+        pending = sum(self.pending) - late + sum(sum(each.values()) for each in self.carried)
         return Totals(self._processed, self._merged, pending, split["rejected"], split["lost"])
 
     def _withdraw(self, fragment: int, version: int) -> Settlement:

@@ -80,7 +80,7 @@ class OpenNode:
 
     def start(self) -> asyncio.Task[None]:
         """Runs the core and shows it in the status. The task ends once the node has left."""
-        self._peer.status.attach(self.reporter, self.shell.node.state.ledger)
+        self._peer.status.attach(self.reporter)
         return self.tasks.create_task(self.shell.run(), name="owner of the core")
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:

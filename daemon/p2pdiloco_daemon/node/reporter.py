@@ -9,6 +9,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco.pacing.gain import GainWarning
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
@@ -69,6 +70,10 @@ class Reporter:
     @property
     def steps_taken(self) -> int:
         return self.learner.steps_taken if self.learner else 0
+
+    @property
+    def tokens(self) -> Totals:
+        return self.node.tokens
 
     async def keep_measuring(self) -> None:
         """Samples the run's progress, so that the first reader already sees the time left."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol, Self
 
 from p2pdiloco.display import short_id
-from p2pdiloco.protocol.ledger import Ledger
+from p2pdiloco.protocol.ledger import Ledger, Totals
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
@@ -59,6 +59,8 @@ class CoreReport(Protocol):
 
     @property
     def steps_taken(self) -> int: ...
+    @property
+    def tokens(self) -> Totals: ...
     def add_facts(self, facts: Facts) -> Facts: ...
     def add_sections(self, status: view.Status, started: float) -> view.Status: ...
 
@@ -73,7 +75,7 @@ class StatusBuilder:
     is_observer: bool = False
     spec: RunSpec | None = None
     ledger: Ledger = field(default_factory=lambda: Ledger(0))
-    """The saved ledger until `attach`, and then the core's."""
+    """The saved ledger, which is shown until `attach`."""
     now: Callable[[], float] = time.monotonic
     page_url: str | None = None
     sentence: str = "Starting."
@@ -95,9 +97,9 @@ class StatusBuilder:
         signed, ledger = node_dir.spec(), _saved_ledger(node_dir.directory / NODE_FILE)
         return cls(node_dir, peer_id, name, spec=signed.spec if signed else None, ledger=ledger)
 
-    def attach(self, core: CoreReport, ledger: Ledger) -> None:
+    def attach(self, core: CoreReport) -> None:
         """Shows a core and its ledger from now on. The ledger's counters start at zero."""
-        self._core, self.ledger = core, ledger
+        self._core = core
         self._counters = Counters(ledger_totals(self._tokens()))
 
     def build(self) -> view.Status:
@@ -160,7 +162,8 @@ class StatusBuilder:
 
     def _tokens(self) -> view.TokenLedger:
         unit = self.spec.traits.unit if self.spec else "token"
-        return view.snapshot(view.TokenLedger, self.ledger.totals(), unit=f"{unit}-fragments")
+        totals = self._core.tokens if self._core else self.ledger.totals()
+        return view.snapshot(view.TokenLedger, totals, unit=f"{unit}-fragments")
 
 
 def _saved_ledger(path: Path) -> Ledger:

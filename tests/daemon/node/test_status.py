@@ -69,7 +69,7 @@ class Shown(Reporter):
             network=network,
         )
         self.builder.now = self.now
-        self.builder.attach(self, self.node.state.ledger)
+        self.builder.attach(self)
         return self
 
     def status(self) -> view.Status:

@@ -9,12 +9,15 @@ from protocol_builders import A, B
 from tiny_run import Swarm, new_run, old_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from p2pdiloco.protocol.ledger import AFTER_END
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.shell.finish import leave_when_finished
 
 END_TOKENS = 100 * TOKENS_PER_STEP
 
 
-def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path) -> None:
+@pytest.mark.parametrize("draft", [new_run(end={"tokens": END_TOKENS}), old_run(END_TOKENS)])
+def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
         await swarm.train(1)
@@ -26,7 +29,20 @@ def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path) -> None:
         for living in swarm.nodes.values():
             assert living.learner.is_paused and not living.node.state.ledger.totals().pending
 
-    play_swarm(tmp_path, scenario, old_run(END_TOKENS))
+    play_swarm(tmp_path, scenario, draft)
+
+
+def test_a_step_that_is_too_late_for_a_fragment_is_lost_and_not_pending(tmp_path: Path) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(1)
+        for living in swarm.nodes.values():
+            await living.shell.finished.wait()
+            tokens = living.node.tokens
+            assert tokens.adds_up and not tokens.pending
+            assert tokens.lost == {AFTER_END: tokens.processed - tokens.merged}
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": 30 * TOKENS_PER_STEP}))
 
 
 def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
