@@ -95,7 +95,7 @@ def _show(listing: JsonObject, now: float) -> None:
     members, invites = listing["members"], listing["invites"]
     ended = "; told to finish" if listing["has_finish"] else ""
     ended = "; finished" if listing["is_finished"] else ended
-    merged = f", {listing['tokens_merged']:,} tokens merged" if listing["follows_merges"] else ""
+    merged = f", {_total(listing)[0]:,} tokens merged" if listing["follows_merges"] else ""
     print(f"run {listing['run']['name']}: {plural(len(members), 'member')}{merged}{ended}")
     if members:
         columns = ("member", "invite", "state", "tokens merged", "last seen", "refusals", "orders")
@@ -111,6 +111,18 @@ def _show(listing: JsonObject, now: float) -> None:
         _print_table(columns_, [_invite_row(each) for each in invites])
     if notes := _notes(listing, now):
         print("", *notes, sep="\n")
+
+
+def _total(listing: JsonObject) -> tuple[int, int]:
+    """Returns the tokens of the table, and those of them that are credited to nobody.
+
+    A member's are its mean over the fragments. The run's are those of the fragment that has least.
+    """
+    credited = sum(member["tokens_merged"] for member in listing["members"])
+    uncredited = listing["tokens_merged"] - credited
+    if uncredited > UNCREDITED_SHARE * listing["tokens_merged"]:
+        return listing["tokens_merged"], uncredited
+    return credited, 0
 
 
 def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str]:
@@ -145,8 +157,10 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     ]
     if any(m["contributions_refused"] for m in listing["members"]):
         notes.append("refusals include contributions that came too late, which is no fault")
-    uncredited = listing["tokens_merged"] - sum(m["tokens_merged"] for m in listing["members"])
-    if listing["members"] and uncredited > UNCREDITED_SHARE * listing["tokens_merged"]:
+    total, uncredited = _total(listing)
+    if total > listing["tokens_merged"]:
+        notes.append(f"{listing['tokens_merged']:,} tokens are in every fragment of the model")
+    if listing["members"] and uncredited:
         notes.append(f"{uncredited:,} tokens are credited to nobody: their records are gone")
     if refused := listing["strangers_requests_refused"]:
         notes.append(f"the first peer has refused {plural(refused, 'request')} of strangers")

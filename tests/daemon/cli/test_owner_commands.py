@@ -111,6 +111,27 @@ def test_what_a_node_calls_itself_stands_apart_and_names_nobody_to_revoke(run: R
     assert "is no member or invite" in run.say("revoke", "kitchen", code=2)
 
 
+@pytest.mark.parametrize(
+    ("shares", "total", "note"),
+    [
+        ((300, 230), 530, "500 tokens are in every fragment"),
+        ((300, 199), 499, ""),
+        ((300, 100), 500, "100 tokens are credited to nobody"),
+    ],
+)
+def test_the_members_tokens_add_up_to_the_total(
+    run: Run, shares: tuple[int, int], total: int, note: str
+) -> None:
+    members = tuple(
+        MemberEntry(peer=f"member-{n}", invite="a" * 64, tokens_merged=n) for n in shares
+    )
+    known = MembersFile(versions=(7, 6), tokens_merged=500, members=members)
+    write_members(run.files.directory, known)
+    said = run.say("members")
+    assert f"2 members, {total} tokens merged" in said and note in said
+    assert said.count("tokens are") == bool(note)
+
+
 @pytest.mark.parametrize(("text", "seconds"), [("30m", 1800), ("7D", 604800), ("1.5 hours", 5400)])
 def test_a_lifetime_is_read_as_people_write_it(text: str, seconds: int) -> None:
     assert lifetime_s(text) == seconds
