@@ -4,10 +4,11 @@ import argparse
 import re
 import shlex
 from contextlib import ExitStack
+from errno import EDQUOT, ENOSPC
 from pathlib import Path
 from typing import get_args
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, new_model
 from p2pdiloco.registry import DATA_TASKS, TASKS
 from p2pdiloco.spec import (
@@ -228,7 +229,12 @@ def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:
             path.write_text(draft_text(draft, all_keys=all_keys), encoding="utf-8")
             Identity.load_or_create(owner_key_path(path))
             undo.pop_all()
-    except OSError as error:
+    except (OSError, UserError) as error:
+        cause = error.__cause__ or error
+        if isinstance(cause, OSError) and cause.errno in (ENOSPC, EDQUOT):
+            raise StoreError(f"{path}: cannot be written: {cause.strerror}; make room") from cause
+        if isinstance(error, UserError):
+            raise
         raise UserError(
             f"{path}: cannot be written: {error.strerror}; name another file"
         ) from error

@@ -338,6 +338,6 @@ def test_a_full_disk_leaves_nothing_that_blocks_the_next_try(
     words = ["new", str(tmp_path / "new" / "run.toml")]
     with monkeypatch.context() as full:
         full.setattr(failing, no_space)
-        assert main(words) == 2
+        assert main(words) == 1
     assert list((tmp_path / "new").iterdir()) == []
     assert main(words) == 0
