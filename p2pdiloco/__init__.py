@@ -7,7 +7,7 @@ _compat      Keeps the names of earlier releases working after a move or a renam
 bandwidth/   Measures the uplink, and shares it out.
 compress/    Codecs that turn outer gradients into bytes and back.
 data/        Turns users' files into training examples: readers, shards and streams.
-display      Formats ids and untrusted text for logs, terminals and pages.
+display      Formats ids, durations and untrusted text for logs, terminals and pages.
 errors       The error tree.
 export/      Writes a run's results: checkpoint, GGUF file and model card.
 files/       Rules for the files that a spec or its data names.

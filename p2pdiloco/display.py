@@ -1,4 +1,4 @@
-"""Formats ids and untrusted text for logs, terminals and pages."""
+"""Formats ids, durations and untrusted text for logs, terminals and pages."""
 
 SHORT_ID_CHARS = 8
 
@@ -16,3 +16,19 @@ def printable(text: str, replacement: str = " ") -> str:
 def escaped(text: str) -> str:
     """Writes control characters and stray bytes as Python's escapes."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def duration(s: float) -> str:
+    """Formats seconds like "40 ms", "4 min" or "2 h 5 min". Minutes are rounded down."""
+    if s < 60:
+        return f"{s * 1000:.0f} ms" if 0 < s < 0.0995 else f"{s:.2g} s"
+    hours, minutes = divmod(int(s // 60), 60)
+    if hours >= 24:
+        return f"{hours // 24} d {hours % 24} h"
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min"
+
+
+def rough_duration(s: float) -> str:
+    """Formats an estimate: rounded to the nearest unit that is shown, and at least a second."""
+    unit_s = 1 if s < 60 else 60 if s < 86400 else 3600
+    return duration(max(1, unit_s * round(s / unit_s)))

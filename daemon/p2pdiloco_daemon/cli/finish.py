@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from fractions import Fraction
 
+from p2pdiloco.display import duration
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.protocol.orders import Finish, OrderLog
@@ -14,7 +15,6 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.numbers import token_count
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.first_peer.members_file import MembersFile
-from p2pdiloco_daemon.status.figures import UNITS
 
 COOL_DOWN_SHARE = Fraction(1, 5)
 """Of the tokens merged so far."""
@@ -139,5 +139,5 @@ def _time_left(end: int, known: MembersFile) -> str:
         return "it has reached that end"
     if not known.tokens_per_s:
         return f"{left:,} tokens are left, but no member is training just now"
-    duration = UNITS["duration"](math.ceil(left / known.tokens_per_s))
-    return f"{left:,} tokens are left, about {duration} at the members' present speed"
+    left_s = math.ceil(left / known.tokens_per_s)
+    return f"{left:,} tokens are left, about {duration(left_s)} at the members' present speed"

@@ -18,6 +18,7 @@ from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.waiting import is_set_within
 
 SETTLE_TIMEOUT_S = 60.0
 """The time for open rounds to end and reach every node after training, even on a busy machine."""
@@ -170,7 +171,7 @@ async def _watch(
             display.show(nodes, reader.latest, _headline(elapsed_s, minutes))
             if reader.finished():
                 return
-            await _wait(requests.stop, 1)
+            await is_set_within(requests.stop, 1)
 
 
 async def _settle(reader: StatusReader, requests: StopRequests) -> bool:
@@ -185,13 +186,7 @@ async def _settle(reader: StatusReader, requests: StopRequests) -> bool:
             return True
         if requests.hurry.is_set() or now() >= deadline:
             return False
-        await _wait(requests.hurry, 0.5)
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
+        await is_set_within(requests.hurry, 0.5)
 
 
 def _headline(elapsed_s: float, minutes: float | None) -> str:

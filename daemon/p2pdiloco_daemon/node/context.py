@@ -21,7 +21,6 @@ from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.node.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.node.assembly import PeerContext
 from p2pdiloco_daemon.node.handover import InheritedFds
-from p2pdiloco_daemon.node.standby import first_of
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
 from p2pdiloco_daemon.peers.network import running_network
@@ -32,6 +31,7 @@ from p2pdiloco_daemon.shell.pressure import ServedLog
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.system.waiting import first_of
 
 SPEC_RETRY_S = 2.0
 

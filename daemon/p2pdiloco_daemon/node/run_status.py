@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import floor
 from typing import assert_never
 
+from p2pdiloco.display import rough_duration
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.gain import GainEstimate
 from p2pdiloco.protocol.ids import PeerId
@@ -13,7 +14,7 @@ from p2pdiloco.protocol.state import Condition, CoreState
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status import view, whole_run
-from p2pdiloco_daemon.status.figures import UNITS, plural
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
 
 ORDERS_SHOWN = 20
@@ -41,7 +42,7 @@ def completion(
         words += "; no end is set"
     elif speed:
         left_s = max(0, end - merged) / speed
-        words += f"; about {_rounded(left_s)} left"
+        words += f"; about {rough_duration(left_s)} left"
     elif rate.is_stalled(now):
         words += "; time left is unknown, because merges have stalled"
     else:
@@ -146,12 +147,6 @@ def estimate_gain(
         uplink=statistics.median_high(uplinks) if uplinks else None,
         fastest_share=max(speeds) / throughput,
     )
-
-
-def _rounded(seconds: float) -> str:
-    """Durations are shown rounded down, which would make 119 s one minute."""
-    unit_s = 1 if seconds < 60 else 60 if seconds < 86400 else 3600
-    return UNITS["duration"](max(1, unit_s * round(seconds / unit_s)))
 
 
 def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:

@@ -6,7 +6,6 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from p2pdiloco_daemon.status.api_routes import api_error
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.signals import stop_signals
+from p2pdiloco_daemon.system.waiting import first_of
 
 APP = "p2pdiloco_daemon.node.app"
 """The module that brings torch and hivemind."""
@@ -115,15 +115,6 @@ class Standby:
         self.control.begin()
         # torch reads these once, on import, and children are forked after that.
         os.environ.update(OMP_NUM_THREADS=str(self.control.threads), GOMP_SPINCOUNT="0")
-
-
-async def first_of(*waits: Coroutine[None, None, object]) -> None:
-    """Returns when one has ended, and cancels the others."""
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(wait) for wait in waits]
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in tasks:
-            task.cancel()
 
 
 class _Import(threading.Thread):

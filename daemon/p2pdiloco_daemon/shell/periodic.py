@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Collection
-from contextlib import suppress
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -23,6 +22,7 @@ from p2pdiloco_daemon.peers.network import Network
 from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.system.waiting import is_set_within
 
 SAVE_PERIOD_S = 2.0
 USAGE_PERIOD_S = 2.0
@@ -108,7 +108,7 @@ async def discover(
             logger.warning("discovery: %s", error or "no answer from the DHT")
         shell.post(events.PeersFound(members))
         looked_at = now()
-        while not await _is_set_within(look_again, pause_s):
+        while not await is_set_within(look_again, pause_s):
             pause_s = min(2 * pause_s, longest_s)
             if _needs_look(state, members, now() - looked_at):
                 break
@@ -122,13 +122,6 @@ def _needs_look(state: CoreState, found: Collection[PeerId], age_s: float) -> bo
     alive = {member.peer for member in state.membership.alive(state.now)}
     is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])
     return is_old or not alive or alive != set(found)
-
-
-async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    return event.is_set()
 
 
 async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: Path) -> None:

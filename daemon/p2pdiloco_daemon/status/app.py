@@ -13,6 +13,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import asdict
+from functools import partial
 from importlib import resources
 from pathlib import PurePath
 
@@ -26,6 +27,7 @@ from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH as COMPLETIONS_P
 from p2pdiloco_daemon.status.control import ACTION_HEADER as ACTION_HEADER
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.view import Status
+from p2pdiloco_daemon.system.waiting import is_set_within
 
 ReadStatus = Callable[[], Status]
 """Cheap and synchronous: called about once a second and for every request."""
@@ -105,12 +107,12 @@ def build_app(
     app.router.add_get("/api/events", streams.handle, allow_head=False)
     app.router.add_get("/metrics", get_metrics)
     if settle is not None:
-        app.router.add_post("/api/settle", _settle_handler(settle))
+        app.router.add_post("/api/settle", _acting(lambda _request: settle()))
     if take_served is not None:
-        app.router.add_post("/api/served", _served_handler(take_served))
+        app.router.add_post("/api/served", _acting(partial(_post_served, take_served)))
     if act is not None:
         for action in ACTIONS:
-            app.router.add_post(f"/api/{action}", _action_handler(act, action))
+            app.router.add_post(f"/api/{action}", _acting(partial(_post_action, act, action)))
     add_api(app.router, complete or _no_worker)
     return app
 
@@ -199,9 +201,7 @@ class _EventStreams:
             while not self._closing.is_set():
                 async with asyncio.timeout(EVENT_WRITE_TIMEOUT_S):
                     await response.write(self._current_frame())
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self._interval_s):
-                        await self._closing.wait()
+                await is_set_within(self._closing, self._interval_s)
             if self._goes_on():
                 await response.write(self._current_frame() + _RECONNECT_SOON)
             else:
@@ -269,39 +269,29 @@ def _static_handler(body: bytes, content_type: str) -> Handler:
     return get_static
 
 
-def _settle_handler(settle: Settle) -> Handler:
-    async def post_settle(request: web.Request) -> web.Response:
-        if request.headers.get(ACTION_HEADER) != "1":
-            return _error(403, f"send the header {ACTION_HEADER}: 1 with this request")
-        await settle()
-        return web.json_response({"accepted": True}, status=202)
+def _acting(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:
+    """Guards a route that acts. It answers with the new controls, or else that it has accepted."""
 
-    return post_settle
-
-
-def _served_handler(take_served: TakeServed) -> Handler:
-    async def post_served(request: web.Request) -> web.Response:
+    async def post(request: web.Request) -> web.Response:
         if request.headers.get(ACTION_HEADER) != "1":
             return _error(403, f"send the header {ACTION_HEADER}: 1 with this request")
         try:
-            take_served(await request.read())
+            control = await handle(request)
         except UserError as error:
             return _error(400, str(error))
-        return web.json_response({"accepted": True}, status=202)
+        if control is None:
+            return web.json_response({"accepted": True}, status=202)
+        return web.json_response(asdict(control))
 
-    return post_served
+    return post
 
 
-def _action_handler(act: Act, action: str) -> Handler:
-    async def post_action(request: web.Request) -> web.Response:
-        if request.headers.get(ACTION_HEADER) != "1":
-            return _error(403, f"send the header {ACTION_HEADER}: 1 with this request")
-        try:
-            return web.json_response(asdict(await act(action, _fields(await request.read()))))
-        except UserError as error:
-            return _error(400, str(error))
+async def _post_served(take_served: TakeServed, request: web.Request) -> None:
+    take_served(await request.read())
 
-    return post_action
+
+async def _post_action(act: Act, action: str, request: web.Request) -> Control:
+    return await act(action, _fields(await request.read()))
 
 
 def _fields(body: bytes) -> Mapping[str, object]:

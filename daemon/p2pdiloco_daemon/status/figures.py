@@ -11,6 +11,8 @@ from typing import Any, Literal, TypeVar, get_args
 
 from rich.filesize import decimal
 
+from p2pdiloco.display import duration
+
 JsonObject = dict[str, Any]
 _T = TypeVar("_T")
 Card = Literal[
@@ -65,15 +67,6 @@ def plural(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def _duration(s: float) -> str:
-    if s < 60:
-        return f"{s * 1000:.0f} ms" if 0 < s < 0.0995 else f"{s:.2g} s"
-    hours, minutes = divmod(int(s // 60), 60)
-    if hours >= 24:
-        return f"{hours // 24} d {hours % 24} h"
-    return f"{hours} h {minutes} min" if hours else f"{minutes} min"
-
-
 UNITS: dict[str, Callable[[Any], str]] = {
     "text": str,
     "count": "{:,.0f}".format,
@@ -81,8 +74,8 @@ UNITS: dict[str, Callable[[Any], str]] = {
     "percent": lambda share: "< 0.1 %" if share and share < 0.001 else f"{100 * share:.1f} %",
     "times": "{:.1f} \N{MULTIPLICATION SIGN}".format,
     "ms": "{:.1f} ms".format,
-    "duration": _duration,
-    "ago": lambda s: "now" if s < 1 else f"{_duration(int(s))} ago",
+    "duration": duration,
+    "ago": lambda s: "now" if s < 1 else f"{duration(int(s))} ago",
     "last_step": lambda curve: f"{curve[-1][0]:,}",
 }
 

@@ -7,4 +7,5 @@ memory      Reads the free memory of the host, a container or a GPU. All calls b
 processes/  Processes that the daemon starts, speaks with and keeps alive.
 progress    Shows progress on stderr: a bar on a terminal, else a line now and then.
 signals     Handles the stop signals: Ctrl-C, SIGTERM, hangup, the supervisor's exit.
+waiting     Waits of asyncio that end at a timeout, or at the first of several things.
 """

@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.filesize import decimal
 
 from p2pdiloco.data.records import Progress
+from p2pdiloco.display import rough_duration
 
 LINE_EVERY_S = 10.0
 """Work that ends sooner leaves no line in a log file."""
@@ -78,9 +79,9 @@ class Meter:
         if speed := self.bytes_per_s:
             parts.append(f"{decimal(round(speed))}/s")
         if left_s := self.left_s:
-            parts.append(f"{_duration(left_s)} left")
+            parts.append(f"{rough_duration(left_s)} left")
         if self._still_s >= STALLED_S and self.percent != 100:
-            parts.append(f"no progress for {_duration(self._still_s)}")
+            parts.append(f"no progress for {rough_duration(self._still_s)}")
         return ", ".join(parts)
 
 
@@ -144,9 +145,3 @@ def _display() -> bars.Progress:
         transient=True,
         redirect_stdout=sys.stdout.isatty(),
     )
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 90:
-        return f"{max(1, seconds):.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"

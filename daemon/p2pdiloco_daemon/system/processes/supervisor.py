@@ -10,10 +10,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
+from p2pdiloco_daemon.system.waiting import is_set_within
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -66,7 +68,7 @@ class Supervisor(ABC, Generic[C, M]):
 
     async def keep_alive(self) -> None:
         """Runs and restarts the process until `stop`."""
-        deaths, delay_s, loop = 0, 0.0, asyncio.get_running_loop()
+        deaths, loop = 0, asyncio.get_running_loop()
         try:
             while not self._stopping.is_set():
                 started = loop.time()
@@ -74,12 +76,11 @@ class Supervisor(ABC, Generic[C, M]):
                 if self._stopping.is_set():
                     break
                 deaths = 1 if loop.time() - started >= HEALTHY_S else deaths + 1
-                delay_s = min(1.0 if deaths == 1 else 2 * delay_s, RESTART_DELAY_MAX_S)
+                delay_s = backoff_s(1.0, deaths, RESTART_DELAY_MAX_S)
                 if deaths >= CRASH_LOOP_DEATHS:
                     reason = f"crash loop, {deaths} deaths in a row: {reason}"
                 self._report_crash(reason, delay_s)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._stopping.wait(), delay_s)
+                await is_set_within(self._stopping, delay_s)
         finally:
             self._ended.set()
 
