@@ -31,7 +31,10 @@ from p2pdiloco.protocol.wire import (
     Message,
     Ordered,
 )
-from p2pdiloco.strategies.selection import strategy_of
+from p2pdiloco.strategies.base import Strategy
+from p2pdiloco.strategies.gossip.strategy import GossipStrategy
+from p2pdiloco.strategies.hybrid import HybridStrategy
+from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 
 EVENTS_KEPT = 200
 """The newest events, for replay in a test; each may hold a message of up to 64 KiB."""
@@ -322,3 +325,9 @@ class Node:
         for peer in peers:
             state.send(peer, Left())
         state.gone = True
+
+
+def strategy_of(config: NodeConfig) -> type[Strategy]:
+    if config.gossip:
+        return GossipStrategy
+    return HybridStrategy if config.mixes_below_quorum else QuorumStrategy

@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.status.app import ACTION_HEADER
+from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 

@@ -33,11 +33,11 @@ from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, verify
+from p2pdiloco_daemon.node.assembly import handlers_of
 from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.restore import restore_node
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
-from p2pdiloco_daemon.shell.strategies.selection import handlers_of
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage

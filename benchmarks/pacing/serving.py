@@ -36,7 +36,7 @@ from benchmarks.pacing.comparison import comparison
 from benchmarks.pacing.loads import BURST_RATE, KINDS, SLACK_STEPS, STEPS_PER_PERIOD, Schedule
 from p2pdiloco.pacing.completions import PROMPT_TOKEN_WEIGHT, TARGET_FACTOR
 from p2pdiloco.spec import InnerSpec, ModelSpec, RunSpec, SyncSpec
-from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
+from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 
 FIRST_SEED = 1000

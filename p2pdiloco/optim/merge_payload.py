@@ -13,7 +13,6 @@ from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, with_shares
 from p2pdiloco.optim.senders import SenderSums
-from p2pdiloco.pacing.link_budget import merge_density as merge_density
 
 
 def merge_payload(

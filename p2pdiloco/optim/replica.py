@@ -26,7 +26,7 @@ from p2pdiloco.optim.fragment_state import (
 )
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm, norm_of_parts
-from p2pdiloco.optim.merge_payload import merge_density, merge_payload
+from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.optim.outer import OuterStep, outer_step
 from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
@@ -38,7 +38,7 @@ from p2pdiloco.optim.vector_pieces import (
     measured,
 )
 from p2pdiloco.pacing import scaling
-from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import STEERING_PROTOCOL_VERSION, RunSpec

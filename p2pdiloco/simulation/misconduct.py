@@ -14,7 +14,6 @@ from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.protocol.wire import Committed, Disputed, Heartbeat, Message, Sighting
 from p2pdiloco.simulation.machine import Conduct, KeyedSigner, Machine
 from p2pdiloco.simulation.order_trials import Outcome, new_world, start_with_outages
-from p2pdiloco.simulation.runtime import Trace
 from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.world import World
 
@@ -82,11 +81,11 @@ CONDUCTS: Mapping[str, Callable[[Machine], Conduct]] = {
 }
 
 
-def run_misconduct_trial(seed: int, kind: str, trace: Trace | None = None) -> Outcome:
+def run_misconduct_trial(seed: int, kind: str) -> Outcome:
     """One member of four, or two of eight, misbehave until everybody has named them."""
     num_faulty = 1 + seed % 2
     strategy = random.Random(seed).choice(("fixed", "adaptive"))
-    world = new_world(seed, strategy, 4 * num_faulty, trace, end_tokens=END_TOKENS)
+    world = new_world(seed, strategy, 4 * num_faulty, end_tokens=END_TOKENS)
     faulty = list(world.machines.values())[:num_faulty]
     world.start_all()
     world.run(until=HONEST_S)
@@ -124,10 +123,10 @@ def lineages(world: World, machine: Machine) -> list[Record]:
     return [record for chain in chains if chain for record in world.checkers.chain_of(chain.head)]
 
 
-def run_framing_trial(seed: int, trace: Trace | None = None) -> World:
+def run_framing_trial(seed: int) -> World:
     """One member of four, or two of eight, accuse an honest one throughout drawn outages."""
     num_faulty = 1 + seed % 2
-    world = new_world(seed, "adaptive", 4 * num_faulty, trace)
+    world = new_world(seed, "adaptive", 4 * num_faulty)
     *faulty, victim = list(world.machines.values())[: num_faulty + 1]
     for machine in faulty:
         machine.conduct, machine.is_faulty = Conduct(rewrite=framing(victim.name)), True

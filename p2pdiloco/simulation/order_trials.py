@@ -101,12 +101,10 @@ def run_robust_trial(seed: int, trace: Trace | None = None) -> World:
     return world
 
 
-def run_revocation_trial(
-    seed: int, strategy: str = "adaptive", trace: Trace | None = None
-) -> Outcome:
+def run_revocation_trial(seed: int, strategy: str = "adaptive") -> Outcome:
     """Revokes a member during outages, by name or by an invite that a kept member shares."""
     rng = random.Random(seed)
-    world = new_world(seed, strategy, rng.randint(3, 7), trace)
+    world = new_world(seed, strategy, rng.randint(3, 7))
     revoked, kept, *_ = world.machines.values()
     revoked.invite = kept.invite = invite = "a" * 64
     by_invite = Revocation(invites=(invite,), kept=(fingerprint(kept.name),))
@@ -143,10 +141,10 @@ def _require_in_company(world: World, kept: Machine) -> None:
         raise world.checkers.broken(kept.name, "it was to be kept, and is shut out")
 
 
-def run_amendment_trial(seed: int, strategy: str = "adaptive", trace: Trace | None = None) -> World:
+def run_amendment_trial(seed: int, strategy: str = "adaptive") -> World:
     """Amends the learning rates twice during outages. Replicas are compared after every event."""
     rng = random.Random(seed)
-    world = new_world(seed, strategy, rng.randint(2, 6), trace)
+    world = new_world(seed, strategy, rng.randint(2, 6))
     calm_from = start_with_outages(world, rng)
     for at, rate in ((ORDER_AT_S, 0.5), (ORDER_AT_S + 5, 0.25)):
         world.run(until=at)
@@ -172,14 +170,12 @@ def _is_in_force(world: World, amendment: Amendment) -> None:
             raise world.checkers.broken(machine.name, f"it does not follow {amendment}")
 
 
-def run_ending_trial(
-    seed: int, strategy: str = "adaptive", trace: Trace | None = None, has_outages: bool = True
-) -> Outcome:
+def run_ending_trial(seed: int, strategy: str = "adaptive", has_outages: bool = True) -> Outcome:
     """Ends a run by its tokens or by an order, during outages and while a member joins."""
     rng = random.Random(seed)
     num_machines, by_tokens = rng.randint(3, 6), seed % 2
     end_tokens = int(num_machines * ORDER_AT_S * 300) if by_tokens else None
-    world = new_world(seed, strategy, num_machines, trace, end_tokens)
+    world = new_world(seed, strategy, num_machines, end_tokens=end_tokens)
     calm_from = start_with_outages(world, rng, has_outages)
     if has_outages:
         late = next(iter(world.machines))

@@ -15,7 +15,7 @@ from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_daemon.rl.openai.routes import Completions
 from p2pdiloco_daemon.rl.worker.messages import Progressed
 from p2pdiloco_daemon.rl.worker.worker import Answer, Question, Rollouts
-from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
+from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 

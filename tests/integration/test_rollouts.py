@@ -20,7 +20,7 @@ from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite
-from p2pdiloco_daemon.status.app import COMPLETIONS_PATH
+from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.order_file import empty_log
 

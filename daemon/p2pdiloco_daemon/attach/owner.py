@@ -19,9 +19,8 @@ from p2pdiloco.recipes.drafts import is_sent_whole, script_draft
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
-from p2pdiloco_daemon.cli.directories import bootstrap_directory
+from p2pdiloco_daemon.cli.directories import bootstrap_directory, remember_first_peer
 from p2pdiloco_daemon.cli.draft_text import draft_text
-from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS, OwnerFiles

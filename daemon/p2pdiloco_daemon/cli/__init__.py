@@ -4,7 +4,7 @@ amend            `p2pdiloco amend`: changes a started run's learning rates or en
 bootstrap        `p2pdiloco bootstrap FILE`: signs a run's spec and runs its first peer.
 check            `p2pdiloco check FILE`: tries a draft, and reports its data and costs.
 demo             `p2pdiloco demo`: several nodes on this machine train one model together.
-directories      The default directories, and the record of which run was joined last.
+directories      The default directories, and which node and first peer were started last.
 doctor           `p2pdiloco doctor [INVITE]`: checks whether this machine can take part.
 draft_text       Renders a draft as TOML, in a short form and in one with every key.
 drafts           Builds a draft from the options `--model` and `--data`.
@@ -16,7 +16,6 @@ goodput_plot     Plots goodput over chips for `p2pdiloco simulate`, with publish
 invite           `p2pdiloco invite`: a new invite, which can be revoked by itself.
 invite_argument  Rejoins an invite that the shell has split, before options are parsed.
 join             `p2pdiloco join [INVITE]`: runs a node until the run ends or Ctrl-C.
-last_first_peer  Remembers the first peer started last, for `export` and owner commands.
 leave            `p2pdiloco leave`: ends the node, so that only `join` brings it back.
 limit            `p2pdiloco limit`: sets what the node may use, and shows it.
 limit_flags      The flags that `limit` and `join` share.

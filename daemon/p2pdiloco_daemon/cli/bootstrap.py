@@ -19,8 +19,11 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.cli.check import resolve_draft
-from p2pdiloco_daemon.cli.directories import bootstrap_directory, directory_path
-from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
+from p2pdiloco_daemon.cli.directories import (
+    bootstrap_directory,
+    directory_path,
+    remember_first_peer,
+)
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import host_and_port, port_number, require_free
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands

@@ -1,6 +1,7 @@
-"""The default directories, and the record of which run was joined last."""
+"""The default directories, and which node and first peer were started last."""
 
 import json
+import logging
 import os
 import sys
 from contextlib import suppress
@@ -11,6 +12,9 @@ from platformdirs import user_data_path
 from p2pdiloco.errors import UserError
 
 _LAST_NODE_FILE = "last-node.json"
+_LAST_FIRST_PEER_FILE = "last-first-peer"
+
+logger = logging.getLogger(__name__)
 
 
 def directory_path(text: str) -> Path:
@@ -78,3 +82,19 @@ def last_node() -> Path:
     if not directory.is_dir():
         raise UserError(f"the node's directory {directory} is gone; join again with an invite")
     return directory
+
+
+def remember_first_peer(directory: Path) -> None:
+    try:
+        data_directory().mkdir(parents=True, exist_ok=True)
+        (data_directory() / _LAST_FIRST_PEER_FILE).write_bytes(bytes(directory.resolve()))
+    except (OSError, UserError) as error:
+        logger.warning("`export` will need --from, and the owner's commands --dir: %s", error)
+
+
+def last_first_peer() -> Path | None:
+    try:
+        directory = Path(os.fsdecode((data_directory() / _LAST_FIRST_PEER_FILE).read_bytes()))
+    except OSError:
+        return None
+    return directory if directory.is_absolute() and directory.is_dir() else None

@@ -11,9 +11,8 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.directories import directory_path, last_node
+from p2pdiloco_daemon.cli.directories import directory_path, last_first_peer, last_node
 from p2pdiloco_daemon.cli.freshness import fresher, why_not_final
-from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
 from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS

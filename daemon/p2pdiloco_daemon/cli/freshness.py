@@ -4,7 +4,7 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
+from p2pdiloco_daemon.cli.directories import last_first_peer
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.lock_probe import is_in_use

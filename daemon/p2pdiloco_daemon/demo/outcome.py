@@ -29,25 +29,14 @@ def result(findings: Findings, nodes: Sequence[NodeOutcome]) -> JsonObject:
     tokens = add_ledgers(nodes)
     first_merges = [node.status["first_merge_s"] for node in nodes]
     return {
-        "loss_before": findings.loss_before,
-        "loss_after": findings.loss_after,
-        "reward_before": findings.reward_before,
-        "reward_after": findings.reward_after,
-        "reward_by_chance": findings.reward_by_chance,
-        "accuracy_before": findings.accuracy_before,
-        "accuracy_after": findings.accuracy_after,
-        "accuracy_by_chance": findings.accuracy_by_chance,
+        **findings.model_dump(exclude={"state_digests"}),
         "anchors_identical": anchors_identical(findings.state_digests),
         "gossips": any(node.status["disagreement"] is not None for node in nodes),
-        "disagreement": findings.disagreement,
         "merges": max(_lineage_length(node.status) for node in nodes),
         "first_merge_s": min((float(s) for s in first_merges if s is not None), default=None),
         "stall_share": max(float(node.status["learner"]["stall_share"]) for node in nodes),
         "tokens": tokens,
         "ledger_adds_up": ledger_adds_up(nodes),
-        "tokens_in_records": findings.tokens_in_records,
-        "checkpoint": findings.checkpoint,
-        "sample": findings.sample,
         "nodes": [
             _node_summary(node) | {"state_digests": findings.state_digests.get(node.name)}
             for node in nodes

@@ -7,7 +7,7 @@ from contextlib import suppress
 import aiohttp
 
 from p2pdiloco_daemon.demo.processes import NodeProcess
-from p2pdiloco_daemon.status.app import ACTION_HEADER
+from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 
 _READ_TIMEOUT = aiohttp.ClientTimeout(total=2)

@@ -2,7 +2,6 @@
 
 checkpoint  Exports a node's model as a Hugging Face checkpoint.
 classify    Classifies images with an exported checkpoint of the vision task.
-facts       Training facts for an export's model card, from this peer's files.
 generate    Generates text with an exported checkpoint: continuations and chat.
 push        Uploads an export to the Hugging Face hub.
 """

@@ -3,6 +3,7 @@
 It is too slow for the daemon's event loop.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -17,17 +18,18 @@ from p2pdiloco.export.card import Outcome, write_card
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import read_layout
+from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.averaging import Average, Position
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.protocol.lineage import Record, unpack_record
+from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles, listed, sha256_of
+from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.export.facts import credited_members, describe_held_out
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
@@ -35,6 +37,9 @@ from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.store import Store
+
+SCORED_PARAMETERS_MAX = 2 * 10**9
+"""A CPU takes minutes to score a larger model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,3 +252,48 @@ def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentSt
         replica.put(state)
     packed = (*stored.earlier, stored.record, *(merge.record for merge in stored.merges))
     return state, [each for each in packed if each]
+
+
+def credited_members(directory: Path) -> tuple[str, ...] | None:
+    """Returns the members with merged work who joined with --credit. None except at the first
+    peer."""
+    if (book := read_members(directory)) is None:
+        return None
+    is_untold = not any(member.tokens_merged for member in book.members)  # as in gossip
+    return tuple(
+        sorted(
+            shown_name(member.peer, member.name)
+            for member in book.members
+            if member.wants_credit and (member.tokens_merged or is_untold) and not member.accusation
+        )
+    )
+
+
+def describe_held_out(
+    task: Task, anchors: Sequence[Vector], precision: Precision, scored: ScoredModel | None
+) -> str:
+    """Scores the model as the first peer does, unless that has `scored` it."""
+    spec = task.spec
+    assert spec.genesis
+    if scored:
+        return _describe_score(scored.loss, scored.accuracy)
+    if not spec.shares_data:
+        return "none, since the run has no held-out data that its members share"
+    frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
+    if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:
+        return "not measured at this size; `export --best` states that of the first peer"
+    if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
+        return "not measured, since this peer lacks the held-out data"
+    model = task.model(precision)
+    set_weights(model, spec, anchors)
+    if (score := task.score(model)) is None:
+        return "none, since the run's task has no score"
+    return _describe_score(
+        score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy
+    )
+
+
+def _describe_score(loss: float, accuracy: float | None) -> str:
+    if accuracy is None:
+        return f"{loss:.4f} nats per token, on a fixed sample"
+    return f"{loss:.4f} nats per image and an accuracy of {accuracy:.1%}, on a fixed sample"

@@ -16,6 +16,8 @@ from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco.strategies.gossip.strategy import GossipStrategy
+from p2pdiloco.strategies.hybrid import HybridStrategy
 from p2pdiloco_bootstrap.http.peer_api import exchange_application
 from p2pdiloco_bootstrap.http.probe_route import add_probe
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
@@ -26,11 +28,16 @@ from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.peers.network import Network
 from p2pdiloco_daemon.shell.finish import export_command
+from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.periodic import save_periodically, tell_of_sleep
 from p2pdiloco_daemon.shell.restore import restore_node
 from p2pdiloco_daemon.shell.running_average import RunningAverage
-from p2pdiloco_daemon.shell.strategies.selection import handlers_of
+from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
+from p2pdiloco_daemon.shell.strategies.gossip.handlers import GossipHandlers
+from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings
+from p2pdiloco_daemon.shell.strategies.hybrid import HybridHandlers
+from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -130,3 +137,14 @@ async def open_node(
         if peer.gate:
             peer.gate.on_orders = shell.take_orders
         yield OpenNode(peer, spec, shell, tasks)
+
+
+def handlers_of(spec: RunSpec, shell: Shell) -> StrategyHandlers:
+    shares_data = spec.directions_agree
+    match shell.node.strategy:
+        case GossipStrategy():
+            return GossipHandlers(shell, MixSettings.of(spec, shell.node.state.me))
+        case HybridStrategy():
+            return HybridHandlers(shell, MixSettings.of(spec, shell.node.state.me), shares_data)
+        case _:
+            return QuorumHandlers(shell, shares_data)

@@ -17,8 +17,7 @@ from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node import run_status
-from p2pdiloco_daemon.rl.worker.recent_episodes import RecentEpisodes
-from p2pdiloco_daemon.rl.worker.report import RolloutReport
+from p2pdiloco_daemon.rl.worker.report import RecentEpisodes, RolloutReport
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.diagnosis import Facts

@@ -6,8 +6,6 @@ control     Status section for a node's pause and limits.
 counters    Prometheus counters, which start at zero with the process and only rise.
 curve       A curve in bounded memory, which halves its resolution when full.
 diagnosis   Derives a node's state and sentence from facts, in order of precedence.
-episodes    Status section for the episodes that this node's worker has ended.
-experts     Status section for the load balance of a mixture of experts.
 figures     Annotations that publish a status field, and their formatting.
 findings    The causes behind a node's states, and their texts for people.
 merge_rate  Measures how fast tokens are merged, from a total that grows in jumps.

@@ -15,8 +15,6 @@ from typing import Annotated, Any, TypeAlias, TypeVar
 from p2pdiloco_daemon.status import whole_run
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.counters import Totals
-from p2pdiloco_daemon.status.episodes import Episode as Episode
-from p2pdiloco_daemon.status.experts import Experts as Experts
 from p2pdiloco_daemon.status.figures import Figure, Metric
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.findings import Finding
@@ -34,6 +32,8 @@ from p2pdiloco_daemon.status.tables import Pacing as Pacing
 from p2pdiloco_daemon.status.tables import Role as Role
 from p2pdiloco_daemon.status.tables import Round as Round
 from p2pdiloco_daemon.status.workers import Dispatching as Dispatching
+from p2pdiloco_daemon.status.workers import Episode as Episode
+from p2pdiloco_daemon.status.workers import Experts as Experts
 from p2pdiloco_daemon.status.workers import Fit as Fit
 from p2pdiloco_daemon.status.workers import Learner as Learner
 from p2pdiloco_daemon.status.workers import Learning as Learning

@@ -10,11 +10,12 @@ uplink rounded to a power of two, so that measurement noise does not reshuffle t
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.group_record import GROUP_MAX
+from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import weight
 
 SHARE_MEMBERS = 8
@@ -24,6 +25,8 @@ SCORES_KEPT = 2**15
 """The cache holds eight terms of a full view, so a membership change costs one new score."""
 BELOW_ONE = 1.0 - 2.0**-53
 """The largest float of a share; a hash near 2**64 would be rounded to one, which has no score."""
+Groups = dict[PeerId, tuple[PeerId, ...]]
+"""By aggregator, the other members of its group."""
 
 
 def term_of(version: int, term_merges: int) -> int:
@@ -91,3 +94,20 @@ def score(digest: bytes, weight: float) -> float:
     """Turns 8 uniformly distributed bytes into a negative score."""
     uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64
     return weight / math.log(min(uniform, BELOW_ONE))
+
+
+def draw_groups(
+    round_id: RoundId, members: Sequence[PeerId], reliable: Mapping[PeerId, float], most: int
+) -> Groups:
+    """Draws by rendezvous hash of (round, peer), so the work rotates, and so do the members that
+    find no room. Aggregators come from `reliable`, weighted by their uplinks. No stage merges more
+    than `most` payloads."""
+    most, turn = min(most, GROUP_MAX), Turn(round_id.version, round_id.attempt, round_id.fragment)
+    num_groups = min(most, math.ceil(math.sqrt(len(members))))
+    aggregators = Drawing("aggregators", turn, reliable).in_order()[:num_groups]
+    others = {peer: 0.0 for peer in members if peer not in aggregators}
+    drawn = Drawing("members", turn, others).in_order()
+    return {
+        aggregator: tuple(drawn[index :: len(aggregators)][: most - 1])
+        for index, aggregator in enumerate(aggregators)
+    }

@@ -29,7 +29,7 @@ from p2pdiloco.protocol.wire import (
 )
 from p2pdiloco.strategies.quorum import contributor, election, vetting
 from p2pdiloco.strategies.quorum.announcer import Announcer
-from p2pdiloco.strategies.quorum.groups import Groups, draw_groups
+from p2pdiloco.strategies.quorum.election import Groups, draw_groups
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
 from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco_daemon.cli.directories import remember_first_peer
 from p2pdiloco_daemon.cli.freshness import fresher, why_not_final
-from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE

@@ -14,8 +14,8 @@ from p2pdiloco_daemon.status import metrics, view, whole_run
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
 from p2pdiloco_daemon.status.curve import Curve
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
-from p2pdiloco_daemon.status.episodes import Turn
 from p2pdiloco_daemon.status.findings import Cause, Finding
+from p2pdiloco_daemon.status.workers import Turn
 
 HOSTILE = '</script><img src=x onerror=alert(1)>"\\\n\u202ename\ud800'
 

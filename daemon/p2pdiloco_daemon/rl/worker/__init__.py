@@ -5,7 +5,6 @@ held_turns       Keeps a worker's results of this step, for a dispatcher that ta
 interface        The dispatcher's view of a rollout worker.
 messages         Messages between the daemon (`worker`) and its rollout process.
 process          The rollout process, which generates with the daemon's current policy.
-recent_episodes  Keeps the newest transcripts of the rollout worker for the status.
 report           Accumulates the rollout worker's events for the status and for pacing.
 trajectories     The local `Worker`: plays turns and checks episodes in the subprocess.
 transcripts      Shortened transcripts of a worker's episodes, for the status page.

@@ -1,5 +1,6 @@
 """Accumulates the rollout worker's events for the status and for pacing."""
 
+import json
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
@@ -11,10 +12,12 @@ from p2pdiloco_daemon.rl.worker.messages import (
     Progressed,
     Ready,
     RequestRefused,
+    Transcribed,
     TurnPlayed,
 )
 from p2pdiloco_daemon.rl.worker.worker import Asked, Died, RolloutEvent
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode, Turn
 
 RATE_OVER_S = 10.0
 INSTALLS_KEPT = 4
@@ -83,3 +86,25 @@ class RolloutReport(view.Rollouts):
     def _forget(self, now: float) -> None:
         while len(self._samples) > 1 and self._samples[1][0] <= now - RATE_OVER_S:
             self._samples.popleft()
+
+
+class RecentEpisodes:
+    def __init__(self) -> None:
+        self.newest_first: deque[Episode] = deque(maxlen=EPISODES_MAX)
+
+    def take(self, event: RolloutEvent) -> None:
+        if isinstance(event, Transcribed):
+            self.newest_first.appendleft(_episode(event))
+
+
+def _episode(told: Transcribed) -> Episode:
+    texts = json.loads(told.texts)
+    numbers = [0, *range(told.num_turns - len(texts) // 2 + 1, told.num_turns)]
+    turns = zip(numbers, texts[::2], texts[1::2], strict=True)
+    return Episode(
+        step=told.step,
+        trajectory=told.trajectory,
+        reward=None if told.has_failed else told.reward,
+        is_cut=told.is_cut,
+        turns=[Turn(number=n, prompt=prompt, answer=answer) for n, prompt, answer in turns],
+    )

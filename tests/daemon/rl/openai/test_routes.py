@@ -18,8 +18,8 @@ from p2pdiloco_daemon.rl.openai.routes import Completions
 from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy
 from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed, RequestRefused
 from p2pdiloco_daemon.rl.worker.worker import Answer, AnswerEvent, Died, Question, Rollouts
-from p2pdiloco_daemon.status.api_routes import MODELS_PATH, add_api
-from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, COMPLETIONS_PATH
+from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH, MODELS_PATH, add_api
+from p2pdiloco_daemon.status.app import BODY_BYTES_MAX
 
 
 def part(text: str, *tokens: int, version: int = 4) -> Progressed:

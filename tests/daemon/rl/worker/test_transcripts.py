@@ -5,9 +5,9 @@ from dataclasses import replace
 from p2pdiloco.learn.text import ByteTokenizer
 from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack
 from p2pdiloco_daemon.rl.worker.messages import TurnPlayed
-from p2pdiloco_daemon.rl.worker.recent_episodes import RecentEpisodes
+from p2pdiloco_daemon.rl.worker.report import RecentEpisodes
 from p2pdiloco_daemon.rl.worker.transcripts import PART_CHARACTERS_MAX, Transcriber
-from p2pdiloco_daemon.status import episodes as shown
+from p2pdiloco_daemon.status import workers as shown
 
 
 def episode_of(*texts: str) -> Episode:

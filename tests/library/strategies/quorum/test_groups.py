@@ -9,7 +9,7 @@ from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord, bytes_to_sig
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record, check_groups, refusal, unpack_record
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco.strategies.quorum.groups import draw_groups
+from p2pdiloco.strategies.quorum.election import draw_groups
 from p2pdiloco.strategies.quorum.records import GROUP_REFUSALS_MAX
 
 PEERS = [PeerId(f"{index:052}") for index in range(2500)]

@@ -2,5 +2,4 @@
 
 audits     Fetches the contributions that a record names, and recomputes its merge.
 handlers   Prepares contributions; at the synchronizer, pulls and merges them.
-screening  Screens the contributions that this node has pulled, beside the round.
 """
