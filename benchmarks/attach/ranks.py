@@ -31,6 +31,7 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.demo.processes import bootstrap_peer
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 OUTPUT = RESULTS / "attach_ranks"
 POLL_S = 0.1
@@ -127,8 +128,8 @@ async def measure(folder: Path) -> dict[str, Any]:
         after_kill = await plain.watch()
         await group.checksums()
         await group.start(TORCHRUN)
-        finish = ["-m", "p2pdiloco_daemon.cli.main", "finish", "--dir", str(folder / "first-peer")]
-        await (await asyncio.create_subprocess_exec(sys.executable, *finish)).wait()
+        finish = cli_command("finish", "--dir", str(folder / "first-peer"))
+        await (await asyncio.create_subprocess_exec(*finish)).wait()
         checksums = [*await plain.checksums(), *await group.checksums()]
         statuses = [await member.status() for member in (plain, group)]
     return {

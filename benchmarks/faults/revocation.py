@@ -38,6 +38,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.storage.order_file import empty_log
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 NODES = ("a", "b", "c")
 GOAL_S = 60.0
@@ -78,11 +79,9 @@ class Swarm:
         self.lab.cut([self.lab.hosts[name]], others)
 
     async def command(self, *arguments: str) -> str:
-        command = ("-m", "p2pdiloco_daemon.cli.main", *arguments, "--dir", str(self.root / "first"))
+        command = cli_command(*arguments, "--dir", str(self.root / "first"))
         pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, *command, stdout=pipe, stderr=pipe
-        )
+        process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
         said, complained = await process.communicate()
         assert process.returncode == 0, complained.decode()
         return said.decode().strip()

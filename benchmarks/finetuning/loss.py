@@ -12,7 +12,6 @@ import asyncio
 import json
 import shutil
 import subprocess
-import sys
 import time
 import urllib.request
 from contextlib import suppress
@@ -30,6 +29,7 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 OUTPUT = RESULTS / "finetune"
 MEMBERS = 3
@@ -40,8 +40,7 @@ TIMEOUT_S = 7200
 
 
 def command(*arguments: object) -> None:
-    module = "p2pdiloco_daemon.cli.main"
-    subprocess.run([sys.executable, "-m", module, *map(str, arguments)], check=True)
+    subprocess.run(cli_command(*map(str, arguments)), check=True)
 
 
 async def train(lab: Lab, work: Path, data: Path, steps: int) -> JsonObject:

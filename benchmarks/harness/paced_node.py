@@ -1,6 +1,6 @@
 """A node as a person starts it, but for its learner, which is `benchmarks.harness.paced_learner`.
 
-python -m benchmarks.harness.paced_node PYTHON -m p2pdiloco_daemon.cli.main join ...
+python -m benchmarks.harness.paced_node PYTHON -P -m p2pdiloco_daemon.cli.main join ...
 """
 
 import sys

@@ -9,7 +9,6 @@ the moment at which `limit` returns, and count the headers of every packet.
 """
 
 import asyncio
-import sys
 import time
 from asyncio.subprocess import DEVNULL
 from collections.abc import Collection
@@ -24,6 +23,7 @@ from benchmarks.links.swarm import Member, Swarm, run_swarm
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 CAP, CAP_FLAGS = 2e6 / 8, ("--upload", "2mbit")
 LINK = Rate(up=100, down=100)
@@ -116,7 +116,7 @@ def measure(draft: RunSpec, lab: Lab, directory: Path, seconds: float) -> JsonOb
 
 
 async def _limit(member: Member) -> None:
-    command = (sys.executable, "-m", "p2pdiloco_daemon.cli.main", "limit", *CAP_FLAGS)
+    command = cli_command("limit", *CAP_FLAGS)
     where = ("--dir", str(member.node.directory))
     process = await asyncio.create_subprocess_exec(
         *member.host.prefix, *command, *where, stdout=DEVNULL

@@ -11,7 +11,6 @@ proportional set size of the process tree. Linux only.
 import argparse
 import os
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +29,7 @@ from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.limits.sensors import tree_bytes
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 OUTPUT = RESULTS / "pause"
 KINDS = {"lora": "LoRA", "full": "all weights"}
@@ -79,8 +79,7 @@ def _pause_and_restart(swarm: Swarm, node: NodeProcess) -> JsonObject:
 
 
 def _command(name: str, node: NodeProcess) -> None:
-    words = ["-m", "p2pdiloco_daemon.cli.main", name, "--dir", str(node.directory)]
-    subprocess.run([sys.executable, *words], check=True, timeout=TIMEOUT_S)
+    subprocess.run(cli_command(name, "--dir", str(node.directory)), check=True, timeout=TIMEOUT_S)
 
 
 def _timed_contribution(node: NodeProcess, started: float, cpu_s: float) -> JsonObject:

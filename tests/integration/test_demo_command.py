@@ -8,7 +8,6 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import urllib.request
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,7 @@ from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, wait_until
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -73,13 +73,7 @@ def outcome_with_a_kill(
     where = ["--dir", str(tmp_path / "demo"), "--port", str(port)]
     with (tmp_path / "said").open("w") as said:
         demo = subprocess.Popen(
-            [
-                sys.executable,
-                *("-m", "p2pdiloco_daemon.cli.main", "demo"),
-                "--json",
-                *where,
-                *arguments,
-            ],
+            cli_command("demo", "--json", *where, *arguments),
             stdout=subprocess.PIPE,
             stderr=said,
             text=True,
@@ -133,7 +127,7 @@ def test_the_chat_demo_fine_tunes_a_checkpoint(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 def test_the_rl_demo_runs_its_reward_file_and_names_chance(tmp_path: Path) -> None:
     model, port = str(write_checkpoint(tmp_path / "model")), free_ports(2)
-    command = [sys.executable, "-m", "p2pdiloco_daemon.cli.main", "demo", "--task", "rl", "--json"]
+    command = cli_command("demo", "--task", "rl", "--json")
     where = ["--model", model, "--nodes", "2", "--dir", str(tmp_path / "demo"), "--port", str(port)]
     with subprocess.Popen([*command, *where], stdout=subprocess.PIPE, text=True) as demo:
         try:

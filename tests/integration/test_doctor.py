@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, Nod
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -74,7 +74,7 @@ def test_an_invite_is_tested_without_joining_and_a_first_peer_that_is_down_is_na
 def test_with_no_run_no_home_and_a_broken_torch_it_still_reports(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('no libcudnn')")
     done = subprocess.run(
-        [sys.executable, "-m", "p2pdiloco_daemon.cli.main", "doctor"],
+        cli_command("doctor"),
         env=os.environ | {"PYTHONPATH": str(tmp_path), "HOME": "/dev/null", "XDG_DATA_HOME": ""},
         capture_output=True,
         text=True,

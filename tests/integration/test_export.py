@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import sys
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -37,6 +36,7 @@ from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 PROMPT = "In the beginning; Grüße, 日本\n"
 MERGED = 2
@@ -205,7 +205,7 @@ def test_a_command_leaves_no_temporary_file(exported: Path, tmp_path: Path) -> N
     place.mkdir()
     kept = {k: v for k, v in os.environ.items() if k != "TORCHINDUCTOR_CACHE_DIR"}
     subprocess.run(
-        [sys.executable, "-m", "p2pdiloco_daemon.cli.main", "sample", str(exported)],
+        cli_command("sample", str(exported)),
         env={**kept, "TMPDIR": str(place)},
         stdout=subprocess.DEVNULL,
         check=True,

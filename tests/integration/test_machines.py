@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ from benchmarks.harness.launchers import LOOPBACK
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.doctor import disk_check
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-COMMAND = (sys.executable, "-m", "p2pdiloco_daemon.cli.main")
+COMMAND = cli_command()
 
 
 def needs_root_and(*programs: str) -> pytest.MarkDecorator:

@@ -11,6 +11,7 @@ import pytest
 from benchmarks.harness.daemons import PATIENCE_S, is_running, wait_until
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.new import write_draft
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -68,9 +69,8 @@ def test_a_second_first_peer_on_one_directory_is_refused(
     root: Path, supervisor: psutil.Popen
 ) -> None:
     where = ["--dir", str(root / "first"), "--listen", "127.0.0.1", "--port", "0"]
-    command = ["-m", "p2pdiloco_daemon.cli.main", "bootstrap", str(root / "run.toml")]
     second = subprocess.run(
-        [sys.executable, *command, *where],
+        cli_command("bootstrap", str(root / "run.toml"), *where),
         capture_output=True,
         text=True,
         timeout=PATIENCE_S,

@@ -3,7 +3,6 @@
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -17,6 +16,7 @@ from benchmarks.lab import Host, Lab
 from benchmarks.links.interface_watch import watching_interface
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -52,7 +52,7 @@ def lab() -> Iterator[Lab]:
 
 def say(to: Daemon, *arguments: str) -> str:
     """Runs a command on the daemon's machine, and returns its output."""
-    command = [*to.machine.prefix, sys.executable, "-m", "p2pdiloco_daemon.cli.main", *arguments]
+    command = [*to.machine.prefix, *cli_command(*arguments)]
     done = subprocess.run(
         [*command, "--dir", str(to.directory)],
         capture_output=True,

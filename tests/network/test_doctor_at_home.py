@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ from required_lab import required_lab
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess
 from benchmarks.lab import Host, Rate
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
 
@@ -18,7 +18,7 @@ UP_MBIT = 4
 
 
 def doctor(host: Host, invite: str, home: Path) -> dict[str, str]:
-    command = [sys.executable, "-m", "p2pdiloco_daemon.cli.main", "doctor", invite, "--json"]
+    command = cli_command("doctor", invite, "--json")
     done = subprocess.run(
         [*host.prefix, *command],
         env=os.environ | {"HOME": str(home), "XDG_DATA_HOME": ""},

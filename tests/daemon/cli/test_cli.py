@@ -31,6 +31,7 @@ from p2pdiloco_daemon.status.view import (
     Status,
     TokenLedger,
 )
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 COMMANDS = ("demo", "new", "bootstrap", "join", "status", "export", "sample", "simulate")
 
@@ -177,7 +178,7 @@ def test_a_demo_that_is_broken_off_leaves_nothing(
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a disk that is always full")
 def test_output_that_cannot_be_written_is_told(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "p2pdiloco_daemon.cli.main", "new", str(tmp_path / "run.toml")]
+    command = cli_command("new", str(tmp_path / "run.toml"))
     with Path("/dev/full").open("w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
     assert (done.returncode, done.stderr) == (
