@@ -18,7 +18,7 @@ from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import Ledger
+from p2pdiloco.protocol.ledger import Ledger, Totals
 from p2pdiloco.protocol.lineage import Chain, Record, Signer, unpack_record
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.orders import Order, OrderLog
@@ -31,7 +31,10 @@ from p2pdiloco.protocol.wire import (
     Message,
     Ordered,
 )
-from p2pdiloco.strategies.selection import strategy_of
+from p2pdiloco.strategies.base import Strategy
+from p2pdiloco.strategies.gossip.strategy import GossipStrategy
+from p2pdiloco.strategies.hybrid import HybridStrategy
+from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 
 EVENTS_KEPT = 200
 """The newest events, for replay in a test; each may hold a message of up to 64 KiB."""
@@ -131,6 +134,14 @@ class Node:
             return Condition.SETTLED
         alone = not state.membership.ready(state.now)
         return Condition.ISOLATED if alone else Condition.TRAINING
+
+    @property
+    def tokens(self) -> Totals:
+        """The ledger's totals. A step trains all fragments, so the last one that some fragment
+        needs may come too late for the others."""
+        state = self.state
+        closed = [r.index for r in state.registers if r.installed == r.version]
+        return state.ledger.totals(closed if self.ending.is_finished else ())
 
     @property
     def is_settled(self) -> bool:
@@ -314,3 +325,9 @@ class Node:
         for peer in peers:
             state.send(peer, Left())
         state.gone = True
+
+
+def strategy_of(config: NodeConfig) -> type[Strategy]:
+    if config.gossip:
+        return GossipStrategy
+    return HybridStrategy if config.mixes_below_quorum else QuorumStrategy

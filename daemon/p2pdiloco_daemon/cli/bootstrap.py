@@ -18,8 +18,11 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.check import resolve_draft
-from p2pdiloco_daemon.cli.directories import bootstrap_directory, directory_path
-from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
+from p2pdiloco_daemon.cli.directories import (
+    bootstrap_directory,
+    directory_path,
+    remember_first_peer,
+)
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.ports import (
     add_announce_option,
