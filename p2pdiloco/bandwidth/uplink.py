@@ -48,7 +48,8 @@ TRIPS_KEPT_S = 5.0
 BEST_KEPT_S = 300.0
 """The best round trip to a peer is looked for among those of five minutes: routes change."""
 BEST_MAX_S = 0.5
-"""A longer round trip is no baseline: the link was saturated from the start."""
+"""A longer round trip is no baseline, unless pings take as long: the link was full from the
+start."""
 PEERS_MAX = 256
 
 LIGHT_SHARE = 0.5
@@ -204,11 +205,12 @@ class Uplink:
 
     # ---------------------------------------------------------------- messages
 
-    def round_trip(self, peer: str, took_s: float, now: float) -> None:
-        """Records that a message to `peer` was answered, or given up, after `took_s`."""
+    def round_trip(self, peer: str, took_s: float, now: float, path_s: float = 0.0) -> None:
+        """Records that a message to `peer` was answered, or given up, after `took_s`. `path_s` is
+        the shortest ping to it."""
         best = self._best.pop(peer, None)
         if best is None or took_s <= best.took_s or now > best.at + BEST_KEPT_S:
-            best = _Best(min(took_s, BEST_MAX_S), now)
+            best = _Best(min(took_s, max(BEST_MAX_S, path_s)), now)
         self._best[peer] = best
         if len(self._best) > PEERS_MAX:
             del self._best[next(iter(self._best))]

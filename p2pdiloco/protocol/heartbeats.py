@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.membership import UNHURRIED_MEMBERS
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import (
@@ -103,7 +104,8 @@ class Heartbeats:
 
     def _without_sightings(self, message: Heartbeat) -> Heartbeat:
         """Drops the sightings in a large swarm, where they are most of a heartbeat's size."""
-        return replace(message, sightings=()) if self.state.membership.slowness > 1 else message
+        is_large = len(self.state.membership.members) > UNHURRIED_MEMBERS
+        return replace(message, sightings=()) if is_large else message
 
     def _build(self) -> Heartbeat:
         state, log = self.state, self.state.orders

@@ -27,6 +27,9 @@ UNHURRIED_MEMBERS = 16
 """From this size on, heartbeat periods and timeouts grow with the square root of the size (8 s at
 1,000). That splits the cost of growth between slower failure detection and more traffic. Merges
 take minutes in such a swarm, and only a synchronizer is ever waited for."""
+BRISK_TRIP_S, LAG_TRIPS = 1.0, 4
+"""Above this round trip, periods and timeouts grow in proportion. An answer is awaited for this
+many round trips, since a lost packet holds up all behind it."""
 SIGHTINGS_MIN = 16
 """A heartbeat names all members up to this many, and a quarter of them beyond. Up to 256 members,
 the `FANOUT` heartbeats that a node receives in a period then name each member once."""
@@ -115,6 +118,8 @@ class Membership:
     """The members whose claims about their learners do not count."""
     own_mb_s: float | None = None
     """Our uplink, while heartbeats are spaced out for slow ones; see `stretch`."""
+    round_trip_s: float = 0.0
+    """The round trip to the farther members, as the shell measures it."""
     _rumour: PeerId | None = None
 
     # ---------------------------------------------------------------- news
@@ -216,8 +221,14 @@ class Membership:
 
     @property
     def slowness(self) -> float:
-        """The factor by which everything takes longer than in a small swarm."""
-        return max(1.0, sqrt(len(self.members) / UNHURRIED_MEMBERS))
+        """The factor by which everything takes longer than in a small swarm on quick links."""
+        crowding = sqrt(len(self.members) / UNHURRIED_MEMBERS)
+        return max(1.0, crowding, self.round_trip_s / BRISK_TRIP_S)
+
+    @property
+    def lag_s(self) -> float:
+        """The time that the links add to each wait for a member's answer."""
+        return LAG_TRIPS * self.round_trip_s
 
     @property
     def heartbeat_s(self) -> float:

@@ -35,7 +35,7 @@ class StateFetcher:
         """Times out requests, and notes the newest versions that members hold."""
         node = self.node
         for register in node.registers:
-            if register.asked and node.now > register.asked_at + ANSWER_S:
+            if register.asked and node.now > register.asked_at + ANSWER_S + node.membership.lag_s:
                 self.back_off(register, register.asked, "no answer to a question for records")
             if register.newest_seen != register.version:
                 newer = (head.version for head in node.better_heads(register))

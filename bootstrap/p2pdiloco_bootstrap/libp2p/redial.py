@@ -44,6 +44,8 @@ class Redialer:
 
     find: Callable[[str], Awaitable[None]]
     _retries: dict[str, _Retry] = field(default_factory=dict)
+    _sought: set[str] = field(default_factory=set)
+    """Queued or under way. On a slow link a redial outlasts the next pauses."""
     _due: asyncio.Queue[str] = field(default_factory=lambda: asyncio.Queue(PEERS_MAX))
 
     def schedule(self, peer: str) -> None:
@@ -57,7 +59,8 @@ class Redialer:
             del self._retries[peer]
         retry = self._retries.setdefault(peer, _Retry(now, now))
         retry.asked_at = now
-        if now >= retry.next_at and not self._due.full():
+        if now >= retry.next_at and peer not in self._sought and not self._due.full():
+            self._sought.add(peer)
             retry.num_tries += 1
             retry.next_at = now + backoff_s(PAUSE_S[0], retry.num_tries, PAUSE_S[1])
             self._due.put_nowait(peer)
@@ -78,3 +81,5 @@ class Redialer:
                 log.info("%s is found again", short_id(peer))
                 if retry := self._retries.get(peer):
                     retry.found = True
+            finally:
+                self._sought.discard(peer)

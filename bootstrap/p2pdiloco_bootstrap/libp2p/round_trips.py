@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import statistics
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import islice
 
@@ -23,6 +23,9 @@ TRIPS = 4
 POLL_S, PERIOD_S = 1.0, 30.0
 """A new connection is measured within the first, and again after the second. It takes 400 bytes."""
 
+SAMPLES = 10
+"""Five minutes of them are kept, since routes change."""
+
 PINGS_MAX = 16
 """The most pings in flight."""
 
@@ -31,27 +34,32 @@ PEERS_MAX = 4096
 
 
 class RoundTrips:
-    """The smoothed round trips of one node. They outlive a restart of p2pd."""
+    """The recent round trips of one node. They outlive a restart of p2pd."""
 
     def __init__(self) -> None:
-        self._seconds: OrderedDict[str, float] = OrderedDict()
+        self._samples: OrderedDict[str, deque[float]] = OrderedDict()
         self._unknown_s = 0.0
 
     def to(self, peer: str) -> float:
-        """Returns the round trip. An unmeasured peer is taken to be behind a typical relay."""
-        return self._seconds.get(peer, self._unknown_s)
+        """Returns the longer of the last two round trips, which include queues. An unmeasured peer
+        is taken to be behind a typical relay."""
+        return max(islice(self._samples.get(peer, ()), 2), default=self._unknown_s)
+
+    def least(self, peer: str) -> float:
+        """Returns the round trip of the path itself; 0 for an unmeasured peer."""
+        return min(self._samples.get(peer, ()), default=0.0)
 
     def timeout_s(self, peer: str, base_s: float) -> float:
         """Extends a timeout that suits a fast link by the time that this peer's link takes."""
         return base_s + TRIPS * self.to(peer)
 
     def add(self, peer: str, seconds: float) -> None:
-        """Takes a sample. A longer one counts at once, and a shorter one by half."""
-        seconds = min(seconds, ROUND_TRIP_MAX_S)
-        self._seconds[peer] = max(seconds, (self._seconds.pop(peer, 0.0) + seconds) / 2)
-        if len(self._seconds) > PEERS_MAX:
-            self._seconds.popitem(last=False)
-        recent = islice(reversed(self._seconds.values()), PINGS_MAX)
+        samples = self._samples.pop(peer, None) or deque(maxlen=SAMPLES)
+        samples.appendleft(min(seconds, ROUND_TRIP_MAX_S))
+        self._samples[peer] = samples
+        if len(self._samples) > PEERS_MAX:
+            self._samples.popitem(last=False)
+        recent = map(self.to, islice(reversed(self._samples), PINGS_MAX))
         self._unknown_s = min(2 * statistics.median_low(recent), ROUND_TRIP_MAX_S)
 
     async def ping(self, control: P2pdClient, peer: str, timeout_s: float) -> bool:

@@ -1,8 +1,9 @@
 """Checks first peer, clock, reach and upload, by a visit or a node's status."""
 
+import re
+
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
-from p2pdiloco_bootstrap.membership.addresses import ip_of
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.finding import Finding, Level
@@ -20,6 +21,10 @@ SLOW_BYTES_PER_S = 125_000
 """1 Mbit/s."""
 
 _FORWARD = "forward a TCP port of the router to this machine, and join with --listen 0.0.0.0:PORT"
+_PRIVATE = re.compile(
+    r"/ip4/(127|10|192\.168|172\.(1[6-9]|2\d|3[01])|100\.(6[4-9]|[7-9]\d|1[01]\d|12[0-7]))\."
+    r"|/ip6/(::1/|f[cde])"
+)
 
 
 def network_findings(target: Target, report: VisitReport) -> list[Finding]:
@@ -62,7 +67,7 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
         return "another program has that port, or the first peer hangs: tell the owner"
     if any("refused" in (each.failure or "") for each in attempts):
         return "ask the owner to start `p2pdiloco bootstrap` again"
-    if all((ip := ip_of(each.address)) and not ip.is_global for each in attempts):
+    if all(_PRIVATE.match(each.address) for each in attempts):
         return (
             "these are addresses of a private network: join its VPN, or ask the owner for a public "
             "one (--announce) or a relay (--relay)"

@@ -30,7 +30,7 @@ from p2pdiloco_daemon.peers.network import Network
 from p2pdiloco_daemon.shell.finish import export_command
 from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.shell.node_shell import NodeShell
-from p2pdiloco_daemon.shell.periodic import save_periodically, tell_of_sleep
+from p2pdiloco_daemon.shell.periodic import report_round_trips, save_periodically, tell_of_sleep
 from p2pdiloco_daemon.shell.restore import restore_node
 from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
@@ -96,6 +96,7 @@ class OpenNode:
         background = {
             "lag monitor": self.reporter.lag.run(),
             "merge rate": self.reporter.keep_measuring(),
+            "round trips": report_round_trips(shell, self._peer.traffic),
             "saving": save_periodically(shell.storage, shell, self._peer.node_dir.directory),
         }
         if self.average:

@@ -154,14 +154,14 @@ class Exchange:
         timeout_s = self._traffic.round_trips.timeout_s(peer, MESSAGE_TIMEOUT_S)
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=timeout_s)
         now = asyncio.get_running_loop().time
-        started, uplink = now(), self._traffic.uplink
+        started, uplink, path_s = now(), self._traffic.uplink, self._traffic.round_trips.least(peer)
         try:
             await self._post(peer, "/v1/message", message, timeout)
         except Unreachable:
             if now() >= started + timeout_s:
-                uplink.round_trip(peer, timeout_s, now())
+                uplink.round_trip(peer, timeout_s, now(), path_s)
             raise
-        uplink.round_trip(peer, now() - started, now())
+        uplink.round_trip(peer, now() - started, now(), path_s)
         self._traffic.up["message"] += len(message)
 
     async def hand(self, peer: str, path: str, body: bytes) -> None:

@@ -7,9 +7,11 @@ from itertools import islice
 from math import inf
 from pathlib import Path
 
+from p2pdiloco.bandwidth.capacity import ROUND_TRIP_MAX_S
 from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import VOICES_MAX
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
@@ -142,7 +144,8 @@ async def report_uplink_capacity(
     def members() -> list[str]:
         useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
         heard = state.membership.recent_heartbeats(now())
-        return [member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s]
+        useful = (member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s)
+        return [peer for peer in useful if traffic.round_trips.least(peer) <= ROUND_TRIP_MAX_S]
 
     def announce(mb_s: float) -> None:
         state.uplink_mb_s = mb_s
@@ -162,3 +165,13 @@ async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
         peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * state.uplink_mb_s)
         state.uplink_mb_s = min(peak_mb_s, (traffic.uplink.allowed or inf) / 1e6)
         sent_before = sent
+
+
+async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:
+    """Tells the core the round trip within which nine in ten of the members lie."""
+    membership = shell.node.state.membership
+    while True:
+        await asyncio.sleep(USAGE_PERIOD_S)
+        heard = membership.last_heard(VOICES_MAX)
+        trips = sorted(traffic.round_trips.least(m.peer) for m in heard if not m.left)
+        membership.round_trip_s = trips[9 * len(trips) // 10] if trips else 0.0

@@ -341,6 +341,7 @@ class Gossiper:
         assert links
         half_period_s = node.times.inner_steps * node.swarm_step_s() / 2
         timeout_s = max(BLOCKED_MIN_S, half_period_s, self._planned_grace_s())
+        timeout_s += node.membership.lag_s
         for peer in links.waiting_for():
             if not node.is_alive(peer):
                 links.give_up(peer, "it is gone")

@@ -93,7 +93,8 @@ class Announcer:
         node = self.node
         node.send(spreader, Committed(record, route="pass_on"))
         others = {member.peer for member in node.membership.alive(node.now)} - {spreader}
-        due_at = node.now + SPREAD_S + 3 * record.payload_bytes / node.uplink_of(node.me)
+        wait_s = SPREAD_S + node.membership.lag_s
+        due_at = node.now + wait_s + 3 * record.payload_bytes / node.uplink_of(node.me)
         self._handovers[record.fragment] = _Handover(record, spreader, due_at, others)
 
     def _tell(self, record: Record, source: PeerId) -> None:

@@ -146,7 +146,8 @@ class QuorumState(CoreState):
 
     def gather_s(self) -> float:
         """How long a round waits for its quorum."""
-        return max(GATHER_MIN_S, 4 * (self.times.overlap_steps * self.pace_s()))
+        overlap_s = self.times.overlap_steps * self.pace_s()
+        return max(GATHER_MIN_S, 4 * overlap_s) + self.membership.lag_s
 
     @property
     def is_slow(self) -> bool:

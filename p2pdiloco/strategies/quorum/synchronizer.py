@@ -125,13 +125,13 @@ class Synchronizer:
     def _ask_again(self, round_: Round, peer: PeerId) -> None:
         """Repeats the invitation to a live peer, since it or the answer may have been lost."""
         silent = round_.stage is RoundStage.GATHERING and peer in round_.waiting_for
-        if silent and self.node.now > round_.opened + REPEAT_S:
+        if silent and self.node.now > round_.opened + REPEAT_S + self.node.membership.lag_s:
             self.node.send(peer, round_.invitation(peer))
 
     def _agree(self, register: QuorumRegister, attempt: int) -> None:
         """Adopts a higher attempt, so that members that timed out at different times agree."""
         node, since = self.node, register.due_since
-        late = since is not None and node.now > since + LATE_S
+        late = since is not None and node.now > since + LATE_S + node.membership.lag_s
         if not late or self.timing.is_in_round(register):
             return
         seen = node.attempt(register)

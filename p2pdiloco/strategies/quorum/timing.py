@@ -30,8 +30,10 @@ class FixedTiming:
         """When this node last opened a round."""
 
     def stall_timeout_s(self) -> float:
-        """Returns how long a fragment may be due before its synchronizer is skipped."""
-        return max(IMPATIENT_MIN_S, 2 * self.node.times.inner_steps * self.node.pace_s())
+        """Returns how long a fragment may be due before its synchronizer is skipped. A round
+        waits for the links three times: for offers, for pulls, and for its merge to spread."""
+        period_s = self.node.times.inner_steps * self.node.pace_s()
+        return max(IMPATIENT_MIN_S, 2 * period_s) + 3 * self.node.membership.lag_s
 
     def is_in_round(self, register: QuorumRegister) -> bool:
         """Whether we lead a round of the fragment or have offered to one."""
@@ -61,7 +63,8 @@ class FixedTiming:
 
     def pull_s(self, round_: Round) -> float:
         """Returns how long the round waits for the contributions that it has admitted."""
-        return max(PULL_MIN_S, 8 * (self.node.clocks.sync_s.value or 0.0))
+        node = self.node
+        return max(PULL_MIN_S, 8 * (node.clocks.sync_s.value or 0.0)) + node.membership.lag_s
 
 
 class AdaptiveTiming(FixedTiming):
@@ -98,7 +101,8 @@ class AdaptiveTiming(FixedTiming):
         """`quorum_s` stands for the time to encode, which differs between machines."""
         if not (plan := self.node.plan):
             return super().grace_until(round_, quorum_s)
-        return self.node.now + plan.grace_s * _patience(round_) + 2 * quorum_s
+        grace_s = plan.grace_s + self.node.membership.lag_s
+        return self.node.now + grace_s * _patience(round_) + 2 * quorum_s
 
     def pull_s(self, round_: Round) -> float:
         """Drops a slow upload before the members give up on the synchronizer."""
@@ -108,7 +112,7 @@ class AdaptiveTiming(FixedTiming):
         usual_bytes = median_low(report.num_bytes for report in round_.reports.values())
         most_s = node.plan.period_s if node.syncs_s else FIRST_SYNC_S
         pull_s = usual_bytes / PULL_BYTES_PER_S_MIN * _patience(round_)
-        return max(PULL_MIN_S, min(pull_s, most_s), node.last_merge_s / 2)
+        return max(PULL_MIN_S, min(pull_s, most_s), node.last_merge_s / 2) + node.membership.lag_s
 
 
 def timing_of(node: QuorumState) -> FixedTiming:

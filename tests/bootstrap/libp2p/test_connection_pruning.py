@@ -2,15 +2,21 @@
 
 import asyncio
 import errno
+from ipaddress import ip_address
 
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_bootstrap.libp2p import connection_pruning
+from p2pdiloco_bootstrap.libp2p import connection_pruning, interfaces
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.interfaces import Interface
 
 DIRECT = "/ip4/44.128.1.2/tcp/8600"
 RELAYED = f"{DIRECT}/p2p/relay/p2p-circuit"
+
+
+def with_addresses(*ips: str) -> list[Interface]:
+    return [Interface("eth", ip_address(ip), "255.255.255.0") for ip in ips]
 
 
 class FakeControl(P2pdClient):
@@ -20,6 +26,9 @@ class FakeControl(P2pdClient):
 
     async def connections(self) -> dict[str, tuple[str, ...]]:
         return self.found_at
+
+    async def addresses(self) -> list[str]:
+        return ["/ip4/192.168.1.2/tcp/8600"]
 
     async def disconnect(self, peer: str) -> None:
         self.closed.append(peer)
@@ -34,17 +43,19 @@ class FakeControl(P2pdClient):
         ((), ["ann", "bob"]),
     ],
 )
-def test_connections_end_with_an_address(
+def test_connections_are_tested_when_an_address_is_lost(
     monkeypatch: pytest.MonkeyPatch, then: tuple[str, ...], closed: list[str]
 ) -> None:
-    control, here = FakeControl(), frozenset({"44.128.1.2"})
+    control, here = FakeControl(), with_addresses("44.128.1.2")
 
     async def main() -> None:
         nonlocal here
-        monkeypatch.setattr(connection_pruning, "local_addresses", lambda: here)
-        watching = asyncio.create_task(connection_pruning.close_dead_links(control))
+        monkeypatch.setattr(interfaces, "local_interfaces", lambda: here)
+        watching = asyncio.create_task(
+            connection_pruning.close_dead_links(control, control.disconnect)
+        )
         await asyncio.sleep(5)
-        here = frozenset(then)
+        here = with_addresses(*then)
         await asyncio.sleep(20)
         watching.cancel()
         await asyncio.wait((watching,))
@@ -58,16 +69,18 @@ def test_a_machine_that_does_not_tell_its_addresses_is_asked_again(
 ) -> None:
     control, told = FakeControl(), iter(["44.128.1.2", None, None, "44.128.7.7"])
 
-    def here() -> frozenset[str]:
+    def here() -> list[Interface]:
         match next(told, "44.128.7.7"):
             case None:
                 raise OSError(errno.EMFILE, "Too many open files")
             case address:
-                return frozenset({address})
+                return with_addresses(address)
 
     async def main() -> None:
-        monkeypatch.setattr(connection_pruning, "local_addresses", here)
-        watching = asyncio.create_task(connection_pruning.close_dead_links(control))
+        monkeypatch.setattr(interfaces, "local_interfaces", here)
+        watching = asyncio.create_task(
+            connection_pruning.close_dead_links(control, control.disconnect)
+        )
         await asyncio.sleep(20)
         assert not watching.done()
         watching.cancel()
@@ -77,11 +90,6 @@ def test_a_machine_that_does_not_tell_its_addresses_is_asked_again(
     assert control.closed == ["ann", "bob"]
 
 
-def test_loopback_and_addresses_of_the_link_do_not_count() -> None:
-    assert not {"127.0.0.1", "::1"} & connection_pruning.local_addresses()
-    assert not [text for text in connection_pruning.local_addresses() if text.startswith("fe80")]
-
-
 @pytest.mark.parametrize(
     ("known", "dialed_after_s"),
     [
@@ -89,12 +97,16 @@ def test_loopback_and_addresses_of_the_link_do_not_count() -> None:
         ((), []),
         ((DIRECT, RELAYED), []),
         (("/ip4/192.168.1.2/tcp/8600",), []),
+        (("/ip4/192.168.1.3/tcp/8600", RELAYED), []),
+        (("/ip4/10.8.0.3/tcp/8600", RELAYED), [2, 22, 62, 142, 302]),
         (("/ip4/me/tcp/8600", "garbage"), []),
     ],
 )
 def test_who_is_relayed_and_can_be_dialed_is_dialed_less_and_less_often(
-    known: tuple[str, ...], dialed_after_s: list[float]
+    monkeypatch: pytest.MonkeyPatch, known: tuple[str, ...], dialed_after_s: list[float]
 ) -> None:
+    here = with_addresses("192.168.1.2", "10.8.0.2")
+    monkeypatch.setattr(interfaces, "local_interfaces", lambda: here)
     control, calls = FakeControl(), list[float]()
 
     async def connect(peer: str) -> None:

@@ -1,7 +1,6 @@
 """When a host dials its bootstrap peers again."""
 
 import asyncio
-from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -33,7 +32,7 @@ class Hosted(P2pdClient):
     async def connections(self) -> dict[str, tuple[str, ...]]:
         return dict.fromkeys(self.peers, AT)
 
-    async def dial(self, peer: str, addresses: Sequence[str]) -> None:
+    async def dial(self, peer: str) -> None:
         self.dialed_at.append(asyncio.get_running_loop().time())
         if peer not in self.up:
             raise ConnectionError("no answer")
@@ -78,3 +77,21 @@ def test_a_bootstrap_peer_that_is_lost_is_dialed_at_once_and_soon_again() -> Non
     assert host.dialed_at[0] <= 50 + POLL_S + 0.1
     assert host.pauses()[:2] == [RETRY_S[0], 2 * RETRY_S[0]]
     assert not host.neighbours.statuses()[0].connected
+
+
+def test_a_new_relay_is_dialed_at_once_and_a_dropped_one_no_more() -> None:
+    host = Hosted()
+    host.up = {FIRST}
+
+    async def script() -> None:
+        maintenance = asyncio.create_task(host.maintain(300))
+        await asyncio.sleep(50)
+        host.dialed_at.clear()
+        host.neighbours.keep_relays({OTHER: AT})
+        await asyncio.sleep(50)
+        host.neighbours.keep_relays({})
+        await maintenance
+
+    run_virtual(script())
+    assert host.dialed_at[0] <= 50 + POLL_S + 0.1 and host.dialed_at[-1] <= 100
+    assert [status.peer for status in host.neighbours.statuses()] == [FIRST]

@@ -19,6 +19,8 @@ from p2pdiloco_bootstrap.libp2p.reachability import (
     dial_request,
 )
 from p2pdiloco_bootstrap.libp2p.relay import Slot
+from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
+from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import Identity, base58_decode
 
@@ -55,10 +57,10 @@ class Watched:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, bootstraps: tuple[str, ...] = ()) -> None:
         self.control = FakeControl()
-        self.changes = 0
+        self.strangers: set[str] = set()
         self._bootstraps = bootstraps
 
-        async def reserve(control: P2pdClient, relay: str) -> Slot:
+        async def reserve(control: P2pdClient, relay: str, timeout_s: float) -> Slot:
             self.control.asked.append(relay)
             if relay not in self.control.slots:
                 raise ConnectionError("no relay")
@@ -68,12 +70,10 @@ class Watched:
 
     @cached_property
     def it(self) -> Reachability:
-        return Reachability(
-            self.control, "me", self._bootstraps, asks=False, on_change=self._changed
-        )
+        def is_member(peer: str) -> bool:
+            return peer not in self.strangers
 
-    def _changed(self) -> None:
-        self.changes += 1
+        return Reachability(self.control, "me", self._bootstraps, False, RoundTrips(), is_member)
 
     def relays(self) -> set[str]:
         return {address.split("/")[6] for address in self.it.relayed_addresses()}
@@ -98,7 +98,63 @@ def test_two_relays_are_kept_bootstrap_peers_first(monkeypatch: pytest.MonkeyPat
     play(script)
     assert host.control.asked[0] == "boot" and len(host.control.asked) == 2
     assert "boot" in host.relays() and len(host.relays()) == 2
-    assert host.changes == 1
+
+
+def test_every_dedicated_relay_is_used_also_one_that_comes_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    host = Watched(monkeypatch, bootstraps=("boot",))
+    for peer in ("ann", "boot", "one"):
+        host.control.add(peer, GOOD)
+
+    async def script() -> None:
+        host.it.relays = ("one",)
+        await host.it.poll()
+        assert host.relays() == {"one", "boot"}
+        host.it.relays = ("one", "two", "three")
+        for peer in ("two", "three"):
+            host.control.add(peer, GOOD)
+        await host.it.poll()
+
+    play(script)
+    assert host.relays() == {"one", "two", "three", "boot"}
+
+
+def test_a_peer_that_is_no_member_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Watched(monkeypatch)
+    host.control.add("revoked", GOOD)
+    host.strangers.add("revoked")
+    play(lambda: host.it.poll())
+    assert not host.control.asked
+
+
+def test_a_host_that_was_dialed_by_ipv6_keeps_its_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Watched(monkeypatch)
+    host.control.add("ann", GOOD)
+
+    async def script() -> None:
+        host.it.dialable, host.it.confirmed = True, "/ip6/2a0f:1::2/tcp/8600"
+        await host.it.poll()
+
+    play(script)
+    assert host.relays() == {"ann"}
+    assert "IPv6" in host.it.sentence()
+
+
+@pytest.mark.parametrize(
+    ("address", "is_taken"),
+    [
+        ("/ip4/44.128.1.2/tcp/8600", True),
+        ("/ip6/2a0f:1::2/tcp/8600", True),
+        ("/ip4/192.168.1.2/tcp/8600", False),
+        ("/ip4/44.128.1.2/udp/8600", False),
+        ("/dns/example.org/tcp/8600", False),
+    ],
+)
+def test_only_a_public_tcp_address_is_taken_from_a_dial_back(address: str, is_taken: bool) -> None:
+    response = protobuf.pack([(1, 0), (3, multiaddrs.encode(address))])
+    found = reachability.dialed_address(protobuf.pack([(1, 1), (3, response)]))
+    assert found == (address if is_taken else None)
 
 
 def test_a_relay_that_is_gone_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,7 +170,6 @@ def test_a_relay_that_is_gone_is_replaced(monkeypatch: pytest.MonkeyPatch) -> No
 
     play(script)
     assert host.relays() == {"bob", "cyd"}
-    assert host.changes == 2
 
 
 def test_a_relay_that_cuts_bodies_off_is_not_used_and_asked_again_later(
@@ -160,7 +215,6 @@ def test_a_slot_is_renewed_and_given_up_when_it_is_refused(monkeypatch: pytest.M
 
     play(script)
     assert not host.relays()
-    assert host.changes == 2
 
 
 def test_whoever_can_be_dialed_gives_its_slots_up(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -93,3 +93,14 @@ def test_no_more_peers_are_redialed_than_are_remembered() -> None:
     found = Found(*(f"peer {number}" for number in range(2 * PEERS_MAX)))
     run_script(found, script)
     assert len(found) == PEERS_MAX
+
+
+def test_a_slow_redial_is_not_joined_by_more_for_the_same_peer() -> None:
+    class Slow(Found):
+        async def find(self, peer: str) -> None:
+            await super().find(peer)
+            await asyncio.sleep(30)
+
+    found = Slow()
+    run_script(found, lambda found: _ask_each_second(found, 25))
+    assert len(found["ann"]) == 1

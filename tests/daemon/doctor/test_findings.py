@@ -172,6 +172,7 @@ def test_disk(facts: dict[str, object], needed: int | None, level: Level, words:
         ("/ip4/192.0.2.7", Stage.CONNECTION, "refused", "start `p2pdiloco bootstrap` again"),
         ("/ip4/192.0.2.7", Stage.CONNECTION, "no answer", "whether the port is open"),
         ("/ip4/192.168.1.7", Stage.CONNECTION, "no answer", "private network"),
+        ("/ip4/100.101.2.3", Stage.CONNECTION, "no answer", "join its VPN"),
         ("/ip4/192.0.2.7", Stage.HANDSHAKE, "EOF", "another program has that port"),
         ("/onion/x", Stage.ADDRESS, "no TCP", "a new invite"),
     ],
@@ -230,7 +231,9 @@ def test_a_paused_node_is_not_probed_in_its_stead() -> None:
 def test_a_running_node_s_own_words_tell_how_it_is_reached(
     dialable: bool | None, slots: list[str], level: Level, words: str
 ) -> None:
-    sentence = Reachability.sentence(SimpleNamespace(dialable=dialable, _slots=slots))
+    sentence = Reachability.sentence(
+        SimpleNamespace(dialable=dialable, needs_relays=not dialable, _slots=slots)
+    )
     says(line("reach", running(network=view.Network(reach=sentence)), GOOD), level, words)
 
 
