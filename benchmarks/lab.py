@@ -86,6 +86,12 @@ table ip nat {
 }
 """
 
+_FORWARDED_PORT = f"""
+add rule inet home forward ct status dnat accept
+add chain ip nat prerouting {{ type nat hook prerouting priority -100; }}
+add rule ip nat prerouting iifname "wan" tcp dport PORT dnat to {LAN}.2
+"""
+
 _FIREWALL = """
 table inet firewall {
   chain input {
@@ -202,6 +208,10 @@ class Lab:
         _address(host.namespace, "eth0", f"{LAN}.2", gateway=f"{LAN}.1")
         self._attach(host, router, "wan", rate)
         return host
+
+    def forward_port(self, host: Host, port: int) -> None:
+        """Makes the host's home router pass a TCP port on to it."""
+        _load_rules(self._routers[host.name], _FORWARDED_PORT.replace("PORT", str(port)))
 
     def private_network(self, hosts: Sequence[Host]) -> list[str]:
         """Joins the hosts by a second network, as a VPN does, and returns their addresses on it."""

@@ -152,6 +152,67 @@ class Daemon:
             remove_leftovers(self.directory / key)
 
 
+class PagedDaemon(Daemon):
+    """A daemon that names its status page in its log."""
+
+    _page: str | None = None
+    _log_start = 0
+
+    @property
+    def page(self) -> str:
+        """The address of its page, once it has one."""
+        return wait_until(f"the page of {self.name}", self._find_page)
+
+    @property
+    def port(self) -> int:
+        """The port of its page."""
+        return int(self.page.rpartition(":")[2])
+
+    def _find_page(self) -> str | None:
+        if self._page is None:
+            with self.log.open(errors="replace") as log:
+                log.seek(self._log_start)
+                told = re.search(r"the status page is at (\S+)/\n", log.read())
+            self._page = told[1] if told else None
+        return self._page
+
+    def status(self) -> JsonObject | None:
+        """Returns None while it starts, is busy or dead."""
+        page = self._find_page()
+        if page is None:
+            return None
+        try:
+            status: JsonObject = json.loads(self.ask(f"{page}/api/status", timeout_s=2))
+            return status
+        except (OSError, ValueError, http.client.HTTPException):
+            return None
+
+    def get(self) -> JsonObject:
+        """Waits for its status."""
+        return self.until("a status", lambda _: True)
+
+    def until(
+        self, what: str, holds: Callable[[JsonObject], object], timeout_s: float = PATIENCE_S
+    ) -> JsonObject:
+        """Returns the first status for which the condition holds. Fails if the node ends."""
+
+        def look() -> JsonObject | None:
+            assert self.is_alive, f"{self.name} has ended before {what}:\n{self.words()}"
+            return status if (status := self.status()) and holds(status) else None
+
+        return wait_until(f"{self.name}: {what}", look, timeout_s)
+
+    def ask(self, request: str | urllib.request.Request, timeout_s: float = PATIENCE_S) -> bytes:
+        """Returns the answer of its page, or raises HTTPError."""
+
+        def ask() -> bytes:
+            with _DIRECT.open(request, timeout=timeout_s) as response:
+                answer: bytes = response.read()
+                return answer
+
+        return self.machine.call(ask)
+
+
 def is_running(process: psutil.Process) -> bool:
     with contextlib.suppress(psutil.NoSuchProcess):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
@@ -173,7 +234,7 @@ def _restore(contents: Mapping[Path, bytes], root: Path) -> None:
         (root / path).write_bytes(content)
 
 
-class BootstrapProcess(Daemon):
+class BootstrapProcess(PagedDaemon):
     """The first peer of a run, whose `spec` is TOML, or None if `root` has a run.toml already.
 
     Again in the same `root` it is the same peer, at the same address where `port` is named.
@@ -227,7 +288,7 @@ class RelayProcess(Daemon):
         return self.line_starting(relay_ticket.PREFIX)
 
 
-class NodeProcess(Daemon):
+class NodeProcess(PagedDaemon):
     """One `p2pdiloco join`; without `invite` it goes on with the run of its directory.
 
     Its page is on `port`, or on a free one that it names in its log.
@@ -244,55 +305,10 @@ class NodeProcess(Daemon):
     ) -> None:
         log = directory.with_suffix(".log")
         self._log_start = log.stat().st_size if log.exists() else 0
-        self._page: str | None = None
         listen = f"{_listen_host(machine)}:0"
         where = ["--dir", str(directory), "--port", str(port), "--listen", listen]
         arguments = ["join", *([invite] if invite else []), *where, "--threads", "1", *options]
         super().__init__(directory, arguments, machine, launcher)
-
-    @property
-    def page(self) -> str:
-        """The address of its page, once it has one."""
-        return wait_until(f"the page of {self.name}", self._find_page)
-
-    @property
-    def port(self) -> int:
-        """The port of its page."""
-        return int(self.page.rpartition(":")[2])
-
-    def _find_page(self) -> str | None:
-        if self._page is None:
-            with self.log.open(errors="replace") as log:
-                log.seek(self._log_start)
-                told = re.search(r"the status page is at (\S+)/\n", log.read())
-            self._page = told[1] if told else None
-        return self._page
-
-    def status(self) -> JsonObject | None:
-        """Returns None while it starts, is busy or dead."""
-        page = self._find_page()
-        if page is None:
-            return None
-        try:
-            status: JsonObject = json.loads(self.ask(f"{page}/api/status", timeout_s=2))
-            return status
-        except (OSError, ValueError, http.client.HTTPException):
-            return None
-
-    def get(self) -> JsonObject:
-        """Waits for its status."""
-        return self.until("a status", lambda _: True)
-
-    def until(
-        self, what: str, holds: Callable[[JsonObject], object], timeout_s: float = PATIENCE_S
-    ) -> JsonObject:
-        """Returns the first status for which the condition holds. Fails if the node ends."""
-
-        def look() -> JsonObject | None:
-            assert self.is_alive, f"{self.name} has ended before {what}:\n{self.words()}"
-            return status if (status := self.status()) and holds(status) else None
-
-        return wait_until(f"{self.name}: {what}", look, timeout_s)
 
     def post(self, name: str, body: bytes = b"") -> None:
         """Asks for an action that its page offers."""
@@ -334,16 +350,6 @@ class NodeProcess(Daemon):
 
     def sockets(self) -> list[Path]:
         return [path for path in self.directory.iterdir() if path.is_socket()]
-
-    def ask(self, request: str | urllib.request.Request, timeout_s: float = PATIENCE_S) -> bytes:
-        """Returns the answer of its page, or raises HTTPError."""
-
-        def ask() -> bytes:
-            with _DIRECT.open(request, timeout=timeout_s) as response:
-                answer: bytes = response.read()
-                return answer
-
-        return self.machine.call(ask)
 
 
 def _runs(process: psutil.Process, word: str) -> bool:

@@ -94,7 +94,7 @@ async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
         tasks.create_task(_watch_members(host, discovery), name="members")
         audience = await wait_for_audience(host, say)
         serving = f"relaying for the run {run.run_id[:16]}; Ctrl-C stops it"
-        say("\n".join([*_reach(audience), serving]))
+        say("\n".join([f"reached at {', '.join(audience.addresses)}", *_reach(audience), serving]))
 
 
 async def _watch_members(host: Host, discovery: Discovery) -> None:

@@ -246,3 +246,12 @@ def test_a_slow_link_lets_a_small_payload_go_at_once_and_accepts_its_queue(capac
     steadily(uplink, range(5), 0.8 * capacity, 0.02)
     steadily(uplink, range(5, 30), 0.8 * capacity, 24_000 / capacity)
     assert uplink.rate is None
+
+
+@pytest.mark.parametrize(("path_s", "is_limited"), [(2.0, False), (0.0, True)])
+def test_a_long_path_is_not_mistaken_for_a_full_link(path_s: float, is_limited: bool) -> None:
+    uplink = Uplink()
+    for second in range(30):
+        uplink.wait_s(CHUNK, second)
+        uplink.round_trip("far", 2.05, second, path_s)
+    assert (uplink.rate is not None) == is_limited

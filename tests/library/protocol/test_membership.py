@@ -318,3 +318,13 @@ def test_hearsay_fills_half_a_view() -> None:
 
 def test_members_are_listed_in_the_order_of_their_names() -> None:
     assert living(view(D, B, C), 0) == [B, C, D]
+
+
+@pytest.mark.parametrize(("round_trip_s", "factor"), [(0.0, 1), (0.3, 1), (3.0, 3)])
+def test_heartbeats_and_timeouts_follow_a_slow_round_trip(round_trip_s: float, factor: int) -> None:
+    members = view(B)
+    members.round_trip_s = round_trip_s
+    last = listen(members, B, HEARTBEAT_S, 50)
+    assert members.heartbeat_s == factor * HEARTBEAT_S
+    assert living(members, last + factor * SUSPECT_MIN_S) == [B]
+    assert living(members, last + factor * SUSPECT_MIN_S + 0.1) == []

@@ -1,0 +1,62 @@
+"""An owner and four members, all behind NATs, as real daemons with the default settings."""
+
+from pathlib import Path
+
+import pytest
+from required_lab import required_lab
+
+from benchmarks.harness.daemons import RelayProcess, wait_until
+from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
+from benchmarks.network.homes_swarm import PACED, PORT, SPEC, Homes, Layout, running_homes
+from p2pdiloco_bootstrap.membership.invite import PREFIX
+
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.loopback,
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+]
+
+
+def test_with_one_relay_the_run_goes_on_without_its_owner(tmp_path: Path) -> None:
+    with required_lab(), running_homes(Layout(), tmp_path) as homes:
+        first = homes.swarm.first
+        assert "who can use it: anybody, through the relay" in first.words()
+        homes.swarm.wait_until_together()
+        first.leave()
+        assert "depend" not in first.words()
+        homes.wait_for_merges_of_all()
+        settle_on_one_lineage(homes.nodes)
+
+
+def test_an_owner_at_home_is_told_the_ways_out_and_gets_a_new_invite(tmp_path: Path) -> None:
+    with required_lab() as lab:
+        owner = lab.behind_nat("owner")
+        with Swarm(tmp_path, SPEC, machine=owner, port=PORT, launcher=PACED) as swarm:
+            first = swarm.first
+            assert "192.168.1.2 on eth0" in first.line_starting("who can use it: only machines")
+            assert all(way in first.words() for way in ("VPN", "--announce", "--relay"))
+            [address] = lab.private_network([owner])
+            wait_until("a new invite", lambda: f"{address} on vpn0" in first.words())
+            assert len({line for line in first.words().split() if line.startswith(PREFIX)}) == 2
+
+
+def test_a_first_peer_warns_of_its_dependents_until_a_relay_joins(tmp_path: Path) -> None:
+    with required_lab() as lab:
+        rented = lab.public("relay")
+        with Swarm(tmp_path, SPEC, machine=lab.public("owner"), port=PORT, launcher=PACED) as swarm:
+            homes = Homes(lab, swarm, None, ())
+            for name in ("ann", "bob"):
+                swarm.join(name, machine=lab.behind_nat(name))
+            swarm.first.until("dependents", lambda s: s["network"]["num_dependents"] == 2)
+            swarm.first.leave()
+            assert "2 members depend on this peer" in swarm.first.words()
+            relay = RelayProcess(tmp_path / "relay", rented, swarm.start_first().invite)
+            try:
+                for node in homes.nodes:
+                    node.until("both relays", lambda status: " and " in status["network"]["reach"])
+                swarm.first.kill()
+                homes.wait_for_merges_of_all()
+                settle_on_one_lineage(homes.nodes)
+            finally:
+                relay.end()
