@@ -11,7 +11,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="end a pause",
         description="Ends the pause that the node shows. Outside its hours, it then runs until "
         "they next end; on battery, until it is next unplugged. A used-up traffic limit must be "
-        "raised with `p2pdiloco limit`.",
+        "raised with `p2pdiloco limit`. A node that has lost all others trains on alone.",
     )
     add_target_options(parser)
     parser.set_defaults(run=run)

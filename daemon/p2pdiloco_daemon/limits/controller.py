@@ -57,6 +57,8 @@ class Controller:
         """Whether a node that has begun has to end, to pause, to leave or to start anew."""
         self.num_workers = 1
         """The processes that compute, and share the spare cores."""
+        self.on_resume: Callable[[], None] = lambda: None
+        """Called for a `resume` that finds no pause to end."""
         self._directory = directory
         self._machine = machine
         self._spare_threads = spare_threads(machine.num_cores) if spare else 1
@@ -140,6 +142,8 @@ class Controller:
         async with self._changed:
             before = self.state.record
             self._keep(after_request(before, action, fields, self._situation(), self._machine))
+            if action == "resume" and not self.status.pause:
+                self.on_resume()
             if self.limits.memory_bytes != before.limits.memory_bytes:
                 self.state.use_min_memory = False
             if self.limits != before.limits:

@@ -27,12 +27,14 @@ from p2pdiloco_daemon.learner.attached import attached_learner, require_attachab
 from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_learner
 from p2pdiloco_daemon.learner.messages import UNLIMITED
 from p2pdiloco_daemon.learner.report import LearnerReport
+from p2pdiloco_daemon.limits.awake import keeping_awake
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.resources import memory_to_join, require_resources_to_join
 from p2pdiloco_daemon.node.admission import NEEDS_INVITE
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.node.context import NodeContext, find_spec, first_peers, node_context
+from p2pdiloco_daemon.node.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
@@ -140,6 +142,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     generates = bool(context.options.rollouts or signed.spec.traits.rolls_out)
     context.control.num_workers = 1 + len(context.options.more_devices) + generates
     async with AsyncExitStack() as stack:
+        await stack.enter_async_context(keeping_awake("Training a model", context.status.has_work))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         storage = stack.enter_context(open_storage(signed.spec, context.node_dir.directory, worker))
         provisioner = await _until_stopped(_provision(context, signed.spec, storage), context.stop)
@@ -247,6 +250,8 @@ def _background_tasks(
         "the end": _until_finished(context, run),
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
+    if context.scripts is None:  # a script cannot be paused
+        background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
     if run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
     if run.rl:

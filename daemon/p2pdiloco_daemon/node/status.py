@@ -17,11 +17,13 @@ from p2pdiloco.protocol.ledger import Ledger
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_daemon.limits.isolation import Isolation
 from p2pdiloco_daemon.node import run_status
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.counters import Counters
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
+from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
@@ -36,6 +38,8 @@ _UNREADABLE = (
     AttributeError,
     OverflowError,
 )
+_IDLE = (Cause.FINISHED, Cause.SETTLED, Cause.NO_SCRIPT, Cause.NEEDS_CONSENT, Cause.LEARNER_DEAD)
+"""The causes in which a node has no use for the machine until a person acts."""
 
 logger = logging.getLogger(__name__)
 
@@ -83,6 +87,8 @@ class StatusBuilder:
     traffic: Traffic = field(default_factory=Traffic)
     network: NetworkReport | None = None
     provision: ProvisionReport = field(default_factory=ProvisionReport)
+    isolation: Isolation = field(default_factory=Isolation)
+    has_network: bool = True
 
     def __post_init__(self) -> None:
         self._started = self.now()
@@ -113,6 +119,10 @@ class StatusBuilder:
         status = self.build()
         advice = [each.advice for each in status.findings if each.cause.is_problem and each.advice]
         return " ".join([status.sentence, *advice, *(f"{bar.words}." for bar in status.progress)])
+
+    def has_work(self) -> bool:
+        """Whether the node trains, prepares to, or looks for the others in order to go on."""
+        return not any(each.cause in _IDLE for each in diagnose(self._facts()).findings)
 
     def _base(self) -> view.Status:
         spec, network, facts = self.spec, self.network, self._facts()
@@ -155,6 +165,8 @@ class StatusBuilder:
             network_problem=network.problem if network else None,
             refusal=network.refusal() if network else None,
             isolation_reason=network.isolation_reason() if network else None,
+            has_network=self.has_network,
+            stops_in_s=self.isolation.stops_in_s,
         )
         return self._core.add_facts(facts) if self._core else facts
 

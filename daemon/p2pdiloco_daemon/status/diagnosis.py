@@ -6,6 +6,7 @@ them.
 """
 
 import errno
+import math
 import os
 import re
 from collections.abc import Callable, Sequence
@@ -22,6 +23,7 @@ REASON_CHARACTERS_MAX = 400
 """Of a child's stderr tail; `last_error` in the status has all of them."""
 
 _DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
+_TRAIN_ALONE = "`p2pdiloco resume` lets it train on alone, but the others may discard that work."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +67,9 @@ class Facts:
     refusal: str | None = None
     isolation_reason: str | None = None
     """Why no first peer is connected."""
+    has_network: bool = True
+    stops_in_s: float | None = None
+    """When a member that has lost all others stops training; 0 once it has."""
     hears_anybody: bool = False
     num_ready: int = 0
     num_unready: int = 0
@@ -262,6 +267,15 @@ def _without_training(facts: Facts) -> Finding | None:
             return None
 
 
+def _cut_off(facts: Facts) -> Finding | None:
+    if facts.condition is not Condition.ISOLATED or facts.stops_in_s != 0:
+        return None
+    why, remedy = ("", "") if _connection(facts) else _why_out_of_reach(facts)
+    headline = "Paused until a peer answers: this node has lost all others."
+    advice = f"{remedy} The node keeps looking, and goes on by itself. {_TRAIN_ALONE}"
+    return Finding.of(Cause.CUT_OFF, headline, why, advice.lstrip())
+
+
 def _waiting_for_learner(facts: Facts) -> Finding | None:
     go_on = "goes on" if facts.num_ready == 1 else "go on"
     others = f"{plural(facts.num_ready, 'other node')} {go_on} meanwhile." * bool(facts.num_ready)
@@ -288,20 +302,30 @@ def _waiting_for_learner(facts: Facts) -> Finding | None:
 def _isolated(facts: Facts) -> Finding | None:
     if facts.condition is not Condition.ISOLATED or facts.num_unready or _connection(facts):
         return None
+    if _cut_off(facts):
+        return None
     trains = not (facts.learner_death or facts.learner_still_s or _waiting_for_learner(facts))
     if not (facts.isolation_reason or (facts.num_silent and trains)):
         return None
     locally = f": training locally, {facts.activity_alone}, and looking for the others" * trains
-    return Finding.of(
-        Cause.ISOLATED,
-        f"No other node can be reached{locally}.",
-        _as_sentence(facts.isolation_reason or ""),
-        "Merging resumes as soon as another node answers. "
-        + (
-            "If it stays like this, check this machine's internet connection."
-            if facts.isolation_reason
-            else "The first peer answers, so the others have probably gone offline."
-        ),
+    why, remedy = _why_out_of_reach(facts)
+    outlook = "Merging resumes as soon as another node answers."
+    if facts.stops_in_s:
+        minutes = plural(math.ceil(facts.stops_in_s / 60), "minute")
+        outlook = f"Unless a peer answers, training stops in {minutes}. {_TRAIN_ALONE}"
+    headline = f"No other node can be reached{locally}."
+    return Finding.of(Cause.ISOLATED, headline, why, f"{remedy} {outlook}")
+
+
+def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
+    """Returns the cause, as far as the node knows it, and what to do."""
+    if (reason := facts.isolation_reason) is None:
+        return "", "The first peer answers, so the others have probably gone offline."
+    if not facts.has_network:
+        return "This machine has no network.", "Check its cable, Wi-Fi or VPN."
+    return (
+        f"The peers through which it was connected do not answer. {_as_sentence(reason)}",
+        "Ask the owner whether the first peer runs, and check this machine's internet connection.",
     )
 
 
@@ -345,6 +369,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _faulty,
     _starting,
     _without_training,
+    _cut_off,
     _waiting_for_learner,
     _isolated,
     _training,

@@ -18,7 +18,7 @@ MARKER = ".p2pdiloco"
 
 _FILES = (
     *("inner.safetensors", "join.json", "listen.json", "node.json", "peers.json", "run.spec"),
-    *("certificate.bin", "orders.log", "join-options.json"),
+    *("certificate.bin", "orders.log", "join-options.json", "partners.json"),
     *("node-control.json", "node-traffic.json", "node-page.json"),
 )
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)

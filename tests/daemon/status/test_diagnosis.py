@@ -56,6 +56,9 @@ EVENTS: dict[str, dict[str, Any]] = {
     "offline": {
         "isolation_reason": f"cannot reach bootstrap peer 12D3KooW{'a' * 36}b4pwy3Zz; trying again"
     },
+    "unplugged": {"has_network": False},
+    "warned": {"stops_in_s": 61.0},
+    "waits": {"stops_in_s": 0.0},
     "silent": {"num_silent": 2},
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
@@ -109,12 +112,18 @@ alone                      | isolated  | alone                         | No othe
 alone newcomer silent      | isolated  | alone                         | 1 other node is here
 alone silent               | isolated  | isolated                      | reached: training locally
 alone offline              | isolated  | isolated                      | peer …b4pwy3Zz; trying
+alone offline warned       | isolated  | isolated                      | do not answer
+alone offline waits        | isolated  | cut_off                       | has lost all others
+alone offline unplugged    | isolated  | isolated                      | has no network
+alone loading waits        | isolated  | cut_off                       | has lost all others
+alone refused waits        | isolated  | refused cut_off               | refuse this node
+swarm waits                | training  | training                      | with 2 other nodes
 alone refused silent       | isolated  | refused alone                 | Training locally
 alone no_p2pd silent       | isolated  | network_down alone            | Training locally
 alone loading silent       | starting  | learner_starting              | Waiting for the learner
 alone dead                 | error     | learner_dead                  | No such file
 alone dead silent          | error     | learner_dead                  | No such file
-alone dead offline         | error     | learner_dead isolated         | can be reached. Cannot
+alone dead offline         | error     | learner_dead isolated         | can be reached. The peers
 first                      | following | following                     | Following the run.
 first full                 | following | disk_full following           | The disk is full.
 settling                   | training  | settling                      | still on its way
@@ -177,6 +186,12 @@ def test_the_connection_is_blamed_only_if_the_first_peer_is_out_of_reach() -> No
     for case, is_blamed in (("offline", True), ("silent", False), ("dead", False)):
         [finding] = diagnose(facts_of("alone", case)).findings
         assert ("check this machine's internet" in finding.advice) is is_blamed
+
+
+def test_a_member_that_is_cut_off_is_told_when_it_stops_and_how_to_go_on() -> None:
+    [finding] = diagnose(facts_of("alone", "offline", "warned")).findings
+    assert "stops in 2 minutes" in finding.advice and "p2pdiloco resume" in finding.advice
+    assert "stops" not in diagnose(facts_of("alone", "offline")).findings[0].advice
 
 
 def test_of_a_traceback_the_exception_is_told_and_last_words_are_bounded() -> None:

@@ -139,6 +139,19 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
     expect(page.locator("#controls")).to_be_hidden()
 
 
+def test_a_node_that_waits_for_the_others_offers_to_train_alone(page: Page, node: Served) -> None:
+    asked = threading.Event()
+    node.control.on_resume = asked.set
+    told = diagnose(facts_of("alone", "offline", "waits"))
+    shows(page, node, replace(status(), state=told.state, findings=told.findings))
+    expect(page.locator("#state")).to_have_text("Waiting for the others")
+    with page.expect_response("**/api/resume"):
+        button(page, "Train alone").tap()
+    assert asked.is_set()
+    shows(page, node, status())
+    expect(button(page, "Train alone")).to_be_hidden()
+
+
 def test_each_pause_button_pauses_and_resume_resumes(page: Page, node: Served) -> None:
     expect(button(page, "Resume")).to_be_hidden()
     for name, hours in (("Pause 1 hour", 1), ("Pause 2 hours", 2), ("Pause until I resume", None)):

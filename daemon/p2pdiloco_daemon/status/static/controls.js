@@ -20,6 +20,7 @@ const read = (key) => (field(key).type === "checkbox" ? (field(key).checked ? "n
 const edited = new Set();
 let isBusy = false;
 let hasLeft = false;
+let isCutOff = false;
 let directory = "";
 
 export function startControls(connection) {
@@ -50,13 +51,15 @@ export function drawControls(status) {
   byId("controls").hidden = !control || hasLeft || status.state === "finished";
   directory = status.directory || directory;
   setText("leave-directory", directory || "its directory");
+  isCutOff = status.findings.some(({ cause }) => cause === "cut_off");
   if (control) draw(control);
 }
 
 function draw({ pause, limits, threads, traffic_bytes: used }) {
-  if (!pause && document.activeElement === byId("resume")) document.querySelector("[data-pause]").focus();
-  byId("resume").hidden = !pause;
-  setText("resume", pause?.cause === "asked" ? "Resume" : "Resume now");
+  const canResume = pause || isCutOff;
+  if (!canResume && document.activeElement === byId("resume")) document.querySelector("[data-pause]").focus();
+  byId("resume").hidden = !canResume;
+  setText("resume", !pause ? "Train alone" : pause.cause === "asked" ? "Resume" : "Resume now");
   const inForce = Object.entries(LIMITS).filter(([key]) => limits[key]).map(([key, words]) => words(limits[key]));
   setText("limits-sum", inForce.join(" · ") || "none");
   setText("traffic-used", `${bytes(used)} used ${limits.traffic ? "in this period" : "today"}.`);

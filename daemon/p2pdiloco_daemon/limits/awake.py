@@ -1,0 +1,86 @@
+"""Keeps a machine on mains power from falling asleep.
+
+The system's tool holds its lock for as long as a command runs. That command is `cat` on a pipe
+from this process, so the lock ends with this process, however that ends.
+"""
+
+import asyncio
+import logging
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from p2pdiloco_daemon.limits import sensors
+
+LOOK_S = 5.0
+GRANT_S = 30.0
+"""A call over D-Bus gives up after 25 s."""
+
+logger = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def keeping_awake(
+    why: str, is_wanted: Callable[[], bool] = lambda: True
+) -> AsyncIterator[None]:
+    """Blocks sleep while `is_wanted` on mains power. Where it cannot, it says so once."""
+    keeping = asyncio.create_task(_keep_awake(why, is_wanted), name="keeping awake")
+    try:
+        yield
+    finally:
+        keeping.cancel()
+        await asyncio.wait((keeping,))
+        if not keeping.cancelled():
+            keeping.result()
+
+
+async def _keep_awake(why: str, is_wanted: Callable[[], bool]) -> None:
+    async def is_due() -> bool:
+        return is_wanted() and not await asyncio.to_thread(sensors.is_on_battery)
+
+    try:
+        while True:
+            if await is_due():
+                async with _sleep_lock(why) as holder:
+                    while holder.returncode is None and await is_due():  # noqa: ASYNC110 (a sensor)
+                        await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(LOOK_S)
+    except OSError as error:
+        logger.info("this machine cannot be kept awake (%s); if it sleeps, turn that off", error)
+
+
+@asynccontextmanager
+async def _sleep_lock(why: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Yields the process that holds the lock. Raises OSError if the lock cannot be had."""
+    if sensors.is_wsl():
+        raise OSError("under WSL, Windows decides")
+    # Desktops suspend in spite of a lock on "idle".
+    inhibit = ["systemd-inhibit", "--what=sleep", "--who=p2pdiloco", f"--why={why}"]
+    tool = ["caffeinate", "-i"] if sys.platform == "darwin" else inhibit
+    pipe = asyncio.subprocess.PIPE
+    holder = await asyncio.create_subprocess_exec(
+        *tool, "cat", stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+    )
+    assert holder.stdin and holder.stdout and holder.stderr
+    try:
+        holder.stdin.write(b"\n")  # `cat` starts, and echoes this, only once the lock is held
+        async with asyncio.timeout(GRANT_S):
+            if not await holder.stdout.readline():
+                complaint = (await holder.stderr.read()).decode(errors="replace")
+                raise OSError(f"{tool[0]}: {' '.join(complaint.split())}")
+        logger.info("this machine is kept awake while it is on mains power")
+        yield holder
+    except TimeoutError:
+        raise OSError(f"{tool[0]} did not answer in {GRANT_S:.0f} s") from None
+    finally:
+        await _end(holder)
+
+
+async def _end(holder: asyncio.subprocess.Process) -> None:
+    assert holder.stdin
+    holder.stdin.close()
+    with suppress(TimeoutError):
+        await asyncio.wait_for(holder.wait(), 1.0)
+    if holder.returncode is None:
+        holder.kill()
+        await holder.wait()

@@ -1,0 +1,69 @@
+"""Decides when a member that has lost all others stops training.
+
+Of two lineages only the heavier is kept, so what such a member trains is probably discarded. That
+does not hold for a member without partners, nor while the first peer or a relay answers: then it
+is the others who have gone.
+"""
+
+from collections.abc import Collection, Iterable
+from enum import Enum, auto
+
+from p2pdiloco.protocol.ids import PeerId
+
+PATIENCE_S = 600.0
+"""Outlasts the restart of a router or a first peer, and is little to lose of a night."""
+NOTICE_S = 15.0
+"""A shorter outage, such as a restart of p2pd or the first dials of a node, is not announced."""
+
+
+class Phase(Enum):
+    TRAINING = auto()
+    CUT_OFF = auto()
+    """It still trains."""
+    WAITING = auto()
+
+
+class Isolation:
+    """Tracks a member's partners: the learners that it has trained with, and that have not left.
+
+    Time is summed from the looks, so that a suspended process comes back where it was.
+    """
+
+    def __init__(self, partners: Iterable[PeerId] = ()) -> None:
+        self.partners = dict.fromkeys(partners, 0.0)
+        """How long each has been absent while the run was in reach."""
+        self._cut_off_s = 0.0
+
+    @property
+    def phase(self) -> Phase:
+        if self._cut_off_s >= PATIENCE_S:
+            return Phase.WAITING
+        return Phase.CUT_OFF if self._cut_off_s >= NOTICE_S else Phase.TRAINING
+
+    @property
+    def stops_in_s(self) -> float | None:
+        """The time until training stops: 0 once it has, and None unless the member is cut off."""
+        return max(0.0, PATIENCE_S - self._cut_off_s) if self._cut_off_s else None
+
+    def look(
+        self,
+        elapsed_s: float,
+        *,
+        is_in_reach: bool,
+        present: Collection[PeerId] = (),
+        departed: Collection[PeerId] = (),
+    ) -> None:
+        """Takes whether any peer answers, the ready learners, and those that have said goodbye."""
+        absent_s = elapsed_s if is_in_reach else 0.0
+        self.partners = {
+            peer: before_s + absent_s
+            for peer, before_s in self.partners.items()
+            if peer not in departed and before_s + absent_s < PATIENCE_S
+        } | dict.fromkeys(present, 0.0)
+        is_cut_off = self.partners and not is_in_reach
+        self._cut_off_s = self._cut_off_s + elapsed_s if is_cut_off else 0.0
+
+    def train_alone(self) -> None:
+        """Gives up the lost partners. It does nothing unless the member is cut off."""
+        if self._cut_off_s:
+            self.partners, self._cut_off_s = {}, 0.0
