@@ -1,5 +1,6 @@
-"""The command of the service's file, with a real node."""
+"""The command of the service's file, with a real node or first peer."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -13,13 +14,15 @@ from benchmarks.harness.daemons import (
     PATIENCE_S,
     BootstrapProcess,
     NodeProcess,
+    free_port,
     is_running,
     wait_until,
 )
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.node_client import read_status
-from p2pdiloco_daemon.service.job import Job
+from p2pdiloco_daemon.service.job import FIRST_PEER, Job
 from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
@@ -75,3 +78,24 @@ def test_the_service_takes_over_survives_a_crash_and_respects_leave(tmp_path: Pa
         assert log_in().wait(PATIENCE_S) == 0
         assert (directory / "lock").read_text() == holder and "left" in (last_note(notes) or "")
         assert "killed by signal 9" in (notes / LOG_FILE).read_text()
+
+
+def test_a_first_peer_comes_back_at_its_address_and_logs_no_invite(tmp_path: Path) -> None:
+    notes = tmp_path / "notes"
+    with ExitStack() as stack:
+        first = BootstrapProcess(tmp_path, port=(port := free_port()))
+        stack.callback(first.end)
+        first.leave()
+        options = remembered_options(first.directory)
+        assert options
+        job = Job(Path(sys.executable), notes, first.directory, options, FIRST_PEER)
+        environment = {**os.environ, "HOME": str(tmp_path)}
+        service = stack.enter_context(subprocess.Popen(job.command, env=environment, cwd="/"))
+        stack.callback(service.kill)
+        log = notes / LOG_FILE
+        wait_until("its welcome", lambda: log.exists() and "next: " in log.read_text())
+        assert f"/ip4/127.0.0.1/tcp/{port}/" in log.read_text() and PREFIX not in log.read_text()
+        children = psutil.Process(service.pid).children(recursive=True)
+        service.send_signal(signal.SIGTERM)
+        assert service.wait(PATIENCE_S) == 0
+        wait_until("its children end", lambda: not any(map(is_running, children)))

@@ -31,6 +31,7 @@ from p2pdiloco_daemon.preflight.signing import (
     served_files,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.join_options import bootstrap_words, remember_options
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 from p2pdiloco_daemon.system.signals import add_supervisor_option
@@ -144,6 +145,7 @@ def run(arguments: argparse.Namespace) -> int:
         _show_code(signed.spec, base)
         with logging_store_errors():
             OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
+        remember_options(directory, bootstrap_words(arguments))
         _serve(arguments, owner, signed, directory)
     return 0
 

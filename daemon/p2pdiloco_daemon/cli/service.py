@@ -1,4 +1,4 @@
-"""`p2pdiloco service install | remove | status`: a node that starts at login."""
+"""`p2pdiloco service install | remove | status`: a peer that starts at login."""
 
 import argparse
 import os
@@ -11,8 +11,19 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.directories import data_directory, last_node
+from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
+from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.service.job import Job, ServiceManager, kept_environment
+from p2pdiloco_daemon.service.job import (
+    FIRST_PEER,
+    NODE,
+    RELAY,
+    ROLES,
+    Job,
+    Role,
+    ServiceManager,
+    kept_environment,
+)
 from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.service.service_file import install, installed_job, remove
@@ -22,24 +33,30 @@ from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 _ENDS = {"left": "this node has left its run", "finished": "this node's run is finished"}
+_MARKS = {NODE: JOIN_FILE, RELAY: "relay.json", FIRST_PEER: FOLDER}
+"""The file by which each role's directory is known."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "service",
-        help="start this machine's node at login",
-        description="Runs a node that has joined a run in the background, at a low priority: as a "
-        "systemd user unit on Linux, and as a launchd agent on macOS. It needs no root.",
+        help="start this machine's node, first peer or relay at login",
+        description="Runs a node that has joined a run, a first peer or a relay in the background: "
+        "as a systemd user unit on Linux, and as a launchd agent on macOS. It needs no root.",
     )
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
     installing = actions.add_parser(
         "install",
         help="start the node now, at each login and after a crash",
         description="Starts the node now, at each login and after a crash, until it leaves or its "
-        "run is finished. There is one service for each user, which this replaces.",
+        "run is finished. A first peer or a relay must have run once, and keeps the options of "
+        "that start. Each user has one service of each kind, which this replaces.",
     )
     installing.add_argument(
-        "--dir", type=Path, help="directory of the node (default: that of the run joined last)"
+        "--dir",
+        type=Path,
+        help="directory of the node, first peer or relay (default: that of the run joined last, "
+        "of the first peer started last, or the relay's default)",
     )
     installing.add_argument(
         "options",
@@ -48,30 +65,39 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="after `--`: options of `join`, such as -- --device cpu --port 8701 (default: those "
         "with which the node was last started)",
     )
-    installing.set_defaults(run=run_install)
-    actions.add_parser(
+    removing = actions.add_parser(
         "remove", help="stop the service and remove its file; the node's files stay"
-    ).set_defaults(run=run_remove)
-    actions.add_parser(
-        "status", help="show whether the service runs, and why not; exits with 1 if it does not"
-    ).set_defaults(run=run_status)
+    )
+    showing = actions.add_parser(
+        "status", help="show whether each service runs, and why not; exits with 1 if one does not"
+    )
+    for action, run in ((installing, run_install), (removing, run_remove), (showing, run_status)):
+        action.set_defaults(run=run, role=None)
+        roles = action.add_mutually_exclusive_group()
+        for role in (FIRST_PEER, RELAY):
+            roles.add_argument(
+                f"--{role.name}",
+                dest="role",
+                action="store_const",
+                const=role,
+                help=f"the service of this machine's {role.noun}",
+            )
 
 
 def run_install(arguments: argparse.Namespace) -> int:
-    given = _join_options(arguments.options) if arguments.options else None
-    directory = _node_directory(arguments.dir)
-    options = remembered_options(directory) if given is None else given
-    notes = data_directory().absolute() / "service"
-    job = Job(Path(sys.executable), notes, directory, options or ())
-    manager, was_in_use = _manager(), is_in_use(directory)
+    role, directory = _chosen_peer(arguments.role, arguments.dir)
+    options = _options(role, directory, arguments.options)
+    notes = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
+    job = Job(Path(sys.executable), notes, directory, options or (), role)
+    manager, was_in_use = _manager(role), is_in_use(directory)
     before = install(manager, job, kept_environment(os.environ))
     lines = ["The service is installed; `p2pdiloco service status` tells how it is doing."]
     if before and before.directory != directory:
         lines.append(f"It replaces the one for {before.directory}.")
     if was_in_use and not (before and before.directory == directory):
         lines.append(
-            "The node already runs, such as in a terminal. The service takes over when you "
-            "stop that one with Ctrl-C."
+            f"The {role.noun} already runs, such as in a terminal. The service takes over when "
+            "you stop that one with Ctrl-C."
         )
     if options is None:
         lines.append(
@@ -83,41 +109,97 @@ def run_install(arguments: argparse.Namespace) -> int:
 
 
 def run_remove(arguments: argparse.Namespace) -> int:
-    if job := remove(_manager()):
-        _show([f"The service is stopped and removed. The node's files stay in {job.directory}."])
+    role = arguments.role or NODE
+    job = remove(_manager(role))
+    others = [each for each in ROLES if os.path.lexists(_manager(each).path)]
+    if job:
+        files = f"The {role.noun}'s files stay in {job.directory}."
+        _show([f"The service is stopped and removed. {files}"])
     else:
-        print("No service is installed.")
+        print(f"No {role.noun} has a service." if others else "No service is installed.")
+    for other in others:
+        print(f"The {other.noun}'s stays; to remove it: p2pdiloco service remove{other.flag}")
     return 0
 
 
 def run_status(arguments: argparse.Namespace) -> int:
-    manager = _manager()
-    job = installed_job(manager)
-    manager.require_usable()
-    if job is None:
-        print("No service is installed; `p2pdiloco service install` starts the node at login.")
+    roles = [arguments.role] if arguments.role else ROLES
+    jobs = [job for role in roles if (job := installed_job(_manager(role)))]
+    if not jobs:
+        role = roles[0]
+        _manager(role).require_usable()
+        install = f"`p2pdiloco service install{role.flag}` starts the {role.noun} at login"
+        print(f"No service is installed; {install}.")
         return 1
+    are_running = []
+    for job in jobs:
+        print(end="\n" if are_running else "")
+        are_running.append(_show_status(job))
+    return 0 if all(are_running) else 1
+
+
+def _show_status(job: Job) -> bool:
+    """Returns whether the service runs."""
+    manager = _manager(job.role)
+    manager.require_usable()
     is_running = manager.is_running()
     rows = [("last event", last_note(job.notes) or "none yet"), *_rows(manager, job)]
-    sentence = "The service is running." if is_running else _why_stopped(job)
+    subject = "The service" if job.role == NODE else f"The {job.role.noun}'s service"
+    sentence = f"{subject} {'is running' if is_running else _why_stopped(job)}."
     _show([sentence], [*rows, ("starts", manager.starts())])
-    return 0 if is_running else 1
+    return is_running
 
 
-def _manager() -> ServiceManager:
-    return Launchd() if sys.platform == "darwin" else Systemd()
+def _manager(role: Role) -> ServiceManager:
+    return Launchd(role) if sys.platform == "darwin" else Systemd(role)
 
 
-def _node_directory(chosen: Path | None) -> Path:
-    directory = Path(os.path.realpath(os.path.expanduser(chosen or last_node())))
-    if not os.path.exists(directory / JOIN_FILE):
-        raise UserError(
-            f"no node has joined a run in {directory}; do that once: "
-            f"p2pdiloco join INVITE --dir {shlex.quote(str(directory))}"
-        )
+def _chosen_peer(role: Role | None, chosen: Path | None) -> tuple[Role, Path]:
+    """Without a role, the files of the directory tell it. The peer must have run there."""
+    directory = Path(os.path.realpath(os.path.expanduser(chosen or _default_directory(role))))
+    found = [each for each, mark in _MARKS.items() if os.path.exists(directory / mark)]
+    role = role or next(iter(found), NODE)
+    if role not in found:
+        raise UserError(_start_once(role, directory))
     if ended := load_record(directory).ended:
         raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
-    return directory
+    return role, directory
+
+
+def _default_directory(role: Role | None) -> Path:
+    if role == RELAY:
+        return data_directory() / "relay"
+    if role != FIRST_PEER:
+        return last_node()
+    if directory := last_first_peer():
+        return directory
+    raise UserError("no first peer has run on this machine; do that once: p2pdiloco bootstrap FILE")
+
+
+def _options(role: Role, directory: Path, words: Sequence[str]) -> tuple[str, ...] | None:
+    """Returns None for a node whose last `join` has saved none."""
+    if role == NODE:
+        return _join_options(words) if words else remembered_options(directory)
+    if words:
+        raise UserError(
+            f"a {role.noun} keeps the options of its last start; give them to "
+            f"`p2pdiloco {role.command}` once, and then install the service"
+        )
+    if role == RELAY:
+        return ()  # it remembers them by itself
+    if saved := remembered_options(directory):
+        return saved
+    raise UserError(_start_once(role, directory))
+
+
+def _start_once(role: Role, directory: Path) -> str:
+    what, command = {
+        NODE: ("no node has joined a run", "join INVITE"),
+        FIRST_PEER: ("no first peer has saved its options", "bootstrap FILE"),
+        RELAY: ("no relay has run", "relay"),
+    }[role]
+    where = shlex.quote(str(directory))
+    return f"{what} in {directory}; do that once: p2pdiloco {command} --dir {where}"
 
 
 def _join_options(words: Sequence[str]) -> tuple[str, ...]:
@@ -143,10 +225,10 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
 
 def _why_stopped(job: Job) -> str:
     if not os.path.exists(job.python):
-        return f"The service cannot start, because {job.python} is gone; install it again."
+        return f"cannot start, because {job.python} is gone; install it again"
     if ended := load_record(job.directory).ended:
-        return f"The service has stopped, because {_ENDS[ended]}; {_rejoin(job.directory)}."
-    return "The service is not running; `p2pdiloco service install` starts it again."
+        return f"has stopped, because {_ENDS[ended]}; {_rejoin(job.directory)}"
+    return f"is not running; `p2pdiloco service install{job.role.flag}` starts it again"
 
 
 def _rejoin(directory: Path) -> str:
@@ -154,7 +236,7 @@ def _rejoin(directory: Path) -> str:
 
 
 def _rows(manager: ServiceManager, job: Job) -> Iterator[tuple[str, str]]:
-    yield "runs", shlex.join(["p2pdiloco", "join", f"--dir={job.directory}", *job.options])
+    yield "runs", shlex.join(["p2pdiloco", *job.peer_arguments])
     yield "file", str(manager.path)
     yield "log", str(job.notes / LOG_FILE)
 

@@ -15,7 +15,8 @@ MARKER = "Written by `p2pdiloco service install`, which replaces it without aski
 """In a comment of each service file. A file without it is somebody else's."""
 
 NICE = 10
-"""The person's own programs get about nine tenths of a core for which both compete."""
+"""The person's own programs get about nine tenths of a core for which they and a node
+compete. A first peer or a relay keeps the usual priority, since others wait for it."""
 
 STOP_TIMEOUT_S = 60
 """A node leaves within ten seconds, but it runs at a low priority and saves its state first."""
@@ -32,6 +33,32 @@ _OTHER_VARIABLES = ("HF_HUB_OFFLINE", "CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER
 
 
 @dataclass(frozen=True, slots=True)
+class Role:
+    """A kind of peer. A user may have one service of each."""
+
+    name: str
+    """As in flags and file names."""
+    command: str
+    """The `p2pdiloco` command that runs it."""
+
+    @property
+    def noun(self) -> str:
+        return self.name.replace("-", " ")
+
+    @property
+    def flag(self) -> str:
+        """What follows a `service` action to choose this role, with its space."""
+        return "" if self == NODE else f" --{self.name}"
+
+
+NODE, FIRST_PEER, RELAY = ROLES = (
+    Role("node", "join"),
+    Role("first-peer", "bootstrap"),
+    Role("relay", "relay"),
+)
+
+
+@dataclass(frozen=True, slots=True)
 class Job:
     """All paths are absolute."""
 
@@ -39,20 +66,34 @@ class Job:
     notes: Path
     """The folder of the service's log and of its last note."""
     directory: Path
-    """The node's."""
+    """The peer's."""
     options: tuple[str, ...]
-    """Of `join`."""
+    """Of the role's command."""
+    role: Role = NODE
 
     @property
     def command(self) -> list[str]:
-        return [str(self.python), *_MODULE, str(self.notes), str(self.directory), *self.options]
+        role = () if self.role == NODE else (self.role.command,)
+        places = str(self.notes), str(self.directory)
+        return [str(self.python), *_MODULE, *places, *role, *self.options]
+
+    @property
+    def peer_arguments(self) -> list[str]:
+        return [self.role.command, f"--dir={self.directory}", *self.options]
+
+    @staticmethod
+    def of_arguments(python: str, notes: str, directory: str, *words: str) -> "Job":
+        """Reads the supervisor's arguments. Without the name of a command, it is `join`."""
+        named = next((role for role in ROLES if words[:1] == (role.command,)), None)
+        options = words[1:] if named else words
+        return Job(Path(python), Path(notes), Path(directory), options, named or NODE)
 
     @staticmethod
     def of_command(command: object) -> "Job | None":
         if isinstance(command, list) and all(isinstance(word, str) for word in command):
             match command:
                 case [python, a, b, c, notes, directory, *options] if (a, b, c) == _MODULE:
-                    return Job(Path(python), Path(notes), Path(directory), tuple(options))
+                    return Job.of_arguments(python, notes, directory, *options)
         return None
 
 

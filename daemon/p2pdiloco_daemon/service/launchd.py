@@ -13,14 +13,14 @@ from p2pdiloco.errors import ServiceError, UserError
 from p2pdiloco_daemon.service.job import (
     MARKER,
     NICE,
+    NODE,
     STOP_TIMEOUT_S,
     Job,
+    Role,
     complaint_of,
     home,
     run_tool,
 )
-
-LABEL = "p2pdiloco.node"
 
 _COMMENT = f"<!-- {MARKER} -->\n".encode()
 _POLL_S = 0.5
@@ -29,17 +29,18 @@ _POLL_S = 0.5
 class Launchd:
     """A `ServiceManager`."""
 
-    def __init__(self) -> None:
+    def __init__(self, role: Role = NODE) -> None:
+        self._label = f"p2pdiloco.{role.name}"
         self._domain = f"gui/{os.getuid()}"
-        self._service = f"{self._domain}/{LABEL}"
+        self._service = f"{self._domain}/{self._label}"
 
     @property
     def path(self) -> Path:
-        return home() / "Library" / "LaunchAgents" / f"{LABEL}.plist"
+        return home() / "Library" / "LaunchAgents" / f"{self._label}.plist"
 
     def render(self, job: Job, environment: Mapping[str, str]) -> bytes:
         agent = {
-            "Label": LABEL,
+            "Label": self._label,
             "ProgramArguments": job.command,
             "EnvironmentVariables": dict(environment),
             "WorkingDirectory": str(home()),
@@ -48,8 +49,7 @@ class Launchd:
             "ThrottleInterval": 60,
             "ExitTimeOut": STOP_TIMEOUT_S,
             # ProcessType Background would also keep the learner off the performance cores.
-            "Nice": NICE,
-            "LowPriorityIO": True,
+            **({"Nice": NICE, "LowPriorityIO": True} if job.role == NODE else {}),
         }
         return plistlib.dumps(agent).replace(b"<plist ", _COMMENT + b"<plist ", 1)
 
@@ -79,7 +79,7 @@ class Launchd:
         deadline = time.monotonic() + STOP_TIMEOUT_S + 10
         while self._description() is not None:
             if time.monotonic() > deadline:
-                raise ServiceError(f"launchd did not unload {LABEL}: {complaint_of(answer)}")
+                raise ServiceError(f"launchd did not unload {self._label}: {complaint_of(answer)}")
             time.sleep(_POLL_S)
 
     def forget(self) -> None:

@@ -1,6 +1,6 @@
-"""Runs `join` for systemd or launchd, and again after each crash.
+"""Runs a peer for systemd or launchd, and again after each crash.
 
-    python -P -m p2pdiloco_daemon.service.supervisor NOTES DIRECTORY [OPTION...]
+    python -P -m p2pdiloco_daemon.service.supervisor NOTES DIRECTORY [COMMAND] [OPTION...]
 
 The managers cannot do this themselves: launchd cannot tell a usage error from a crash, and neither
 launchd nor systemd before 254 backs off. It imports little, since it lives as long as the node.
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from p2pdiloco_daemon.service.job import NODE, Job
 from p2pdiloco_daemon.service.log_files import leave_note, open_log
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command
@@ -38,27 +39,29 @@ class Waits:
     """Between two looks at a directory that another node uses."""
 
 
-def supervise(command: Sequence[str], directory: Path, notes: Path, waits: Waits) -> int:
+def supervise(
+    command: Sequence[str], directory: Path, notes: Path, waits: Waits, noun: str = NODE.noun
+) -> int:
     """Returns 0 once the node has ended as it should, and USAGE_ERROR if it refuses to run."""
     note, wait_s = partial(leave_note, notes), 0.0
     while True:
         if is_in_use(directory):
-            note("waiting: this node already runs elsewhere, such as in a terminal")
+            note(f"waiting: this {noun} already runs elsewhere, such as in a terminal")
             while is_in_use(directory):
                 time.sleep(waits.lock_s)
-        note("started the node")
+        note(f"started the {noun}")
         started = time.monotonic()
         code, reason = _run_node(command)
         if code == 0:
-            note(f"the node has ended: {reason}")
+            note(f"the {noun} has ended: {reason}")
             return 0
         if code == USAGE_ERROR and not is_in_use(directory):
-            note(f"the node cannot run, and is not tried again before the next login: {reason}")
+            note(f"the {noun} cannot run, and is not tried again before the next login: {reason}")
             return USAGE_ERROR
         is_first = not wait_s or time.monotonic() - started > waits.healthy_s
         wait_s = waits.first_s if is_first else min(2 * wait_s, waits.longest_s)
         cause = f"was killed by signal {-code}" if code < 0 else f"failed ({reason})"
-        note(f"the node {cause}; next try in {wait_s:g} s")
+        note(f"the {noun} {cause}; next try in {wait_s:g} s")
         time.sleep(wait_s)
 
 
@@ -78,14 +81,14 @@ def _run_node(command: Sequence[str]) -> tuple[int, str]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    notes, directory, options = Path(arguments[0]), Path(arguments[1]), arguments[2:]
-    join = cli_command("join", "--unless-ended", f"--dir={directory}", *options)
-    open_log(notes)
+    job = Job.of_arguments(sys.executable, *arguments)
+    command = cli_command(*job.peer_arguments, *(["--unless-ended"] if job.role == NODE else []))
+    open_log(job.notes)
     try:
         with interruptible():
-            return supervise(join, directory, notes, Waits())
+            return supervise(command, job.directory, job.notes, Waits(), job.role.noun)
     except KeyboardInterrupt:
-        leave_note(notes, "the service was stopped")
+        leave_note(job.notes, "the service was stopped")
         return 0
 
 

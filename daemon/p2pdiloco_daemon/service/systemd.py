@@ -2,24 +2,27 @@
 
 import json
 import os
-import platform
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.limits.sensors import is_wsl
 from p2pdiloco_daemon.service.job import (
     MARKER,
     NICE,
+    NODE,
     STOP_TIMEOUT_S,
     Job,
+    Role,
     complaint_of,
     home,
     run_tool,
 )
 
 UNIT = "p2pdiloco.service"
+"""A node's. The other roles add their names."""
 
 _BOOTED = Path("/run/systemd/system")
 """Exists if systemd is the init system; see sd_booted(3)."""
@@ -28,6 +31,13 @@ _HEAD = f"# {MARKER}\n# Command: "
 
 _LAUNCHER = ("/bin/sh", "-c", 'exec "$@"', "sh")
 """systemd refuses a program whose path has a quote or a backslash, but takes any argument."""
+
+_LOW_PRIORITY = (
+    f"Nice={NICE}",
+    "CPUWeight=10",
+    "IOSchedulingClass=best-effort",
+    "IOSchedulingPriority=7",
+)
 
 _SETTINGS = f"""\
 # The supervisor restarts the node, with backoff. This restarts the supervisor if it is killed.
@@ -38,11 +48,6 @@ RestartPreventExitStatus=2
 KillMode=mixed
 OOMPolicy=continue
 TimeoutStopSec={STOP_TIMEOUT_S}
-Nice={NICE}
-CPUWeight=10
-IOSchedulingClass=best-effort
-IOSchedulingPriority=7
-SyslogIdentifier=p2pdiloco
 
 [Install]
 WantedBy=default.target
@@ -52,11 +57,15 @@ WantedBy=default.target
 class Systemd:
     """A `ServiceManager`."""
 
+    def __init__(self, role: Role = NODE) -> None:
+        self._role = role
+        self._unit = UNIT if role == NODE else f"p2pdiloco-{role.name}.service"
+
     @property
     def path(self) -> Path:
         config = os.environ.get("XDG_CONFIG_HOME", "")
         base = Path(config) if os.path.isabs(config) else home() / ".config"
-        return base / "systemd" / "user" / UNIT
+        return base / "systemd" / "user" / self._unit
 
     def render(self, job: Job, environment: Mapping[str, str]) -> bytes:
         words = (_quoted(word.replace("$", "$$")) for word in (*_LAUNCHER, *job.command))
@@ -64,13 +73,15 @@ class Systemd:
             _HEAD + json.dumps(job.command),
             "",
             "[Unit]",
-            "Description=p2pdiloco node",
+            f"Description=p2pdiloco {job.role.noun}",
             "# An uninstalled p2pdiloco is not tried over and over.",
             f"ConditionPathExists={str(job.python).replace('%', '%%')}",
             "",
             "[Service]",
             f"ExecStart={' '.join(words)}",
             *(f"Environment={_quoted(f'{name}={value}')}" for name, value in environment.items()),
+            f"SyslogIdentifier={self.path.stem}",
+            *(_LOW_PRIORITY if job.role == NODE else ()),
             _SETTINGS,
         ]
         return "\n".join(lines).encode()
@@ -83,10 +94,10 @@ class Systemd:
 
     def require_usable(self) -> None:
         if shutil.which("systemctl") is None:
-            raise UserError(_without_systemd())
-        answer = run_tool("systemctl", "--user", *_show("FragmentPath"), check=False)
+            raise UserError(_without_systemd(self._role))
+        answer = run_tool("systemctl", "--user", *self._show("FragmentPath"), check=False)
         if answer.returncode and not _BOOTED.is_dir():
-            raise UserError(_without_systemd())
+            raise UserError(_without_systemd(self._role))
         if answer.returncode:
             raise UserError(
                 f"systemd has no session of this user ({complaint_of(answer)}), as after `su` or "
@@ -96,30 +107,38 @@ class Systemd:
         loaded = answer.stdout.rstrip("\n")
         if os.path.exists(loaded) and os.path.realpath(loaded) != os.path.realpath(self.path):
             raise UserError(
-                f"systemd has its {UNIT} from {loaded}, not from {self.path}; remove or rename "
-                "that unit, or set XDG_CONFIG_HOME as it was when the service was installed"
+                f"systemd has its {self._unit} from {loaded}, not from {self.path}; remove or "
+                "rename that unit, or set XDG_CONFIG_HOME as it was when the service was installed"
             )
 
     def start(self) -> None:
         # By its path: the manager may have another XDG_CONFIG_HOME than this shell, and links it.
         _systemctl("enable", str(self.path))
-        _systemctl("restart", UNIT)
+        _systemctl("restart", self._unit)
 
     def stop(self) -> None:
-        if _property("LoadState") != "not-found":
-            _systemctl("stop", UNIT)
-            _systemctl("disable", UNIT)
+        if self._property("LoadState") != "not-found":
+            _systemctl("stop", self._unit)
+            _systemctl("disable", self._unit)
 
     def forget(self) -> None:
         _systemctl("daemon-reload")
-        run_tool("systemctl", "--user", "reset-failed", UNIT, check=False)  # fails unless it failed
+        # It fails unless the unit has failed.
+        run_tool("systemctl", "--user", "reset-failed", self._unit, check=False)
 
     def is_running(self) -> bool:
-        return _property("ActiveState") == "active"
+        return self._property("ActiveState") == "active"
 
     def starts(self) -> str:
-        if _property("UnitFileState") != "enabled":
-            return "not by itself, because it is disabled; `p2pdiloco service install` enables it"
+        if self._property("UnitFileState") != "enabled":
+            install = f"p2pdiloco service install{self._role.flag}"
+            return f"not by itself, because it is disabled; `{install}` enables it"
+        if is_wsl():
+            return (
+                "when you open WSL, not with Windows, and stops soon after the last terminal "
+                "closes, unless %UserProfile%\\.wslconfig has `instanceIdleTimeout=-1` under "
+                "`[general]` and you have run `loginctl enable-linger`"
+            )
         user = ("show-user", str(os.getuid()), "--property=Linger", "--value")
         if shutil.which("loginctl") and run_tool("loginctl", *user, check=False).stdout == "yes\n":
             return "at boot, and keeps running when you log out"
@@ -127,6 +146,12 @@ class Systemd:
             "at login, and stops when you log out; `loginctl enable-linger` starts it at boot "
             "and keeps it running"
         )
+
+    def _show(self, name: str) -> tuple[str, ...]:
+        return "show", self._unit, f"--property={name}", "--value"
+
+    def _property(self, name: str) -> str:
+        return _systemctl(*self._show(name)).strip()
 
 
 def _quoted(word: str) -> str:
@@ -138,21 +163,15 @@ def _systemctl(*arguments: str) -> str:
     return run_tool("systemctl", "--user", *arguments).stdout
 
 
-def _show(name: str) -> tuple[str, ...]:
-    return "show", UNIT, f"--property={name}", "--value"
-
-
-def _property(name: str) -> str:
-    return _systemctl(*_show(name)).strip()
-
-
-def _without_systemd() -> str:
-    if "microsoft" in platform.release().lower():
+def _without_systemd(role: Role) -> str:
+    if is_wsl():
         return (
             "this WSL runs without systemd; add the lines `[boot]` and `systemd=true` to "
-            "/etc/wsl.conf, run `wsl --shutdown` in Windows, and try again"
+            "/etc/wsl.conf, run `wsl --shutdown` in Windows, and try again; even then, a service "
+            "runs only while WSL does"
         )
+    command = "join --unless-ended" if role == NODE else role.command
     return (
-        "systemd does not run on this machine, as in most containers; make `p2pdiloco join "
-        "--unless-ended` the container's command, or have this machine's init system start it"
+        f"systemd does not run on this machine, as in most containers; make `p2pdiloco {command}` "
+        "the container's command, or have this machine's init system start it"
     )

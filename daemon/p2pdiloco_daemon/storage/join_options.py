@@ -1,4 +1,4 @@
-"""The options of the last `join`, with which the service repeats it.
+"""The options of the last `join` or `bootstrap`, with which the service repeats it.
 
 DIR/join-options.json holds no invite, and nothing that the node remembers by itself.
 """
@@ -6,7 +6,7 @@ DIR/join-options.json holds no invite, and nothing that the node remembers by it
 import argparse
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
@@ -21,13 +21,16 @@ KEPT = (
 )
 """The options that are saved, by their names in the parsed arguments of `join`."""
 
+_OF_ONE_START = {"run", "file", "dir", "supervisor_fd", "events", "outlast"}
+"""All other options of `bootstrap` are saved."""
+
 _DEFAULTS = ("--listen=0.0.0.0:0", "--rollout-backend=torch")
 
 
-def option_words(arguments: argparse.Namespace) -> tuple[str, ...]:
+def option_words(arguments: argparse.Namespace, names: Iterable[str] = KEPT) -> tuple[str, ...]:
     """Returns one word for each option, valid in any working directory."""
     words = []
-    for name in KEPT:
+    for name in names:
         flag = f"--{name.replace('_', '-')}"
         match getattr(arguments, name):
             case str(folder) if name == "base":
@@ -38,11 +41,19 @@ def option_words(arguments: argparse.Namespace) -> tuple[str, ...]:
                 words.append(flag)
             case (str(host), int(port)):
                 words.append(f"{flag}={host}:{port}")
+            case list(addresses) if name == "announce":
+                words += [f"{flag}={_as_typed(address)}" for address in addresses]
             case list(values):
                 words += [f"{flag}={value}" for value in values]
             case value:
                 words.append(f"{flag}={value}")
     return tuple(word for word in words if word not in _DEFAULTS)
+
+
+def bootstrap_words(arguments: argparse.Namespace) -> tuple[str, ...]:
+    """Returns the run's file and the options of `bootstrap`."""
+    names = (name for name in vars(arguments) if name not in _OF_ONE_START)
+    return str(arguments.file.absolute()), *option_words(arguments, names)
 
 
 def remember_options(directory: Path, words: Sequence[str]) -> None:
@@ -53,14 +64,20 @@ def remember_options(directory: Path, words: Sequence[str]) -> None:
 
 
 def remembered_options(directory: Path) -> tuple[str, ...] | None:
-    """Returns the saved options, or None if the last `join` was of a release that kept none."""
+    """Returns the saved options, or None if the last start was of a release that kept none."""
     path = directory / OPTIONS_FILE
     try:
         words = json.loads(path.read_bytes())
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:
-        raise UserError(f"{path} cannot be read ({error}); remove it or join again") from error
+        raise UserError(f"{path} cannot be read ({error}); remove it") from error
     if not (isinstance(words, list) and all(isinstance(word, str) for word in words)):
-        raise UserError(f"{path} is damaged; remove it or join again")
+        raise UserError(f"{path} is damaged; remove it")
     return tuple(words)
+
+
+def _as_typed(multiaddr: str) -> str:
+    """Turns /FAMILY/HOST/tcp/PORT back into HOST:PORT."""
+    _, family, host, _, port = multiaddr.split("/")
+    return f"[{host}]:{port}" if family == "ip6" else f"{host}:{port}"

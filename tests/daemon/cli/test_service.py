@@ -11,17 +11,23 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco_daemon.cli import service
-from p2pdiloco_daemon.cli.directories import remember_last_node
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.directories import data_directory, remember_last_node
+from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
+from p2pdiloco_daemon.cli.main import COMMANDS, build_parser, main
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
-from p2pdiloco_daemon.service.job import Job
+from p2pdiloco_daemon.service.job import FIRST_PEER, NODE, RELAY, ROLES, Job, Role
 from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.service.log_files import leave_note
 from p2pdiloco_daemon.service.service_file import installed_job
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remember_options
+from p2pdiloco_daemon.storage.join_options import (
+    KEPT,
+    bootstrap_words,
+    option_words,
+    remember_options,
+)
 
 Command = Callable[..., tuple[int, str]]
 
@@ -65,8 +71,8 @@ def changes(root: Path) -> list[str]:
     return [call for call in calls if not call.startswith(("--user show", "print"))]
 
 
-def job() -> Job:
-    found = installed_job(Systemd())
+def job(role: Role = NODE) -> Job:
+    found = installed_job(Systemd(role))
     assert found
     return found
 
@@ -101,6 +107,57 @@ def test_on_a_mac_an_agent_is_loaded_and_unloaded(
     assert [call.split()[0] for call in changes(tmp_path)] == ["enable", "bootstrap", "bootout"]
 
 
+def test_a_node_a_first_peer_and_a_relay_each_have_a_service(
+    command: Command, node: Path, tmp_path: Path
+) -> None:
+    first, relay = tmp_path / "first", data_directory() / "relay"
+    (first / "first-peer").mkdir(parents=True)
+    remember_first_peer(first)
+    relay.mkdir()
+    (relay / "relay.json").write_text("{}")
+    assert "p2pdiloco bootstrap FILE --dir" in command("install", "--first-peer")[1]
+    remember_options(first, ["/runs/run.toml", "--port=8601"])
+    assert "its last start" in command("install", "--first-peer", "--", "--port", "1")[1]
+    assert "no relay has run" in command("install", "--relay", "--dir", str(node))[1]
+
+    for words in ([], ["--first-peer"], ["--dir", str(first)], ["--relay"], ["--dir", str(relay)]):
+        assert command("install", *words)[0] == 0
+    units = {path.name: path.read_text() for path in Systemd().path.parent.iterdir()}
+    assert {name: "Nice=" in text for name, text in units.items()} == {
+        "p2pdiloco.service": True,
+        "p2pdiloco-first-peer.service": False,
+        "p2pdiloco-relay.service": False,
+    }
+    assert job().directory == node and len({job(role).notes for role in ROLES}) == 3
+    first_peer = ["bootstrap", f"--dir={first}", "/runs/run.toml", "--port=8601"]
+    assert job(FIRST_PEER).peer_arguments == first_peer
+    assert job(RELAY).peer_arguments == ["relay", f"--dir={relay}"]
+
+    stand_in(tmp_path, "systemctl", f"*relay*ActiveState*) echo failed;; {SYSTEMCTL}")
+    code, said = command("status")
+    assert code == 1 and said.count("is running") == 2 and "install --relay` starts it" in said
+    assert command("status", "--first-peer")[0] == 0
+    changes(tmp_path)
+    assert "service remove --relay" in command("remove", "--first-peer")[1]
+    assert changes(tmp_path)[0] == "--user stop p2pdiloco-first-peer.service"
+    assert [role for role in ROLES if installed_job(Systemd(role))] == [NODE, RELAY]
+
+
+@pytest.mark.parametrize("role", [role for role in ROLES if role.command in COMMANDS], ids=str)
+def test_the_command_of_each_role_can_be_supervised(role: Role) -> None:
+    file = ["run.toml"] if role == FIRST_PEER else []
+    words = [role.command, "--dir=/peer", *file, "--supervisor-fd=0", "--events"]
+    assert build_parser([role.command]).parse_args(words).supervisor_fd == 0
+
+
+def test_under_wsl_no_start_at_login_is_promised(
+    command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(platform, "release", lambda: "5.15.167.4-microsoft-standard-WSL2")
+    code, said = command("install")
+    assert code == 0 and "instanceIdleTimeout=-1" in said and "at login" not in said
+
+
 def test_given_options_replace_the_remembered_ones(command: Command) -> None:
     assert command("install", "--", "--device", "cpu")[0] == 0
     assert job().options == ("--port=8700", "--device=cpu")
@@ -114,6 +171,8 @@ def test_given_options_replace_the_remembered_ones(command: Command) -> None:
         (["--", "--dir", "x"], "before the `--`"),
         (["--", "--base", "a\nExecStart=b"], "control character"),
         (["--dir", "nowhere"], "no node has joined"),
+        (["--first-peer"], "p2pdiloco bootstrap FILE"),
+        (["--relay"], "no relay has run"),
     ],
 )
 def test_what_cannot_be_installed_is_refused(
@@ -204,6 +263,15 @@ def test_kept_options_mean_the_same_when_parsed_again() -> None:
     assert [getattr(again, name) for name in KEPT] == [getattr(given, name) for name in KEPT]
     assert again.invite is None
     assert f"--base={Path.cwd() / 'auto'}" in option_words(joining("--base", "auto"))
+
+
+def test_the_options_of_a_first_peer_mean_the_same_when_parsed_again() -> None:
+    line = "run.toml --listen :: --port 0 --status-port 0 --no-follow"
+    places = ("192.0.2.7:1", "[2001:db8::7]:2", "run.example.org:3")
+    parse = build_parser(["bootstrap"]).parse_args
+    given = parse(["bootstrap", *line.split(), *(f"--announce={place}" for place in places)])
+    again = parse(["bootstrap", *bootstrap_words(given)])
+    assert vars(again) == vars(given) | {"file": Path.cwd() / "run.toml"}
 
 
 def test_each_option_of_join_is_kept_or_known_to_need_no_keeping() -> None:

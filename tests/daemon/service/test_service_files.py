@@ -6,11 +6,12 @@ import re
 import shlex
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from p2pdiloco_daemon.service.job import Job, ServiceManager, kept_environment
+from p2pdiloco_daemon.service.job import ROLES, Job, ServiceManager, kept_environment
 from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.service.systemd import UNIT, Systemd
 
@@ -22,6 +23,8 @@ JOB = Job(Path("/", ODD, "python"), Path("/notes"), Path("/", ODD), (f"--base=/{
 def test_only_our_own_files_are_recognised(manager: ServiceManager) -> None:
     content = manager.render(JOB, {"HF_HOME": ODD})
     assert manager.parse(content) == JOB
+    for job in (replace(JOB, role=role) for role in ROLES):
+        assert manager.parse(manager.render(job, {})) == job
     others = (b"", b"\xff", content.replace(b"Written by", b"Made by"), content[:200])
     assert [manager.parse(other) for other in others] == [None] * 4
 
