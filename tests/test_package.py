@@ -41,6 +41,12 @@ def test_the_wheel_holds_every_file_of_the_packages_and_no_other(wheel: dict[str
     assert {name for name in wheel if ".dist-info/" not in name} == sources
 
 
+def test_the_context_of_the_image_is_what_the_package_is_built_from() -> None:
+    let_in = re.findall(r"^!(.+)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
+    files = ("pyproject.toml", "constraints.txt", PROJECT["readme"], *PROJECT["license-files"])
+    assert set(let_in) == {*PACKAGES, *files}
+
+
 def test_the_wheel_has_the_command_and_the_licence(wheel: dict[str, bytes]) -> None:
     info = f"p2pdiloco-{PROJECT['version']}.dist-info"
     assert b"p2pdiloco = p2pdiloco_daemon.cli.main:main" in wheel[f"{info}/entry_points.txt"]

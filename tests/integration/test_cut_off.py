@@ -30,8 +30,8 @@ def waits(status: JsonObject) -> bool:
 
 
 def steps_on(node: NodeProcess) -> JsonObject:
-    before = node.get()["learner"]["step"]
-    return node.until("steps", lambda s: s["learner"]["step"] > before + 20 and not waits(s))
+    before = node.until("a step", lambda s: s["learner"]["state"] == "training")["learner"]["step"]
+    return node.until("more steps", lambda s: s["learner"]["step"] > before + 20)
 
 
 def test_a_member_waits_for_the_others_and_goes_on_with_them_or_when_asked(
@@ -74,4 +74,12 @@ def test_a_member_waits_for_the_others_and_goes_on_with_them_or_when_asked(
         assert main(["resume", "--dir", str(node.directory)]) == 0
         assert steps_on(node)["findings"][0]["cause"] == "isolated"
         wait_until("no saved partner", lambda: peer_id not in saved.read_text())
+
+        swarm.start_first()
+        partner = swarm.rejoin("partner")
+        wait_until("the partner again", lambda: peer_id in saved.read_text())
+        swarm.first.end()
+        swarm.wait_until_together()
+        partner.leave()
+        wait_until("its goodbye", lambda: peer_id not in saved.read_text())
         assert "Traceback" not in node.words()

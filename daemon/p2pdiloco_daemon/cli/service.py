@@ -131,7 +131,7 @@ def run_status(arguments: argparse.Namespace) -> int:
         install = f"`p2pdiloco service install{role.flag}` starts the {role.noun} at login"
         print(f"No service is installed; {install}.")
         return 1
-    are_running = []
+    are_running: list[bool] = []
     for job in jobs:
         print(end="\n" if are_running else "")
         are_running.append(_show_status(job))
