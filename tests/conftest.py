@@ -1,8 +1,13 @@
-"""How the tests are shared out where several workers run them, as `make test` does."""
+"""Shares the tests out among the workers of `make test`, and keeps them off the system's bus."""
+
+import os
 
 import pytest
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
+
+# No node of a test asks the real logind to keep this machine awake.
+os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={os.devnull}"
 
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]

@@ -9,8 +9,8 @@ import pytest
 from benchmarks.harness.daemons import NodeProcess, free_port, wait_until
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.swarm import Swarm
+from p2pdiloco_bootstrap.libp2p.interfaces import local_interfaces
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.sensors import has_network
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
@@ -56,7 +56,7 @@ def test_a_member_waits_for_the_others_and_goes_on_with_them_or_when_asked(
         assert main(["status", "--dir", str(node.directory)]) == 0
         for said in (capsys.readouterr().out, node.words()):
             assert "has lost all others" in said and "p2pdiloco resume" in said
-            assert ("Ask the owner" if has_network() else "has no network") in said
+            assert ("Ask the owner" if local_interfaces() else "has no network") in said
         assert "training stops in 1 minute" in node.words()
 
         swarm.start_first()

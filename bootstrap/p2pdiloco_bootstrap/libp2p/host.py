@@ -232,6 +232,10 @@ class Host:
         """Returns whether each bootstrap peer is connected, and if not, why."""
         return self._neighbours.statuses()
 
+    def reaches_relay(self) -> bool:
+        """Returns whether a dedicated relay is connected."""
+        return self._neighbours.reaches_relay()
+
     def remember(self, peer: str, addresses: Sequence[str]) -> None:
         """Keeps addresses (with or without `/p2p/PEER`) to dial `peer` when a request needs it."""
         if peer != self.peer_id and addresses:

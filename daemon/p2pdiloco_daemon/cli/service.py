@@ -10,10 +10,15 @@ from pathlib import Path
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.cli.directories import data_directory, last_node
-from p2pdiloco_daemon.cli.last_first_peer import last_first_peer
+from p2pdiloco_daemon.cli.directories import (
+    data_directory,
+    last_first_peer,
+    last_node,
+    relay_directory,
+)
 from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.relay.directory import SETTINGS_FILE
 from p2pdiloco_daemon.service.job import (
     FIRST_PEER,
     NODE,
@@ -33,8 +38,8 @@ from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 _ENDS = {"left": "this node has left its run", "finished": "this node's run is finished"}
-_MARKS = {NODE: JOIN_FILE, RELAY: "relay.json", FIRST_PEER: FOLDER}
-"""The file by which each role's directory is known."""
+_MARKS = {RELAY: SETTINGS_FILE, NODE: JOIN_FILE, FIRST_PEER: FOLDER}
+"""The file by which each role's directory is known. A relay has a node's too."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -159,7 +164,7 @@ def _chosen_peer(role: Role | None, chosen: Path | None) -> tuple[Role, Path]:
     directory = Path(os.path.realpath(os.path.expanduser(chosen or _default_directory(role))))
     found = [each for each, mark in _MARKS.items() if os.path.exists(directory / mark)]
     role = role or next(iter(found), NODE)
-    if role not in found:
+    if role not in found or (role == NODE and RELAY in found):
         raise UserError(_start_once(role, directory))
     if ended := load_record(directory).ended:
         raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
@@ -168,7 +173,7 @@ def _chosen_peer(role: Role | None, chosen: Path | None) -> tuple[Role, Path]:
 
 def _default_directory(role: Role | None) -> Path:
     if role == RELAY:
-        return data_directory() / "relay"
+        return relay_directory()
     if role != FIRST_PEER:
         return last_node()
     if directory := last_first_peer():

@@ -25,6 +25,7 @@ from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
 from p2pdiloco_daemon.first_peer.order_delivery import carry_orders, first_peer_gate
 from p2pdiloco_daemon.first_peer.order_watcher import OrderWatcher
+from p2pdiloco_daemon.limits.awake import keeping_awake
 from p2pdiloco_daemon.limits.resources import require_resources_to_follow
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
@@ -47,6 +48,7 @@ async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
     ended = asyncio.Event()
     async with AsyncExitStack() as stack:
         reason, observer = _why_not_following(options), None
+        await stack.enter_async_context(keeping_awake("Serving a run"))
         peer = await stack.enter_async_context(_first_peer(options, ended))
         if reason:
             duties = messages.not_following(reason)

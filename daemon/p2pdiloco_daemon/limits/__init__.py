@@ -9,5 +9,5 @@ isolation   Decides when a member that has lost all others stops training.
 options     The options of a node, and which of them a run allows.
 requests    Applies pause, resume, leave and limit requests to a node's record.
 resources   Checks that this machine has the memory and disk that `estimates` names.
-sensors     Reads cores, memory in use, the battery and the interfaces.
+sensors     Reads cores, memory in use and the battery.
 """

@@ -1,10 +1,8 @@
-"""Reads cores, memory in use, the battery and the interfaces. All calls block."""
+"""Reads cores, memory in use and the battery. All calls block."""
 
-import ipaddress
 import math
 import os
 import platform
-import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -44,18 +42,6 @@ def is_on_battery() -> bool | None:
         if (battery := psutil.sensors_battery()) and battery.power_plugged is not None:
             return not battery.power_plugged
     return None
-
-
-def has_network() -> bool:
-    """Whether a running interface has an address that leads off this machine; True if unknown."""
-    try:
-        running = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
-        found = [each for name in running for each in psutil.net_if_addrs().get(name, ())]
-    except OSError:
-        return True
-    families = (socket.AF_INET, socket.AF_INET6)
-    ips = (ipaddress.ip_address(each.address) for each in found if each.family in families)
-    return any(not (ip.is_loopback or ip.is_link_local) for ip in ips)
 
 
 def is_wsl() -> bool:

@@ -4,12 +4,13 @@ DIR/partners.json keeps the partners of `limits.isolation` over a restart.
 """
 
 import asyncio
+from contextlib import suppress
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco_bootstrap.libp2p.interfaces import local_interfaces
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.report import LearnerReport
-from p2pdiloco_daemon.limits import sensors
 from p2pdiloco_daemon.limits.isolation import Isolation, Phase
 from p2pdiloco_daemon.node.context import NodeContext
 from p2pdiloco_daemon.shell.node_shell import NodeShell
@@ -32,7 +33,7 @@ async def pause_while_cut_off(
     while True:
         await asyncio.sleep(LOOK_S)
         if context.network.isolation_reason():
-            context.status.has_network = await asyncio.to_thread(sensors.has_network)
+            context.status.has_network = await asyncio.to_thread(_has_network)
         _look(isolation, context, shell)
         partners = sorted(isolation.partners)[:PARTNERS_SAVED]
         if partners != saved or shell.storage.disk.error:  # which may have refused the last
@@ -58,6 +59,7 @@ def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
         shell.node.condition is Condition.ISOLATED
         and not members.recent_heartbeats(state.now, at_most=1)
         and (network.problem or network.isolation_reason())
+        and not (network.host and network.host.reaches_relay())
     )
     isolation.look(
         LOOK_S,
@@ -65,6 +67,13 @@ def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
         present=[member.peer for member, _ in members.ready(state.now)],
         departed={peer for peer, member in members.members.items() if member.left},
     )
+
+
+def _has_network() -> bool:
+    """Whether an interface leads off this machine; True if unknown. This blocks."""
+    with suppress(OSError):
+        return bool(local_interfaces())
+    return True
 
 
 def _load_partners(storage: NodeStorage) -> list[PeerId]:

@@ -16,6 +16,7 @@ from pathlib import Path
 from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, secret_of
+from p2pdiloco_daemon.limits.awake import keeping_awake
 from p2pdiloco_daemon.node.admission import keeping_membership
 from p2pdiloco_daemon.peers.audience import Audience, wait_for_audience
 from p2pdiloco_daemon.peers.network import Work, running_network
@@ -42,7 +43,8 @@ async def run_relay(
 ) -> None:
     """Runs until one of `stop_signals`. The caller has locked the directory."""
     with stop_signals(supervisor_fd) as stop:
-        await run_until(stop, _serve(directory, settings, say))
+        async with keeping_awake("Relaying for a run"):
+            await run_until(stop, _serve(directory, settings, say))
 
 
 async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:

@@ -41,8 +41,6 @@ def option_words(arguments: argparse.Namespace, names: Iterable[str] = KEPT) -> 
                 words.append(flag)
             case (str(host), int(port)):
                 words.append(f"{flag}={host}:{port}")
-            case list(addresses) if name == "announce":
-                words += [f"{flag}={_as_typed(address)}" for address in addresses]
             case list(values):
                 words += [f"{flag}={value}" for value in values]
             case value:
@@ -75,9 +73,3 @@ def remembered_options(directory: Path) -> tuple[str, ...] | None:
     if not (isinstance(words, list) and all(isinstance(word, str) for word in words)):
         raise UserError(f"{path} is damaged; remove it")
     return tuple(words)
-
-
-def _as_typed(multiaddr: str) -> str:
-    """Turns /FAMILY/HOST/tcp/PORT back into HOST:PORT."""
-    _, family, host, _, port = multiaddr.split("/")
-    return f"[{host}]:{port}" if family == "ip6" else f"{host}:{port}"

@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco_daemon.cli import service
-from p2pdiloco_daemon.cli.directories import data_directory, remember_last_node
-from p2pdiloco_daemon.cli.last_first_peer import remember_first_peer
+from p2pdiloco_daemon.cli.directories import data_directory, remember_first_peer, remember_last_node
 from p2pdiloco_daemon.cli.main import COMMANDS, build_parser, main
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
