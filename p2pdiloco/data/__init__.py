@@ -22,12 +22,15 @@ marks           Reads the flags that say whether a row, message or part is to be
 packing         Packs documents into windows of equal length, without padding.
 parts           Reads the content of a message: text, or a list of parts.
 paths           Finds the files that a spec's paths, folders and glob patterns name.
+preparation     Turns a spec's data into examples, going on where it was interrupted.
 prompts         Reads the rows of an rl task: a `prompt`, and any other columns.
 reader          Reads a spec's data as documents and conversations.
 reasoning       Finds an answer's reasoning, and puts it where a chat template expects it.
 records         The data pipeline's shared types: records, examples, and a report.
 rows            Turns a row into a document or a conversation, by its columns.
+segments        Saves examples while they are made, so that tokenizing can resume.
 shards          Writes examples as a held-out shard and training shards, and reads them.
+sources         Lists the files of a spec's data with their sizes, and refuses too much.
 spool           Splits rows into even samples, in bounded memory, through a temp file.
 stream          A node's endless, resumable stream of examples from the shards it holds.
 tokenizer       Loads a run's tokenizer, and refuses one that would misread the data.

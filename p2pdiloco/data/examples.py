@@ -5,10 +5,9 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import chain, pairwise
+from itertools import chain, pairwise, repeat
 from operator import itemgetter
-from pathlib import Path
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -18,9 +17,8 @@ from transformers import PreTrainedTokenizerBase
 from p2pdiloco.data.chat import NO_REASONING, ChatTemplate, RenderedChat, UnusableChatError
 from p2pdiloco.data.long_chats import shortened
 from p2pdiloco.data.packing import Continued, end_of_document_id
-from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.reasoning import REASONING_KEYS, reasoning_of
-from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Progress, Record
+from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat
@@ -49,18 +47,7 @@ _UNKNOWN = "some text becomes the tokenizer's unknown token"
 
 Tokens = npt.NDArray[np.int64]
 _Item = TypeVar("_Item")
-
-
-def read_examples(
-    data: DataSpec,
-    task: DataFormat | None,
-    tokenizer: PreTrainedTokenizerBase,
-    base: Path,
-    report: DataReport,
-    progress: Progress | None = None,
-) -> tuple[DataFormat, Iterator[Example]]:
-    """Returns the task and the examples of the data that the spec names."""
-    return to_examples(read_records(data, base, report, progress), data, task, tokenizer, report)
+_Piece = TypeVar("_Piece")
 
 
 def to_examples(
@@ -75,18 +62,43 @@ def to_examples(
 
     The iterator raises UserError if nothing is usable.
     """
+    task, encoder, numbered = choose_encoder(zip(repeat(0), records), data, task, tokenizer, report)
+    pieces = encoder.pieces(record for _, record in numbered)
+    return task, nonempty(encoder.examples(pieces), report)
+
+
+class Encoder(Protocol[_Piece]):
+    """Tokenizes in two steps, of which the first is cheap. Pieces may be given in any portions."""
+
+    def pieces(self, records: Iterable[Record]) -> Iterator[_Piece]: ...
+
+    def num_characters(self, piece: _Piece) -> int: ...
+
+    def examples(self, pieces: Iterable[_Piece]) -> Iterator[Example]: ...
+
+
+def choose_encoder(
+    records: Iterator[tuple[int, Record]],
+    data: DataSpec,
+    task: DataFormat | None,
+    tokenizer: PreTrainedTokenizerBase,
+    report: DataReport,
+) -> tuple[DataFormat, Encoder[Any], Iterator[tuple[int, Record]]]:
+    """Returns the task as `to_examples` does, its encoder, and all of the numbered `records`."""
     is_guessed = task is None
     if task is None:
-        head = next(_batches(records, _num_characters), [])
-        in_chats = sum(_num_characters(r) for r in head if isinstance(r, Conversation))
-        task = "chat" if 2 * in_chats > sum(map(_num_characters, head)) else "text"
+        head = next(_batches(records, lambda item: _num_characters(item[1])), [])
+        in_chats = sum(_num_characters(r) for _, r in head if isinstance(r, Conversation))
+        task = "chat" if 2 * in_chats > sum(_num_characters(r) for _, r in head) else "text"
         records = chain(head, records)
     if task == "chat":
-        examples = _ChatEncoder(data, tokenizer, report).examples(records)
-    else:
-        documents = _as_documents(records, tokenizer, report, warn=is_guessed)
-        examples = _TextEncoder(data, tokenizer, report).examples(documents)
-    return task, chain(_require_first(examples, report), examples)
+        return task, _ChatEncoder(data, tokenizer, report), records
+    return task, _TextEncoder(data, tokenizer, report, is_guessed=is_guessed), records
+
+
+def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
+    """Returns the examples, as an iterator that raises UserError if there is none."""
+    return chain(_require_first(examples, report), examples)
 
 
 class _ChatEncoder:
@@ -109,8 +121,14 @@ class _ChatEncoder:
         self._enough = data.sequence_length + SPARE_TOKENS
         self._cuts = [self._enough * size for size in CHARACTERS_PER_TOKEN]
 
-    def examples(self, records: Iterable[Record]) -> Iterator[Example]:
-        for batch in _batches(self._rendered(records), lambda chat: len(chat.text)):
+    def pieces(self, records: Iterable[Record]) -> Iterator[Record]:
+        return iter(records)
+
+    def num_characters(self, piece: Record) -> int:
+        return _num_characters(piece)
+
+    def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
+        for batch in _batches(self._rendered(pieces), lambda chat: len(chat.text)):
             for chat, encoding in zip(batch, self._encode(batch, self._cuts[0]), strict=True):
                 try:
                     yield self._example(chat, encoding)
@@ -180,9 +198,16 @@ class _TextEncoder:
     """Makes one example of each document, or several of a long one. All tokens are targets."""
 
     def __init__(
-        self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
+        self,
+        data: DataSpec,
+        tokenizer: PreTrainedTokenizerBase,
+        report: DataReport,
+        *,
+        is_guessed: bool,
     ) -> None:
         self._length = data.sequence_length
+        self._is_guessed = is_guessed
+        self._template = ChatTemplate(tokenizer, report) if tokenizer.chat_template else None
         self._tokenizer = tokenizer
         self._report = report
         self._is_bytes = is_byte_tokenizer(tokenizer)
@@ -192,11 +217,17 @@ class _TextEncoder:
         self._start: list[int] = probe["input_ids"][: [*probe["special_tokens_mask"], 0].index(0)]
         self._inside_character = continuation_ids(tokenizer)
 
-    def examples(self, documents: Iterable[Document]) -> Iterator[Example]:
+    def pieces(self, records: Iterable[Record]) -> Iterator[tuple[str, Document]]:
+        return _chunks(_as_documents(records, self._template, self._report, warn=self._is_guessed))
+
+    def num_characters(self, piece: tuple[str, Document]) -> int:
+        return len(piece[1].text)
+
+    def examples(self, pieces: Iterable[tuple[str, Document]]) -> Iterator[Example]:
         length, is_target = self._length, np.ones(self._length, np.bool_)
         is_target.flags.writeable = False
         rest: Tokens = np.empty(0, np.int64)
-        for document, new in self._encoded(documents):
+        for document, new in self._encoded(pieces):
             tokens, start = np.concatenate([rest, new]) if len(rest) else new, 0
             while (end := start + length) < len(tokens):
                 if tokens.item(end) in self._inside_character:
@@ -207,18 +238,19 @@ class _TextEncoder:
             if document.is_last and len(rest):
                 yield Example(rest, is_target[: len(rest)])
                 rest = rest[:0]
+        if len(rest):
+            yield Continued(rest, is_target[: len(rest)])
 
     def _character_start(self, tokens: Tokens, end: int) -> int:
         nearby = range(end - 1, end - 4, -1)
         return next((i for i in nearby if tokens.item(i) not in self._inside_character), end)
 
-    def _encoded(self, documents: Iterable[Document]) -> Iterator[tuple[Document, Tokens]]:
-        chunks = _chunks(documents)
+    def _encoded(self, chunks: Iterable[tuple[str, Document]]) -> Iterator[tuple[Document, Tokens]]:
         if self._is_bytes:
             for _, chunk in chunks:
                 yield chunk, np.frombuffer(chunk.text.encode(), np.uint8).astype(np.int64)
             return
-        for batch in _batches(chunks, lambda item: len(item[1].text)):
+        for batch in _batches(chunks, self.num_characters):
             encoded = self._encode([context + chunk.text for context, chunk in batch])
             for (context, chunk), with_context in zip(batch, encoded, strict=True):
                 ids = self._without(context, with_context, chunk.text)
@@ -276,9 +308,8 @@ def _terminated(documents: Iterable[Document]) -> Iterator[Document]:
 
 
 def _as_documents(
-    records: Iterable[Record], tokenizer: PreTrainedTokenizerBase, report: DataReport, *, warn: bool
+    records: Iterable[Record], template: ChatTemplate | None, report: DataReport, *, warn: bool
 ) -> Iterator[Document]:
-    template = ChatTemplate(tokenizer, report) if tokenizer.chat_template else None
     for record in records:
         if isinstance(record, Document):
             yield record

@@ -6,20 +6,30 @@ and turns the CSV cells "NA" and "007" into null and 7.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import IO
+from typing import IO, TYPE_CHECKING, cast
 
 from p2pdiloco.data.arrow_rows import plain_value
 from p2pdiloco.data.cells import Row
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
+
+if TYPE_CHECKING:
+    from huggingface_hub import HfFileSystem
+
+RETRIES = 14
+RETRY_PAUSE_MAX_S = 30.0
+"""Pauses double from a second to this, which makes five minutes. `Retry-After` comes first."""
 
 
 def dataset_files(name: str, data: DataSpec) -> list[str]:
-    """Returns the paths or URLs of the files in the spec's configuration and split."""
+    """Returns the paths or URLs of the files in the spec's configuration and split; for a slice,
+    those of all splits, or none if `datasets` has only its cache."""
     import datasets
 
     with explained(f'data.dataset "{name}"'):
         splits = datasets.load_dataset_builder(name, data.dataset_config).config.data_files
+    if is_selection(data.split):
+        return [str(file) for files in (splits or {}).values() for file in files]
     if not splits:
         raise UserError(f'data.dataset "{name}": its files cannot be listed; check the connection')
     wanted = [split.strip() for split in data.split.split("+")]
@@ -44,16 +54,60 @@ def selected_rows(name: str, data: DataSpec) -> Iterator[Row]:
             yield f"{name}, row {number}", plain_value(row)
 
 
-@contextmanager
-def open_remote(url: str) -> Iterator[tuple[IO[bytes], int]]:
-    """Gives a file on the hub and its size. Its content is downloaded while it is read."""
-    from huggingface_hub import HfFileSystem
-
+def remote_size(url: str) -> int:
+    """Returns the size of a file on the hub."""
     if not url.startswith("hf://"):
         raise UserError(f"{url}: the dataset names a file outside the hub; use data.paths for it")
-    hub = HfFileSystem()
-    with explained(url), hub.open(url, "rb") as file:
-        yield file, hub.size(url)
+    with explained(url):
+        return int(_file_system().size(url))
+
+
+def open_remote(url: str) -> IO[bytes]:
+    """Opens a file on the hub. Its content is downloaded while it is read."""
+    from huggingface_hub import HfFileSystemFile
+
+    class PatientFile(HfFileSystemFile):
+        """The hub's own file gives up after 23 s."""
+
+        def _fetch_range(self, start: int, end: int) -> bytes:
+            return _download(self.url(), start, min(end, self.size))
+
+    with explained(url):
+        return cast(IO[bytes], PatientFile(_file_system(), url))
+
+
+def _file_system() -> "HfFileSystem":
+    """With the arguments of `datasets` it is the same instance, which has listed the files."""
+    from huggingface_hub import HfFileSystem, constants
+
+    return HfFileSystem(endpoint=constants.ENDPOINT, token=None)
+
+
+def _download(url: str, start: int, end: int) -> bytes:
+    """The hub client logs each retry with its reason."""
+    from huggingface_hub import constants
+    from huggingface_hub.utils import (  # type: ignore[attr-defined]
+        build_hf_headers,
+        hf_raise_for_status,
+        http_backoff,
+    )
+
+    try:
+        response = http_backoff(
+            "GET",
+            url,
+            headers=build_hf_headers() | {"Range": f"bytes={start}-{end - 1}"},
+            timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT,
+            max_retries=RETRIES,
+            max_wait_time=RETRY_PAUSE_MAX_S,
+        )
+        hf_raise_for_status(response)
+    except Exception as error:  # whichever HTTP library the hub client uses
+        raise UserError(
+            f"{url} cannot be downloaded: {one_line(error)}; check the connection and repeat the "
+            "command, which goes on where it was"
+        ) from error
+    return response.content if response.status_code == 206 else response.content[start:end]
 
 
 @contextmanager

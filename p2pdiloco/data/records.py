@@ -132,6 +132,10 @@ class DataReport:
     def warn(self, what: str, place: str) -> None:
         _add(self.warnings, what, place)
 
+    def restore(self, earlier: "DataReport") -> None:
+        """Replaces all notes by those of `earlier`."""
+        self.read, self.skipped, self.warnings = earlier.read, earlier.skipped, earlier.warnings
+
     def lines(self) -> list[str]:
         """Returns the report as lines for the user."""
         kinds = {"read": self.read, "skipped": self.skipped, "warning": self.warnings}

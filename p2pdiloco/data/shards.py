@@ -30,6 +30,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.spool import Spool, row_offsets
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.files import HELD_OUT_SHARD, shard_name
 
 if TYPE_CHECKING:
@@ -40,9 +41,6 @@ SHARD_TOKENS = 1 << 21
 
 SHARDS_MAX = 1024
 """The signed spec lists every shard. More data makes the shards larger."""
-
-TOKENS_MAX = 32_000_000_000
-"""Keeps a shard, which is assembled in memory, within about 128 MB."""
 
 SHARD_EXAMPLES_MAX = (1 << 26) - 1
 """A stream's cursor has room for this many; `write_shards` stays well below it."""
@@ -158,8 +156,10 @@ def write_shards(
     tokenizer: "PreTrainedTokenizerBase",
     sequence_length: int,
     folder: Path,
+    max_tokens: int | None = None,
 ) -> ShardSummary:
-    """Writes shards that each sample all of the data. Equal input gives equal bytes."""
+    """Writes shards that each sample all of the data, or its first rows that fit `max_tokens`.
+    Equal input gives equal bytes."""
     id_max = max(tokenizer.get_vocab().values())
     form = _RowFormat(next(w for w in _WIDTHS if id_max < 256**w), has_mask=task == "chat")
     rows = (
@@ -170,12 +170,12 @@ def write_shards(
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with TemporaryFile(dir=folder) as file:
-            spool = Spool(file, _within_limit(rows, form))
+            spool = Spool(file, _within_limit(rows, form, max_tokens))
             if spool.num_rows < 2:
                 needed = "2 usable conversations" if form.has_mask else "3 tokens of text"
                 raise UserError(
                     f"there is too little data: at least {needed} are needed, since a part is "
-                    "held out to measure the loss"
+                    f"held out to measure the loss{'; raise data.max_tokens' if max_tokens else ''}"
                 )
             with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
                 summary = _deal(spool, form, Path(staging))
@@ -183,8 +183,8 @@ def write_shards(
                     path.replace(folder / path.name)
     except OSError as error:
         raise UserError(
-            f"the tokenized data cannot be written to {folder} ({error}); make room for twice "
-            f"its size, {2 * form.width} bytes per token, or choose another directory"
+            f"the tokenized data cannot be written to {folder} ({error}); make room for three "
+            f"times its size, {3 * form.width} bytes per token, or choose another directory"
         ) from error
     return summary
 
@@ -222,12 +222,18 @@ class _RowFormat:
         return num_tokens, num_tokens - len(rows)
 
 
-def _within_limit(rows: Iterable[bytes], form: _RowFormat) -> Iterator[bytes]:
-    bytes_left = TOKENS_MAX * form.bits_per_token // 8
+def _within_limit(
+    rows: Iterable[bytes], form: _RowFormat, max_tokens: int | None
+) -> Iterator[bytes]:
+    num_left = max_tokens or TOKENS_MAX
     for row in rows:
-        bytes_left -= len(row)
-        if bytes_left < 0:
-            raise UserError(f"the data has more than {TOKENS_MAX:,} tokens; name a part of it")
+        num_left -= form.num_tokens(len(row))
+        if num_left < 0 and max_tokens:
+            return
+        if num_left < 0:
+            raise UserError(
+                f"the data has more than {TOKENS_MAX:,} tokens; take its start with data.max_tokens"
+            )
         yield row
 
 

@@ -13,11 +13,14 @@ CLASSES_MAX = 10_000
 IMAGE_SIZE_MAX = 1024
 """In pixels. An image of this size takes up to 3 MB of a shard."""
 
+TOKENS_MAX = 32_000_000_000
+"""Keeps a shard, which is assembled in memory, within about 128 MB."""
+
 IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment")
 """The keys of [data] that only the task vision reads."""
 TEXT_KEYS = (
     *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
-    *("tokenizer", "chat_template", "sequence_length", "long_rows"),
+    *("tokenizer", "chat_template", "sequence_length", "long_rows", "max_tokens"),
 )
 """The keys of [data] that it does not read."""
 
@@ -45,6 +48,9 @@ class DataSpec(Section):
     """The configuration of the dataset, where it has several."""
     split: str = "train"
     """The split of the dataset to train on."""
+    max_tokens: int | None = added(None, ge=1, le=TOKENS_MAX)
+    """Take only the start of the data, up to this many tokens. The rest is neither downloaded nor
+    read."""
     text_column: str = "text"
     """The column of a table that holds documents."""
     messages_column: str | None = added(None)

@@ -315,3 +315,15 @@ def test_the_commands_work_from_any_directory(
     chats.write_text('{"foo": 1}\n')
     assert main(["check", spec, "--examples", "1"]) == 1
     assert "chats.jsonl" in capsys.readouterr().err
+
+
+def test_too_much_data_is_refused_before_the_weights_are_read_unless_its_start_is_taken() -> None:
+    with Path("huge.txt").open("wb") as file:
+        file.write(b"How many are there? " * 100_000)
+        file.truncate(10**12)
+    data = {"paths": ("huge.txt",)}
+    limited = FULL.data.model_copy(update=data | {"max_tokens": 5000})
+    assert 4000 < check(FULL.model_copy(update={"data": limited})).report.data.num_tokens < 5000
+    (BASE / "model.safetensors").write_bytes(b"damaged")
+    with pytest.raises(UserError, match=r"250 billion tokens.*data\.max_tokens"):
+        check(FULL.model_copy(update={"data": FULL.data.model_copy(update=data)}))

@@ -1,20 +1,30 @@
-"""A stand-in for the Hugging Face hub on loopback, with the requests that an upload makes.
+"""A stand-in for the Hugging Face hub on loopback, for uploads and downloads.
 
 Large files go by Git LFS. The real hub also offers Xet, which this does not.
 """
 
 import base64
+import hashlib
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from threading import Thread
 from typing import Any
+from urllib.parse import unquote
 
 TOKEN = "hf_of_the_tests"
 USER = "ada"
+COMMIT = "c" * 40
 Answer = tuple[int, Any]
+Reply = tuple[int, dict[str, str], bytes]
+
+_FILE = re.compile(r"/((?:datasets/)?[^/]+/[^/]+)/resolve/\w+/(.+)")
+_LISTING = re.compile(r"/api/(?:models/|(datasets/))([^/]+/[^/]+)(?:/(revision|tree)/\w+/?(.*))?")
+_MISSING: Reply = 404, {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": COMMIT}, b""
 
 
 class LocalHub(ThreadingHTTPServer):
@@ -26,6 +36,63 @@ class LocalHub(ThreadingHTTPServer):
         self.refusals: dict[str, Answer] = {}
         """By a part of the path."""
         self._objects: dict[str, bytes] = {}
+        self.published: dict[str, dict[str, bytes]] = {}
+        """What can be downloaded, by repository; that of a dataset begins with datasets/."""
+        self.gated: set[str] = set()
+        self.claimed_bytes: int | None = None
+        """The size that listings give for every file."""
+        self.failures: dict[str, list[Reply]] = {}
+        """By file: the replies to its next downloads."""
+        self.sent = Counter[str]()
+        """Bytes, by file."""
+        self.num_listings = 0
+
+    def publish(self, name: str, folder: Path) -> None:
+        self.published[name] = {path.name: path.read_bytes() for path in folder.iterdir()}
+
+    def environment(self, home: Path) -> dict[str, str]:
+        """Points the hub client of a new process here, with an empty cache."""
+        own = {"HF_ENDPOINT": self.url, "HF_HOME": str(home), "HF_HUB_CACHE": str(home / "hub")}
+        switches = {"HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1", "no_proxy": "127.0.0.1"}
+        return own | switches | {"HF_HUB_DISABLE_TELEMETRY": "1"}
+
+    def download(self, method: str, path: str, headers: Any) -> Reply | None:
+        """Returns None unless the request is about a published repository."""
+        if (found := _FILE.fullmatch(path)) and found[1] in self.published:
+            if found[1] in self.gated and headers.get("Authorization") != f"Bearer {TOKEN}":
+                return 401, {"X-Error-Code": "GatedRepo"}, b""
+            return self._file(method, self.published[found[1]], found[2], headers.get("Range"))
+        found = _LISTING.fullmatch(path)
+        if not found or (name := (found[1] or "") + found[2]) not in self.published:
+            return None
+        files = self.published[name]
+        if found[3] == "tree":
+            self.num_listings += 1
+            entries = self._entries(files, found[4])
+            return (200, {}, json.dumps(entries).encode()) if entries else _MISSING
+        info = {"id": found[2], "sha": COMMIT, "gated": name in self.gated and "manual"}
+        return 200, {}, json.dumps(info | {"siblings": [{"rfilename": n} for n in files]}).encode()
+
+    def _entries(self, files: dict[str, bytes], folder: str) -> list[dict[str, object]]:
+        sizes = {n: self.claimed_bytes or len(files[n]) for n in files if n.startswith(folder)}
+        folders = {name.rpartition("/")[0] for name in sizes} - {"", folder}
+        return [{"type": "directory", "path": name, "oid": "0"} for name in sorted(folders)] + [
+            {"type": "file", "path": name, "size": size, "oid": "0"} for name, size in sizes.items()
+        ]
+
+    def _file(self, method: str, files: dict[str, bytes], name: str, span: str | None) -> Reply:
+        if name not in files:
+            return _MISSING
+        content = files[name]
+        headers = {"X-Repo-Commit": COMMIT, "ETag": f'"{hashlib.sha256(content).hexdigest()}"'}
+        if method == "HEAD":
+            return 200, headers, content
+        if self.failures.get(name):
+            return self.failures[name].pop(0)
+        first, _, last = (span or "0-").removeprefix("bytes=").partition("-")
+        part = content[int(first) : int(last) + 1 if last else None]
+        self.sent[name] += len(part)
+        return 206 if span else 200, headers, part
 
     def answer(self, path: str, body: bytes, authorization: str | None) -> Answer:
         for part, refusal in self.refusals.items():
@@ -87,15 +154,18 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         path = self.path.partition("?")[0]
-        status, answer = self.server.answer(path, body, self.headers.get("Authorization"))
-        data = json.dumps(answer).encode()
+        if not (reply := self.server.download(self.command, unquote(path), self.headers)):
+            status, answer = self.server.answer(path, body, self.headers.get("Authorization"))
+            reply = status, {"Content-Type": "application/json"}, json.dumps(answer).encode()
+        status, headers, data = reply
         self.send_response(status)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(data)))
+        for name, value in ({"Content-Length": str(len(data))} | headers).items():
+            self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(data)
+        if self.command != "HEAD":
+            self.wfile.write(data)
 
-    do_POST = do_PUT = do_GET
+    do_POST = do_PUT = do_HEAD = do_GET
 
     def log_message(self, *_: object) -> None:
         pass

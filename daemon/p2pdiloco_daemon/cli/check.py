@@ -90,7 +90,7 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
 
 
 def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
-    for example in inputs.examples()[1]:
+    for example in inputs.data.examples()[1]:
         ids, labels = example.tokens.tolist(), example.tokens.copy()
         labels[~example.is_target] = IGNORED_LABEL
         text = inputs.tokenizer.decode(ids, clean_up_tokenization_spaces=False)

@@ -30,6 +30,7 @@ _HINTS = {
     "adapter.rank": "payloads grow in proportion to it",
     "adapter.alpha": "the adapter's output is scaled by alpha / rank",
     "data.paths": "files, folders or glob patterns, relative to this file",
+    "data.max_tokens": "take only the start of the data",
     "data.sequence_length": "in tokens",
     "data.augment": 'or "shift", "shift-and-flip"',
     "inner.optimizer": '"adamw" or "muon"',
@@ -45,7 +46,7 @@ _HINTS = {
     "end.epochs": "passes over the data; the learning rate decays towards the end",
 }
 """The keys that an owner is likely to change. The short form shows those that the run uses."""
-_EXAMPLES = {"data.paths": ["texts/"], "end.tokens": 50_000_000}
+_EXAMPLES = {"data.paths": ["texts/"], "data.max_tokens": 100_000_000, "end.tokens": 50_000_000}
 
 _IMPLIED = (("tokenizer", "bytes"), ("source", "kjv"))
 """They are not written, so that they follow a checkpoint or paths that the owner adds."""
@@ -126,6 +127,8 @@ def _idle(run: RunSpec) -> set[str]:
         keys |= {*inner, "data.paths", "data.sequence_length"}
     if run.traits.rolls_out:
         keys |= {"data.paths", "inner.batch_size", "sync.strategy"}
+    if not (run.data.paths or run.data.dataset):
+        keys |= {"data.max_tokens"}
     if run.data.dataset:
         keys |= {"data.paths"}
     if run.end.epochs:

@@ -17,6 +17,7 @@ from p2pdiloco.spec import (
     Preset,
     RunSpec,
 )
+from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.cli.drafts import (
@@ -71,6 +72,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="files, folders or glob patterns, or one dataset on the hub; it is sent to the "
         "members. Images are in one folder per class (default: the King James Bible)",
     )
+    parser.add_argument(
+        "--max-tokens",
+        type=token_count,
+        metavar="N",
+        help="take only the start of the data, such as 500M tokens; the rest is neither "
+        "downloaded nor read (default: all of it)",
+    )
+    # This abbreviated --model before there was --max-tokens.
+    model.add_argument("--m", dest="model", help=argparse.SUPPRESS)
     parser.add_argument(
         "--own-data",
         action="store_true",
@@ -148,6 +158,8 @@ def run(arguments: argparse.Namespace) -> int:
         )
     is_rl = arguments.task == "rl" or arguments.code or arguments.prompts
     draft = _rl_draft(arguments) if is_rl else _draft(arguments)
+    if arguments.max_tokens:
+        draft = _with_max_tokens(draft, arguments.max_tokens)
     end = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs)
     lacks_end = arguments.model and not is_rl and end == EndSpec()
     if lacks_end and not arguments.own_data:
@@ -185,6 +197,14 @@ def _draft(arguments: argparse.Namespace) -> RunSpec:
     else:
         draft = new_model(name, preset, data, task)
     return draft.model_copy(update={"task": task})
+
+
+def _with_max_tokens(draft: RunSpec, count: int) -> RunSpec:
+    if draft.traits.rolls_out or not draft.traits.has_sequences:
+        raise UserError("--max-tokens is for text and chats, not for images or rl; leave it out")
+    if count > TOKENS_MAX:
+        raise UserError(f"--max-tokens: a run has room for {TOKENS_MAX:,} tokens, got {count:,}")
+    return draft.model_copy(update={"data": draft.data.model_copy(update={"max_tokens": count})})
 
 
 def _rl_draft(arguments: argparse.Namespace) -> RunSpec:

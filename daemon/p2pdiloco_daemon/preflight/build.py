@@ -12,6 +12,7 @@ from transformers.utils import cached_file
 
 from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.data.image_folders import look_like_images
+from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
@@ -68,6 +69,7 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     comes_4bit = is_4bit(architecture)
     precision = precision_that_fits(_num_parameters(inputs, architecture), draft, comes_4bit)
+    data_set = inputs.data if _has_shards(inputs) else None  # refused before weights are fetched
     model = _original(inputs, precision)
     logits = probes.probe_logits(model)
     _require_room_for_tokens(inputs, model)
@@ -78,7 +80,7 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
     if not draft.needs_manifest:
         return Built(completed(draft, genesis, None), logits, precision, None)
-    task, data, example_tokens_max = _write_data(inputs, files, model)
+    task, data, example_tokens_max = _write_data(inputs, data_set, files, model)
     if TASKS[task].data_format == "chat" and draft.adapter and not _adapts_head(model):
         _warn_of_untrained_ends(inputs, model)
     _write_tokenizer(inputs, files)
@@ -167,23 +169,30 @@ def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
             )
 
 
+def _has_shards(inputs: Inputs) -> bool:
+    draft = inputs.draft
+    has_data = draft.data.source != "own" or bool(draft.data.paths)
+    return draft.needs_manifest and has_data and not draft.rl
+
+
 def _write_data(
-    inputs: Inputs, files: RunFiles, model: PreTrainedModel
+    inputs: Inputs, data_set: Preparation | None, files: RunFiles, model: PreTrainedModel
 ) -> tuple[TaskName, DataFacts | None, int]:
     """Writes the shards. Returns the task, facts about them, and the longest example's length."""
     draft, tokenizer = inputs.draft, inputs.tokenizer
     length, is_own = draft.data.sequence_length, draft.data.source == "own"
     if draft.rl:
         return "rl", None, length
-    if is_own and not draft.data.paths:
+    if data_set is None:
         return _task_without_data(inputs), None, length
     files.data.mkdir(parents=True, exist_ok=True)
     with progress_bar("tokenizing") as progress:
-        kind, examples = inputs.examples(progress)
+        kind, examples = data_set.examples(progress)
         if len(tokenizer) > (num_rows := probes.num_embeddings(model)):
             examples = (_embeddable(example, inputs, num_rows) for example in examples)
         first = next(examples)
-        written = write_shards(chain([first], examples), kind, tokenizer, length, files.data)
+        examples, limit = chain([first], examples), draft.data.max_tokens
+        written = write_shards(examples, kind, tokenizer, length, files.data, limit)
     facts = DataFacts(
         files=inputs.report,
         num_examples=written.num_examples,

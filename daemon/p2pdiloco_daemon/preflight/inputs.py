@@ -1,25 +1,25 @@
 """A draft's model, tokenizer and examples on the owner's machine."""
 
-from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.examples import read_examples
 from p2pdiloco.data.paths import locate
-from p2pdiloco.data.records import DataReport, Example, Progress
+from p2pdiloco.data.preparation import Preparation
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.checkpoint import load_config
-from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import ModelSpec, RunSpec
 
 
 class Inputs:
-    """`base` is the folder of the spec file, to which its paths are relative."""
+    """`base` is the folder of the spec file, to which its paths are relative. The folder `segments`
+    keeps what has been tokenized, for the next attempt."""
 
-    def __init__(self, draft: RunSpec, base: Path) -> None:
+    def __init__(self, draft: RunSpec, base: Path, segments: Path | None = None) -> None:
+        self._segments = segments
         self.draft = draft
         self.base = base
         self.report = DataReport()
@@ -47,15 +47,18 @@ class Inputs:
             return self._tokenizer_of(checkpoint, template)
         return load_tokenizer("bytes", template)
 
-    def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
-        """Returns the data format, detected if no task is set, and the examples in file order."""
+    @cached_property
+    def data(self) -> Preparation:
+        """The data, listed but not yet read. Its format is detected if no task is set."""
         draft = self.draft
         if draft.traits.rolls_out:
             raise UserError("an rl run has no examples: it learns from its own rollouts")
         if draft.data.source == "own" and not draft.data.paths:
             raise UserError("members bring their own data; name a sample of it in data.paths")
         wanted = draft.data_format if draft.task else None
-        return read_examples(draft.data, wanted, self.tokenizer, self.base, self.report, progress)
+        return Preparation(
+            draft.data, wanted, self.tokenizer, self.base, self.report, self._segments
+        )
 
     def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
         """Loads the checkpoint's tokenizer. Every file of 0.1.0 has tokenizer = "bytes", so that

@@ -5,11 +5,12 @@ import shutil
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager, redirect_stdout, suppress
 from pathlib import Path
 
 import numpy as np
 import torch
+from platformdirs import user_cache_path
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
@@ -49,7 +50,8 @@ TRIAL_IMAGES = 8
 
 def try_draft(request: TrialRequest) -> report.Checked:
     """Builds the run in the request's directory and tries it; UserError if it cannot be trained."""
-    inputs, files = Inputs(request.draft, request.base), RunFiles.in_directory(request.directory)
+    segments, files = _segments_folder(request), RunFiles.in_directory(request.directory)
+    inputs = Inputs(request.draft, request.base, segments)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
@@ -66,6 +68,8 @@ def try_draft(request: TrialRequest) -> report.Checked:
         model_facts = _model_facts(inputs, model, difference)  # the engine freezes the model
         if spec.traits.rolls_out:
             require_decodable(model, spec)
+    if segments:
+        shutil.rmtree(segments, ignore_errors=True)
     if spec.data.source == "own":
         shutil.rmtree(files.data, ignore_errors=True)
     width = width_in(model.config.to_dict())
@@ -94,6 +98,16 @@ def try_draft(request: TrialRequest) -> report.Checked:
     )
     assert spec.genesis
     return report.Checked(genesis=spec.genesis, report=found)
+
+
+def _segments_folder(request: TrialRequest) -> Path | None:
+    """Returns a place that outlives an interruption, as the directory of a mere check does not."""
+    if request.is_kept:
+        return request.directory / "genesis" / "tokenized"
+    with suppress(RuntimeError):  # the user has no home
+        if (cache := user_cache_path("p2pdiloco")).is_absolute():
+            return cache / "tokenized" / request.draft.name
+    return None
 
 
 @contextmanager

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco.data.examples import read_examples
 from p2pdiloco.data.paths import find_files
+from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
@@ -54,9 +54,13 @@ def update_shards(
 def _write_tokens(
     data: DataSpec, kind: DataFormat, files: RunFiles, report: DataReport, progress: Progress
 ) -> str:
-    tokenizer = load_tokenizer(data.tokenizer)
-    _, examples = read_examples(data, kind, tokenizer, files.root, report, progress)
-    made = write_shards(examples, kind, tokenizer, data.sequence_length, _emptied(files.data))
+    tokenizer, segments = load_tokenizer(data.tokenizer), files.root / "tokenized"
+    _, examples = Preparation(data, kind, tokenizer, files.root, report, segments).examples(
+        progress
+    )
+    length, folder = data.sequence_length, _emptied(files.data)
+    made = write_shards(examples, kind, tokenizer, length, folder, data.max_tokens)
+    shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
     return f"{counts}, {made.num_held_out:,} held out"
 

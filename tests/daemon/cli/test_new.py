@@ -341,3 +341,10 @@ def test_a_full_disk_leaves_nothing_that_blocks_the_next_try(
         assert main(words) == 2
     assert list((tmp_path / "new").iterdir()) == []
     assert main(words) == 0
+
+
+def test_max_tokens_goes_into_the_file_of_a_run_of_text(tmp_path: Path) -> None:
+    draft = written(tmp_path, "--m", MODEL, "--data", "some/corpus", "--max-tokens", "1.5B")
+    assert (draft.model.checkpoint, draft.data.max_tokens) == (MODEL, 1_500_000_000)
+    for options in (["33B"], ["1M", *KINDS["vision"]], ["1M", *KINDS["rl"]]):
+        assert main(["new", str(tmp_path / "other.toml"), "--max-tokens", *options]) == 2

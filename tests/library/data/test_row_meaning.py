@@ -12,7 +12,8 @@ import pytest
 from pyarrow import parquet
 from token_builders import CALLS, PROMPT, chatml, small_tokenizer, turns
 
-from p2pdiloco.data.examples import read_examples, to_examples
+from p2pdiloco.data.examples import to_examples
+from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport
 from p2pdiloco.errors import UserError
@@ -59,7 +60,8 @@ class Learnt:
     ) -> None:
         tokenizer, report = small_tokenizer(template), DataReport()
         self.texts, self.targets = [], []
-        for example in read_examples(saved(rows, ending), task, tokenizer, Path(), report)[1]:
+        data = Preparation(saved(rows, ending), task, tokenizer, Path(), report)
+        for example in data.examples()[1]:
             self.texts.append(str(tokenizer.decode(example.tokens)))
             for is_target, run in groupby(range(len(example.tokens)), example.is_target.item):
                 text = str(tokenizer.decode(example.tokens[list(run)])).removesuffix("<end>")

@@ -8,7 +8,8 @@ from token_builders import chatml, small_tokenizer, turns
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from p2pdiloco.data.examples import read_examples, to_examples
+from p2pdiloco.data.examples import to_examples
+from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Conversation, DataReport, Document, Record
 from p2pdiloco.data.tokenizer import byte_tokenizer, is_byte_tokenizer, load_tokenizer
 from p2pdiloco.errors import UserError
@@ -26,7 +27,7 @@ def test_a_saved_byte_tokenizer_reads_a_file_as_bytes(tmp_path: Path) -> None:
     tokenizer = load_tokenizer(str(tmp_path))
     (tmp_path / "a.txt").write_text("Le café", encoding="utf-8")
     data = DataSpec(source="files", paths=("a.txt",))
-    task, (example,) = read_examples(data, None, tokenizer, tmp_path, DataReport())
+    task, (example,) = Preparation(data, None, tokenizer, tmp_path, DataReport()).examples()
     assert is_byte_tokenizer(tokenizer)
     assert (task, example.tokens.tolist()) == ("text", list("Le café".encode()))
 

@@ -1,0 +1,143 @@
+"""Turns a spec's data into examples, going on where it was interrupted.
+
+The data is always tokenized in the same segments, so the examples do not depend on whether or where
+that happened. A later attempt loads the saved segments and skips the files that they cover. Of the
+file in which they end, it reads the start again without tokenizing it.
+"""
+
+import hashlib
+import json
+from collections import deque
+from collections.abc import Iterator
+from importlib.metadata import version
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.examples import Encoder, choose_encoder, nonempty
+from p2pdiloco.data.reader import read_sources
+from p2pdiloco.data.records import DataReport, Example, Progress, Record
+from p2pdiloco.data.segments import Position, SegmentLog
+from p2pdiloco.data.sources import list_sources, require_within_limit
+from p2pdiloco.data.tokenizer import is_byte_tokenizer
+from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec import DataSpec
+
+SEGMENT_CHARACTERS = 1 << 23
+"""An interruption loses at most this much work, and its examples are held in memory."""
+
+PIECE_CHARACTERS_MIN = 100
+"""A shorter row counts as this long, since its example takes as much memory."""
+
+
+class Preparation:
+    """Lists the data at once, and raises UserError if there is too much of it.
+
+    Segments are saved in `folder`, if given, which the caller removes when it has the shards.
+    """
+
+    def __init__(
+        self,
+        data: DataSpec,
+        task: DataFormat | None,
+        tokenizer: PreTrainedTokenizerBase,
+        base: Path,
+        report: DataReport,
+        folder: Path | None = None,
+    ) -> None:
+        self._data, self._task, self._tokenizer, self._report = data, task, tokenizer, report
+        self._sources = list_sources(data, base, report)
+        require_within_limit(self._sources, data, are_bytes=is_byte_tokenizer(tokenizer))
+        self._log = SegmentLog(folder, self._key()) if folder else None
+        self._position = Position()
+
+    def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
+        """Returns the task and the examples, as `to_examples` does. `write_shards` applies
+        `data.max_tokens`; here it only shortens the total of `progress`."""
+        meter = _Meter(progress, self._data.max_tokens)
+        records = read_sources(self._sources, self._data, self._report, meter.on_bytes)
+        task, encoder, records = choose_encoder(
+            records, self._data, self._task, self._tokenizer, self._report
+        )
+        return task, nonempty(meter.counted(self._resumed(encoder, records, meter)), self._report)
+
+    def _resumed(
+        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_Meter"
+    ) -> Iterator[Example]:
+        notes = None
+        for position, notes, examples in self._log.read() if self._log else ():
+            self._position = position
+            self._report.restore(notes)
+            yield from examples
+        pieces = self._pieces(encoder, records)
+        if notes:
+            start, sources = self._position, self._sources
+            self._report.restore(DataReport())  # `notes` cover what is read again
+            records = read_sources(sources, self._data, self._report, meter.on_bytes, start.source)
+            pieces = self._pieces(encoder, records)
+            deque(islice(pieces, start.num_pieces), maxlen=0)
+            self._report.restore(notes)
+        yield from self._tokenized(encoder, pieces)
+
+    def _pieces(
+        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]]
+    ) -> Iterator[Any]:
+        for source, group in groupby(records, itemgetter(0)):
+            for number, piece in enumerate(encoder.pieces(map(itemgetter(1), group)), 1):
+                self._position = Position(source, number)
+                yield piece
+
+    def _tokenized(self, encoder: Encoder[Any], pieces: Iterator[Any]) -> Iterator[Example]:
+        """Saves each full segment, so small data writes nothing."""
+        num_characters = 0
+
+        def segment(first: object) -> Iterator[Any]:
+            nonlocal num_characters
+            for piece in chain([first], pieces):
+                num_characters += max(encoder.num_characters(piece), PIECE_CHARACTERS_MIN)
+                yield piece
+                if num_characters >= SEGMENT_CHARACTERS:
+                    return
+
+        for first in pieces:
+            num_characters, examples = 0, []
+            for example in encoder.examples(segment(first)):
+                examples.append(example)
+                yield example
+            if self._log and num_characters >= SEGMENT_CHARACTERS:
+                self._log.append(self._position, self._report, examples)
+
+    def _key(self) -> str:
+        """Returns a digest of all that the examples depend on, which `max_tokens` is not."""
+        tokenizer = self._tokenizer
+        rules = tokenizer.backend_tokenizer.to_str() if tokenizer.is_fast else tokenizer.get_vocab()
+        inputs = [
+            [version(name) for name in ("p2pdiloco", "transformers")],
+            [self._data.model_dump(exclude={"max_tokens"}), self._task, self._sources],
+            [rules, tokenizer.chat_template, tokenizer.special_tokens_map],
+        ]
+        text = json.dumps(inputs, sort_keys=True, default=repr)
+        return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+class _Meter:
+    """Reports the bytes read, of those that `max_tokens` will take at the rate so far."""
+
+    def __init__(self, progress: Progress | None, max_tokens: int | None) -> None:
+        self._progress, self._max_tokens = progress, max_tokens
+        self._num_tokens = 0
+
+    def counted(self, examples: Iterator[Example]) -> Iterator[Example]:
+        for example in examples:
+            self._num_tokens += len(example.tokens)
+            yield example
+
+    def on_bytes(self, done: int, total: int | None) -> None:
+        if self._max_tokens and total:
+            needed = done * self._max_tokens // self._num_tokens if self._num_tokens else None
+            total = needed and min(total, max(done, needed))
+        if self._progress:
+            self._progress(done, total)

@@ -1,0 +1,86 @@
+"""Saves examples while they are made, so that tokenizing can resume.
+
+A segment is one file: the examples of some million characters, where reading stood after them, and
+the report until there. Its name begins with a digest of all that the examples depend on.
+"""
+
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count, pairwise
+from pathlib import Path
+from zipfile import BadZipFile
+
+import numpy as np
+from pydantic import TypeAdapter
+
+from p2pdiloco.data.packing import Continued
+from p2pdiloco.data.records import DataReport, Example
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """A place in the data: after so many rows or chunks of the source with this index."""
+
+    source: int = 0
+    num_pieces: int = 0
+
+
+_STATE = TypeAdapter(tuple[Position, DataReport])
+
+
+class SegmentLog:
+    """The segments of one preparation in `folder`, which holds nothing else."""
+
+    def __init__(self, folder: Path, key: str) -> None:
+        self._folder, self._key = folder, key
+        self._num_segments = 0
+
+    def read(self) -> Iterator[tuple[Position, DataReport, list[Example]]]:
+        """Yields the segments until one is missing or damaged. Those of another key are removed."""
+        if not self._path(0).exists():
+            shutil.rmtree(self._folder, ignore_errors=True)
+        with suppress(OSError, ValueError, KeyError, EOFError, BadZipFile):
+            for index in count():
+                segment = _load(self._path(index))
+                self._num_segments = index + 1
+                yield segment
+
+    def append(self, position: Position, report: DataReport, examples: Sequence[Example]) -> None:
+        """Saves the next segment. If the disk refuses, the report says so."""
+        path = self._path(self._num_segments)
+        self._num_segments += 1
+        tokens = np.concatenate([np.empty(0, np.int64), *(each.tokens for each in examples)])
+        targets = np.concatenate([np.empty(0, np.bool_), *(each.is_target for each in examples)])
+        state = _STATE.dump_json((position, report))
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            with path.with_suffix(".tmp").open("wb") as file:
+                np.savez(
+                    file,
+                    state=np.frombuffer(state, np.uint8),
+                    tokens=tokens.astype(np.min_scalar_type(tokens.max(initial=0))),
+                    targets=np.packbits(targets),
+                    lengths=np.array([len(each.tokens) for each in examples], np.uint32),
+                    continued=np.array([isinstance(each, Continued) for each in examples]),
+                )
+            os.replace(file.name, path)  # after a power cut, the archive's checksums decide
+        except OSError as error:
+            what = f"tokens cannot be saved ({error.strerror}), so an interruption loses them"
+            report.warn(what, str(self._folder))
+
+    def _path(self, index: int) -> Path:
+        return self._folder / f"{self._key}-{index:06d}.npz"
+
+
+def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
+    with path.open("rb") as file, np.load(file, allow_pickle=False) as saved:
+        position, report = _STATE.validate_json(saved["state"].tobytes())
+        tokens = saved["tokens"].astype(np.int64)
+        targets = np.unpackbits(saved["targets"], count=len(tokens)).astype(np.bool_)
+        spans = pairwise([0, *np.cumsum(saved["lengths"]).tolist()])
+        kinds = [Continued if goes_on else Example for goes_on in saved["continued"]]
+    examples = [kind(tokens[a:b], targets[a:b]) for kind, (a, b) in zip(kinds, spans, strict=True)]
+    return position, report, examples

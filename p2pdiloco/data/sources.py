@@ -1,0 +1,108 @@
+"""Lists the files of a spec's data with their sizes, and refuses too much.
+
+Nothing is read here, so a dataset of any size takes as long as the list of its files.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from p2pdiloco.data.hub import dataset_files, is_selection, remote_size
+from p2pdiloco.data.paths import find_files, locate, shown
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.data import TOKENS_MAX
+
+PACKED_ENDINGS = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd")
+
+BYTES_PER_TOKEN = 4
+"""Of English text, with the usual tokenizers."""
+
+PACKED_RATIO = 2
+"""Text packs at least this well, also in Parquet."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A file, or rows that come without one: the built-in text, or a slice of a split."""
+
+    kind: Literal["file", "hub", "slice", "kjv"]
+    name: str
+    """A path, a URL with its revision, or a dataset's name."""
+    num_bytes: int = 0
+    stamp: int | str = 0
+    """Changes with the content, where the name does not."""
+    is_named: bool = True
+    """False if it was found in a folder, where a file that is no data is skipped."""
+
+
+def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
+    """Returns the sources in the order of reading. Relative paths begin at `base`."""
+    if data.source == "kjv":
+        return [Source("kjv", "the King James Bible")]
+    if (name := data.dataset) is None:
+        return file_sources(data.paths, base, report, data.split)
+    path = locate(name, base)
+    if path is None and name.startswith(("/", ".", "~")):
+        raise UserError(f"data.dataset: {shown(name)}: no such folder; correct the path")
+    if is_selection(data.split):
+        return [_slice(name, path, data)]
+    if path is None:
+        return [Source("hub", url, remote_size(url)) for url in dataset_files(name, data)]
+    is_saved = any((path / file).exists() for file in ("state.json", "dataset_dict.json"))
+    names = [name] if is_saved or not path.is_dir() else dataset_files(str(path.absolute()), data)
+    return file_sources(names, base, report, data.split)
+
+
+def file_sources(
+    patterns: Sequence[str], base: Path, report: DataReport, split: str
+) -> list[Source]:
+    """Returns the files that paths, folders and glob patterns name."""
+    named = {locate(pattern, base) for pattern in patterns}
+    try:
+        found = {path: path.stat() for path in find_files(patterns, base, report, split)}
+    except OSError as error:
+        raise unreadable(error.filename or ", ".join(patterns), error) from error
+    return [Source("file", str(p), s.st_size, s.st_mtime_ns, p in named) for p, s in found.items()]
+
+
+def require_within_limit(sources: Sequence[Source], data: DataSpec, *, are_bytes: bool) -> None:
+    """Raises UserError if the files suggest more tokens than a run can have. Tokens `are_bytes`
+    with the byte tokenizer."""
+    num_tokens = _text_bytes(sources) // (1 if are_bytes else BYTES_PER_TOKEN)
+    if data.max_tokens is None and num_tokens > TOKENS_MAX:
+        raise UserError(
+            f"the data's {_size(sources)} hold about {num_tokens / 1e9:,.0f} billion tokens, and a "
+            f"run has room for {TOKENS_MAX / 1e9:.0f} billion; take their start with "
+            "data.max_tokens, for example max_tokens = 1_000_000_000"
+        )
+
+
+def unreadable(name: str, error: OSError) -> UserError:
+    return UserError(f"{shown(name)}: cannot be read: {error.strerror}")
+
+
+def _slice(name: str, path: Path | None, data: DataSpec) -> Source:
+    """`datasets` gets and parses every split before it slices one, whatever `max_tokens` is."""
+    if path:
+        files = file_sources([str(path.absolute())], Path(), DataReport(), data.split)
+        return Source("slice", str(path), stamp=max(file.stamp for file in files))
+    urls = [url for url in dataset_files(name, data) if url.startswith("hf://")]
+    files = [Source("hub", url, remote_size(url)) for url in urls]
+    if data.max_tokens or _text_bytes(files) > BYTES_PER_TOKEN * TOKENS_MAX:
+        raise UserError(
+            f'data.split "{data.split}" would download all of {name}, {_size(files)}; name a '
+            'whole split, such as "train", and take its start with data.max_tokens'
+        )
+    return Source("slice", name, stamp="".join(urls[:1]))
+
+
+def _text_bytes(sources: Sequence[Source]) -> int:
+    packed = (*PACKED_ENDINGS, ".parquet", ".zip", ".tgz")
+    return sum(s.num_bytes * (PACKED_RATIO if s.name.endswith(packed) else 1) for s in sources)
+
+
+def _size(sources: Sequence[Source]) -> str:
+    return f"{sum(source.num_bytes for source in sources) / 1e9:,.1f} GB"
