@@ -60,6 +60,14 @@ def one_line(error: Exception) -> str:
     return " ".join(str(error).split())[:300] or type(error).__name__
 
 
+def advice_for_gated(repository: str) -> str:
+    """Returns what to do when the hub answers 401 or 403, for error messages."""
+    return (
+        f"it is gated or private, so accept its licence at https://huggingface.co/{repository}, "
+        "then run `hf auth login`"
+    )
+
+
 def install_command(requirement: str) -> str:
     """Returns the command that adds a package to this installation, for error messages.
 

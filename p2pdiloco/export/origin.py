@@ -190,9 +190,16 @@ def _small_files(folder: Path) -> dict[str, Path]:
 
 def _download_small_files(repository: str, revision: str, warn: Callable[[str], None]) -> None:
     """Downloads the files that transformers skips, such as the licence and a processor's
-    settings."""
+    settings. Warns if not everybody may have the model."""
     try:
-        for entry in HfApi().model_info(repository, revision=revision).siblings or ():
+        info = HfApi().model_info(repository, revision=revision)
+        if info.gated or info.private:
+            warn(
+                f"{repository} is {'gated' if info.gated else 'private'} on the hub, but the run "
+                "hands it to every member, also to those without access; make sure that its "
+                "licence allows that, and ask members to get access and run `hf auth login`"
+            )
+        for entry in info.siblings or ():
             if _is_kept(entry.rfilename):
                 hf_hub_download(repository, entry.rfilename, revision=revision)
     except (OSError, HTTPError) as error:

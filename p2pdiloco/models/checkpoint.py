@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 from huggingface_hub import list_repo_files
-from huggingface_hub.errors import StrictDataclassError
+from huggingface_hub.errors import GatedRepoError, StrictDataclassError
 from safetensors import SafetensorError
 from transformers import (
     AutoConfig,
@@ -24,7 +24,7 @@ from transformers import (
 )
 from transformers.utils import cached_file
 
-from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import four_bit, refusals
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.towers import drop_towers, is_multimodal
@@ -206,6 +206,8 @@ def loading(source: str) -> Iterator[None]:
             f"({one_line(error)}); download or copy them again"
         ) from error
     except (OSError, ValueError, KeyError, ImportError, StrictDataclassError) as error:
+        if isinstance(error.__cause__, GatedRepoError):
+            _refuse(source, f"cannot be loaded; {advice_for_gated(source)}")
         _refuse(source, refusals.objection_to_files(_files_on_hub(source)))
         raise UserError(
             f"model.checkpoint {source!r} cannot be loaded: {one_line(error)}"

@@ -1,6 +1,7 @@
 """The paths of a run's files in the directory of a node or the first peer.
 
-    DIR/run-files/base/        the frozen checkpoint under an adapter, as on the hub
+    DIR/run-files/base/        the frozen checkpoint under an adapter, as on the hub;
+                               without one, the hub's files until the first states are built
     DIR/run-files/model/       generation settings, and tensors that are neither trained nor base
     DIR/run-files/tokenizer/   the tokenizer with its chat template
     DIR/run-files/data/        the held-out shard and the training shards

@@ -13,6 +13,9 @@ Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 CODE_FILE = "task/code.py"
 """The name of `rl.code` in a manifest."""
 
+HUB_WEIGHTS_FILE = "model/hub-weights.json"
+"""The name of `HubWeights` in a manifest. As a file, it means nothing to older nodes."""
+
 
 class TensorLayout(Section):
     """A trained tensor of the model: with all of them every node can tell the fragments apart."""
@@ -40,6 +43,14 @@ class HubSource(Section):
 
     repository: str = Field(pattern=r"^[\w.-]{1,96}(/[\w.-]{1,96})?$")
     revision: str = Field(pattern=r"^[\w.-]{1,96}$")
+
+
+class HubWeights(Section):
+    """The files on the hub that a run without an adapter began with. Peers need not have them."""
+
+    source: HubSource
+    files: tuple[RunFile, ...]
+    """Under the names that they would have in `base/`."""
 
 
 class Footprint(Section):

@@ -9,6 +9,7 @@ import pytest
 import torch
 from checkpoint_kinds import TEXT_MODELS, WITH_TOWERS, model_with_tower
 from peft import LoraConfig, PeftModel, get_peft_model
+from safetensors.torch import load_file, save_file
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
 
@@ -32,7 +33,9 @@ from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight import trial
 from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
+from p2pdiloco_daemon.provision.first_states_process import write_first_states
+from p2pdiloco_daemon.storage.genesis_states import built_path, genesis_anchors
 
 BASE, FIRST, LORA = Path("base"), Path("first"), AdapterSpec(alpha=256.0)
 
@@ -112,6 +115,23 @@ def test_the_default_targets_fit_any_architecture(kind: str) -> None:
     task, _ = start(LORA)
     assert ("experts" in adapted(task)) == (kind in ("qwen3_moe", "gpt_oss", "phimoe"))
     require_faithful_exports(task)
+
+
+@pytest.mark.parametrize("kind", ["qwen3_moe", "mistral3"])
+def test_a_member_builds_the_signed_first_states_from_the_checkpoint(kind: str) -> None:
+    is_text = kind in TEXT_MODELS
+    write_checkpoint(
+        BASE, tiny_model(kind, **TEXT_MODELS[kind]) if is_text else model_with_tower(kind)
+    )
+    task, _ = start(None)
+    shutil.copytree(BASE, task.files.base)
+    assert write_first_states(FirstStatesRequest(task.spec, task.files.root)) == []
+
+    tensors = load_file(path := task.files.base / "model.safetensors")
+    tensors[next(name for name in tensors if "embed_tokens" in name)][0] += 1
+    save_file(tensors, path)
+    assert write_first_states(FirstStatesRequest(task.spec, task.files.root)) == [0]
+    assert [built_path(FIRST, p).exists() for p in (0, 1)] == [False, True]
 
 
 def test_dropout_leaves_the_experts_out_and_says_so() -> None:

@@ -1,6 +1,7 @@
 """The task vision, from `new` to an export that transformers' `pipeline` loads."""
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -26,6 +27,8 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
+from p2pdiloco_daemon.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.provision.tokenize_process import update_shards
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
@@ -254,3 +257,10 @@ def test_a_member_with_the_invite_alone_trains_a_resnet_whose_statistics_are_mer
     assert all(weights[name].any() for name in weights if name.endswith("running_mean"))
     classify = transformers.pipeline("image-classification", model=str(tmp_path / "out"))
     assert [classify(photo(channel, 99))[0]["label"] for channel in (2, 1, 0)] == list(CLASSES)
+
+
+def test_a_member_builds_the_signed_first_states_from_the_checkpoint(tmp_path: Path) -> None:
+    checkpoint = write_checkpoint(tmp_path / "base", "resnet", ["a", "b"])
+    run = Run(tmp_path, "--model", checkpoint)
+    shutil.copytree(checkpoint, run.task.files.base)
+    assert write_first_states(FirstStatesRequest(run.spec, run.task.files.root)) == []

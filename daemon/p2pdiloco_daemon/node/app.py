@@ -131,7 +131,7 @@ async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) 
     )
     if spec.manifest:
         status.sentence = "Getting the files that the first step needs."
-        await prepare_while_serving(provisioner, network, run_id, context.traffic)
+        await prepare_while_serving(provisioner, network, run_id, context.traffic, storage)
     return provisioner
 
 

@@ -21,7 +21,8 @@ from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
 from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, HubSource, Manifest, RunFile, RunSpec
-from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.files import RunFiles, sha256_of
+from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, HubWeights
 from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
@@ -75,6 +76,8 @@ def finish_files(
     if checkpoint := inputs.model.checkpoint:
         _write_origin(inputs, checkpoint, files, model)
     hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
+    if checkpoint and not draft.adapter:
+        _write_hub_weights(checkpoint, files)
     return Manifest(
         task=task,
         files=_list_files(draft, files),
@@ -132,6 +135,22 @@ def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | 
         if not target.exists():
             shutil.copyfile(source, target)
     return HubSource(repository=checkpoint, revision=folder.name) if is_on_hub else None
+
+
+def _write_hub_weights(checkpoint: str, files: RunFiles) -> None:
+    """Tells members where the first weights are, if that is the hub."""
+    if Path(checkpoint).is_dir():
+        return
+    folder = checkpoint_folder(checkpoint)
+    paths = {f"base/{name}": folder / name for name in weight_files(folder)}
+    weights = HubWeights(
+        source=HubSource(repository=checkpoint, revision=folder.name),
+        files=tuple(
+            RunFile(name=name, num_bytes=path.stat().st_size, sha256=sha256_of(path))
+            for name, path in paths.items()
+        ),
+    )
+    (files.root / HUB_WEIGHTS_FILE).write_text(weights.model_dump_json(), encoding="utf-8")
 
 
 def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:

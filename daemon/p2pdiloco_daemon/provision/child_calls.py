@@ -7,10 +7,11 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from types import NoneType
+from typing import Any, cast
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.registry import DataFormat
-from p2pdiloco.spec import DataSpec, HubSource
+from p2pdiloco.spec import DataSpec, HubSource, RunSpec
 from p2pdiloco_daemon.system.processes.call import ChildFunction
 
 PROGRESS_EVERY_S = 0.2
@@ -37,6 +38,24 @@ class DownloadRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class Refusal:
+    """The reason why a download has ended early."""
+
+    reason: str
+    status: int | None = None
+    retry_after_s: float = 0.0
+    is_final: bool = False
+    """Whether another attempt would end the same way."""
+
+
+@dataclass(frozen=True, slots=True)
+class FirstStatesRequest:
+    spec: RunSpec
+    root: Path
+    """The folder of the run's files, with the checkpoint in `base/`."""
+
+
+@dataclass(frozen=True, slots=True)
 class TokenizeRequest:
     data: DataSpec
     data_format: DataFormat
@@ -46,8 +65,11 @@ class TokenizeRequest:
     """The member's data, as absolute paths or patterns."""
 
 
-DOWNLOAD = ChildFunction(
-    "p2pdiloco_daemon.provision.hub_process", DownloadRequest, ByteCount, NoneType
+DOWNLOAD: ChildFunction[DownloadRequest, ByteCount, Refusal | None] = ChildFunction(
+    "p2pdiloco_daemon.provision.hub_process", DownloadRequest, ByteCount, cast(Any, Refusal | None)
+)
+FIRST_STATES = ChildFunction(
+    "p2pdiloco_daemon.provision.first_states_process", FirstStatesRequest, NoneType, list[int]
 )
 TOKENIZE = ChildFunction(
     "p2pdiloco_daemon.provision.tokenize_process", TokenizeRequest, ByteCount, list[str]

@@ -55,6 +55,11 @@ class Donors:
         slow = [peer for peer in asked if peer not in answers]
         return holders + slow if holders and not patient else holders
 
+    async def known(self) -> list[str]:
+        """Returns the first peers, then a sample of the members."""
+        await self._renew_sample()
+        return sorted(self._sample, key=lambda peer: peer not in self.first_peers)
+
     def why_none(self, file: RunFile) -> str:
         if any(banned == file for _, banned in self._banned_until):
             return "the peers that have it sent wrong bytes"
@@ -81,7 +86,7 @@ class Donors:
         answers: dict[str, bool] = {}
 
         async def ask(peer: str) -> None:
-            has_it = await self._has(peer, file)
+            has_it = await self.has(peer, file_path(file.sha256), file.num_bytes)
             if has_it and not any(answers.values()) and not deadline.expired():
                 deadline.reschedule(self._now() + grace_s)
             answers[peer] = has_it
@@ -92,9 +97,10 @@ class Donors:
                     group.create_task(ask(peer), name=f"asking {peer}")
         return answers
 
-    async def _has(self, peer: str, file: RunFile) -> bool:
+    async def has(self, peer: str, path: str, num_bytes: int) -> bool:
+        """Returns whether the peer serves a body of that size."""
         place = memoryview(bytearray(1))
-        chunk = Chunk(file_path(file.sha256), 0, file.num_bytes, place, ANSWER_S, lambda _: None)
+        chunk = Chunk(path, 0, num_bytes, place, ANSWER_S, lambda _: None)
         try:
             await self._exchange.fetch_chunk(peer, chunk)
         except Busy:

@@ -4,11 +4,17 @@ It uses the hub client's session, with its endpoint, token and proxies, but not 
 which cannot resume after a kill and writes outside the node's directory.
 """
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 
 from huggingface_hub import get_session, hf_hub_url
-from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
+from huggingface_hub.utils import (  # type: ignore[attr-defined]
+    build_hf_headers,
+    parse_ratelimit_headers,
+)
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import NetworkError
@@ -16,36 +22,49 @@ from p2pdiloco_daemon.provision.child_calls import (
     DOWNLOAD,
     ByteCount,
     DownloadRequest,
+    Refusal,
     batched_progress,
 )
 from p2pdiloco_daemon.system.processes.call import serve
 
 
-def download(url: str, partial: Path, num_bytes: int, progress: Progress) -> None:
+def download(url: str, partial: Path, num_bytes: int, progress: Progress) -> Refusal | None:
     """Appends to `partial`, never beyond `num_bytes`. The daemon enforces the deadlines."""
     with partial.open("ab") as file:
         wanted = {"Range": f"bytes={file.tell()}-", "Accept-Encoding": "identity"}
         with get_session().stream(
             "GET", url, headers=build_hf_headers() | wanted, follow_redirects=True, timeout=None
         ) as response:
-            if response.status_code not in (200, 206):
-                raise NetworkError(f"HTTP {response.status_code}")
+            if (status := response.status_code) not in (200, 206):
+                is_final = status < 500 and status not in (408, 429)
+                return Refusal(f"HTTP {status}", status, retry_after_s(response.headers), is_final)
             offset = file.tell() if response.status_code == 206 else 0
             for piece in response.iter_bytes():
                 if offset + len(piece) > num_bytes:
-                    raise NetworkError("its file is larger than the run's")
+                    return Refusal("its file is larger than the run's", is_final=True)
                 file.write(piece[file.tell() - offset :])  # a mirror may ignore the range
                 offset += len(piece)
                 progress(offset, num_bytes)
-        if offset < num_bytes:
-            raise NetworkError("its file is smaller than the run's")
+    is_short = offset < num_bytes  # a connection that breaks raises an error instead
+    return Refusal("its file is smaller than the run's", is_final=True) if is_short else None
 
 
-def _work(request: DownloadRequest, report: Callable[[ByteCount], None]) -> None:
+def retry_after_s(headers: Mapping[str, str]) -> float:
+    """Returns the pause that `Retry-After` or the hub's `RateLimit` asks for, or else 0."""
+    value = headers.get("Retry-After", "").strip()
+    if value.isdecimal():
+        return float(value)
+    with suppress(ValueError, OverflowError):
+        return max(0.0, parsedate_to_datetime(value).timestamp() - time.time())
+    limit = parse_ratelimit_headers(headers)
+    return limit.reset_in_seconds if limit and not limit.remaining else 0.0
+
+
+def _work(request: DownloadRequest, report: Callable[[ByteCount], None]) -> Refusal | None:
     with batched_progress(report) as progress:
         try:
             url = hf_hub_url(request.hub.repository, request.name, revision=request.hub.revision)
-            download(url, request.partial, request.num_bytes, progress)
+            return download(url, request.partial, request.num_bytes, progress)
         except Exception as error:  # whichever HTTP library the hub client uses
             raise NetworkError(str(error) or type(error).__name__) from error
 

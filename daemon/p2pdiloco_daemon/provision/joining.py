@@ -27,7 +27,7 @@ async def find_members(network: Network, run_id: str, storage: NodeStorage) -> l
 
 
 async def prepare_while_serving(
-    provisioner: Provisioner, network: Network, run_id: str, traffic: Traffic
+    provisioner: Provisioner, network: Network, run_id: str, traffic: Traffic, storage: NodeStorage
 ) -> None:
     """Serves what is here already: two restarted nodes may each lack a file that the other has."""
     is_serving = asyncio.Event()
@@ -43,3 +43,4 @@ async def prepare_while_serving(
     async with network.working(serve):
         await is_serving.wait()
         await provisioner.prepare()
+        await provisioner.build_first_states(storage)

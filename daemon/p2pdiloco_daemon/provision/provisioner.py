@@ -9,12 +9,13 @@ from functools import partial
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
-from p2pdiloco.spec.genesis import CODE_FILE
+from p2pdiloco.spec.genesis import CODE_FILE, HUB_WEIGHTS_FILE
 from p2pdiloco.tasks.rl.environments import EnvironmentFailed
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.provision.base_model import BaseFetcher
 from p2pdiloco_daemon.provision.donors import Donors
+from p2pdiloco_daemon.provision.first_states import FirstStates
 from p2pdiloco_daemon.provision.own_data import own_paths, tokenize
 from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.provision.report import ProvisionReport
@@ -24,6 +25,7 @@ from p2pdiloco_daemon.rl.user_code.code_process import Code, CodeProcess
 from p2pdiloco_daemon.rl.user_code.consent import require_consent
 from p2pdiloco_daemon.rl.user_code.task import code_of
 from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 RETRY_S = (2.0, 30.0)
 """The first and the longest pause after a failure; it doubles."""
@@ -52,7 +54,7 @@ class Provisioner:
         self._is_own = self._reads_data and spec.data.source == "own"
         self.store = FileStore(self._files.root, report)
         self._peers = PeerFetcher(exchange, donors, self.store, report)
-        self._throttle = exchange.throttle
+        self._exchange = exchange
         self.shards: ShardKeeper | None = None
         if self._reads_data and not self._is_own and (shards := training_shards(spec)):
             first = first_shard(spec.seed, node_key, len(shards))
@@ -68,7 +70,7 @@ class Provisioner:
             await self.store.scan(wanted)
         if spec.code_digest:
             await self._prepare_code(spec.code_digest)
-        base = BaseFetcher(spec, self.store, self._peers, self._report, self._throttle)
+        base = BaseFetcher(spec, self.store, self._peers, self._report, self._exchange.throttle)
         if options.base:
             with stage(Cause.STARTING, f"Checking the base model in {options.base}."):
                 await self._retry(partial(base.take_from, options.base))
@@ -82,6 +84,13 @@ class Provisioner:
             await self._fetch(f"data/{HELD_OUT_SHARD}")
             with stage(Cause.FETCHING_FILES, FETCHING_FILES):
                 await self._retry(self.shards.fetch_first)
+
+    async def build_first_states(self, storage: NodeStorage) -> None:
+        """After `prepare`, takes the weights of a whole model from the hub, where that pays."""
+        if self._spec.adapter is None and listed(self._spec, HUB_WEIGHTS_FILE):
+            parts = self.store, self._exchange, self._peers.donors, self._report
+            with self._report.in_stage(Cause.FETCHING_BASE, "Fetching the first weights."):
+                await FirstStates(self._spec, storage, *parts).build(self._options.forkserver)
 
     async def _prepare_code(self, digest: str) -> None:
         await self._fetch(CODE_FILE)

@@ -67,6 +67,11 @@ class FileStore:
         self.served.update({held.sha256: self.root / held.name for held in self._held})
         await _on_disk(self.root / file.name, _unlink)
 
+    async def discard(self, file: RunFile) -> None:
+        """Removes a file, and also what has arrived of it."""
+        await self.remove(file)
+        await _on_disk(self.partial(file), _unlink)
+
     def partial(self, file: RunFile) -> Path:
         return self.root / "partial" / file.sha256
 

@@ -14,6 +14,7 @@ from p2pdiloco_daemon.peers.checked_fetch import Check, check_payload
 from p2pdiloco_daemon.peers.client import FetchFailed
 from p2pdiloco_daemon.peers.download import Download
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
+from p2pdiloco_daemon.storage.genesis_states import built_path, take_built
 from p2pdiloco_daemon.storage.part_files import PartInfo
 
 SNAPSHOTS_MAX = 8
@@ -33,6 +34,8 @@ class CatchUpHandlers:
         try:
             records, snapshots = await self._records_of(peer, fragment, after_version)
             begun = await self._storage.disk.run(self._storage.arrivals.begun, fragment)
+            if records and (built := await self._built(fragment)):
+                snapshots, begun = (*snapshots, built), built  # preferred, if the records reach it
         except Expected as error:
             self._shell.post(events.RecordsFailed(peer, fragment, reason_of(error)))
         else:
@@ -50,6 +53,13 @@ class CatchUpHandlers:
                     action.fragment, reason_of(error), diverged=isinstance(error, DivergedError)
                 )
             )
+
+    async def _built(self, fragment: int) -> events.SnapshotInfo | None:
+        """Returns version 0, if this node has built it from the hub's files and has no state."""
+        node, path = self._shell.node.state, built_path(self._storage.store.directory, fragment)
+        if node.registers[fragment].chain or not await self._storage.disk.run(path.exists):
+            return None
+        return events.SnapshotInfo(0, node.config.genesis_digests[fragment])
 
     async def _records_of(
         self, peer: PeerId, fragment: int, after_version: int
@@ -78,6 +88,12 @@ class CatchUpHandlers:
         zero, so only the bytes before it are asked for."""
         replica = self._storage.replica
         size = replica.fragments[fragment].size
+        directory, first = (
+            self._storage.store.directory,
+            None if info.version else info.state_digest,
+        )
+        if built := await self._storage.disk.run(take_built, directory, fragment, size, first):
+            return built
         part = PartInfo(info.version, info.state_digest, replica.state_bytes(fragment))
         num_zeros = 4 * size if replica.stores_momentum and info.version == 0 else 0
         body = await self._storage.arrivals.download(fragment, part, num_zeros)

@@ -1,16 +1,48 @@
-"""Version 0 of each fragment at the first peer, packed as donors serve it."""
+"""Version 0 of each fragment, packed as donors serve it.
 
+The first peer keeps these files. A member that has built them from the hub uses each once.
+"""
+
+import logging
+import mmap
 from pathlib import Path
 
-from p2pdiloco.optim.fragment_state import genesis, state_parts, unpack_state
+from p2pdiloco.errors import PayloadError
+from p2pdiloco.optim.fragment_state import FragmentState, genesis, state_parts, unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.files import write_whole
+
+logger = logging.getLogger(__name__)
 
 
 def genesis_path(directory: Path, fragment: int) -> Path:
     return directory / "genesis" / f"{fragment}.state"
+
+
+def built_path(directory: Path, fragment: int) -> Path:
+    """Returns where the member of this directory builds version 0."""
+    return genesis_path(RunFiles.in_directory(directory).base, fragment)
+
+
+def take_built(
+    directory: Path, fragment: int, size: int, digest: str | None
+) -> FragmentState | None:
+    """Removes the file that the member has built, and returns its state if `digest` is asked for.
+    Blocks."""
+    path = built_path(directory, fragment)
+    try:
+        with path.open("rb") as file:
+            path.unlink()
+            data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        return unpack_state(data, fragment, size, digest) if digest else None
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, PayloadError) as error:
+        logger.warning("cannot start from %s, so it is fetched from peers: %s", path, error)
+        return None
 
 
 def write_genesis(

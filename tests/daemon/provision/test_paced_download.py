@@ -10,7 +10,7 @@ from aiohttp import web
 from p2pdiloco.spec import HubSource, RunFile
 from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
-from p2pdiloco_daemon.provision import base_model
+from p2pdiloco_daemon.provision import hub_files
 from p2pdiloco_daemon.provision.child_calls import PROGRESS_EVERY_BYTES
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(300)]
@@ -37,7 +37,7 @@ class Witness(Throttle):
 def test_a_download_never_runs_ahead_of_the_cap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(base_model, "HUB_ANSWER_S", 100.0)
+    monkeypatch.setattr(hub_files, "HUB_ANSWER_S", 100.0)
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hub-home"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
     target = tmp_path / "partial"
@@ -54,7 +54,7 @@ def test_a_download_never_runs_ahead_of_the_cap(
             monkeypatch.setenv("HF_ENDPOINT", url)
             throttle.set_cap(2e6 / 8)
             source = HubSource(repository="some/model", revision="main")
-            await base_model.download(source, file, target, throttle, lambda *_: None)
+            await hub_files.download(source, file, target, throttle, lambda *_: None)
 
     asyncio.run(main())
     assert target.read_bytes() == CONTENT

@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_bo
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.provision import base_model, donors, peers, provisioner, shards
+from p2pdiloco_daemon.provision import donors, hub_files, peers, provisioner, shards
 from p2pdiloco_daemon.provision.report import ProvisionReport
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(180)]
@@ -268,7 +268,7 @@ def test_the_hub_comes_before_peers(
     answer: Callable[[web.Request], Awaitable[web.StreamResponse]],
     told: str,
 ) -> None:
-    monkeypatch.setattr(base_model, "HUB_ANSWER_S", 100.0)
+    monkeypatch.setattr(hub_files, "HUB_ANSWER_S", 100.0)
     swarm.offer("first")
     write(swarm.files.root / "partial" / DIGESTS[WEIGHTS], CONTENT[WEIGHTS][:777])
 
@@ -287,7 +287,8 @@ def test_the_hub_comes_before_peers(
 
 
 def test_a_silent_hub_is_given_up(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base_model, "HUB_ANSWER_S", 0.2)
+    monkeypatch.setattr(hub_files, "HUB_ANSWER_S", 0.2)
+    monkeypatch.setattr(hub_files, "HUB_PATIENCE_S", 0.0)
     swarm.offer("first")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         use_hub(f"http://127.0.0.1:{silent.getsockname()[1]}", swarm, monkeypatch)

@@ -7,7 +7,7 @@ import pytest
 from aiohttp import web
 
 from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
-from p2pdiloco_daemon.provision import base_model
+from p2pdiloco_daemon.provision import hub_files
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.findings import Cause
 from tests.daemon.provision.test_provision import CONTENT, DIGESTS, WEIGHTS, Swarm, use_hub
@@ -22,7 +22,7 @@ FULL = Path("/dev/full")
 def test_a_full_disk_under_a_download_is_not_blamed_on_the_hub(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(base_model, "HUB_ANSWER_S", 100.0)
+    monkeypatch.setattr(hub_files, "HUB_ANSWER_S", 100.0)
     swarm.offer("first", CONTENT.keys() - {WEIGHTS})
     partial, told = swarm.files.root / "partial" / DIGESTS[WEIGHTS], []
     partial.parent.mkdir(parents=True)

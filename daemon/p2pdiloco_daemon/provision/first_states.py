@@ -1,0 +1,122 @@
+"""Builds version 0 of a whole model from the hub's files, to spare the peers.
+
+The node's first catch-up takes it for its snapshot, and replays all merges. That pays only while
+they are smaller than a state and peers still have them: at the start of a run, when most members
+come and the first peer is the only donor.
+"""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from p2pdiloco.errors import StoreError, UserError, one_line
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, HubWeights
+from p2pdiloco_bootstrap.http.peer_api import merge_path
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.provision.child_calls import FIRST_STATES, FirstStatesRequest
+from p2pdiloco_daemon.provision.donors import ANSWER_S, Donors
+from p2pdiloco_daemon.provision.hub_files import HubFetcher
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.provision.store import FileStore
+from p2pdiloco_daemon.shell.catch_up import unpack_page
+from p2pdiloco_daemon.shell.interface import Expected
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.genesis_states import built_path
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+
+PEERS_ASKED_MAX = 4
+"""The first peer has the longest log, and members tell of a run that it does not follow."""
+
+BUILD_S = 1800.0
+"""Enough to read 8 B parameters from a hard disk, and write them again."""
+
+
+class FirstStates:
+    """Whatever fails here, peers serve the states, and the page says why."""
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        storage: NodeStorage,
+        store: FileStore,
+        exchange: Exchange,
+        donors: Donors,
+        report: ProvisionReport,
+    ) -> None:
+        self._spec, self._storage, self._store = spec, storage, store
+        self._exchange, self._donors, self._report = exchange, donors, report
+
+    async def build(self, forkserver: Forkserver | None) -> None:
+        """Writes version 0 of the fragments, unless the node has begun to get a state. The hub's
+        files stay only if this is cancelled."""
+        weights = None
+        try:
+            weights = await asyncio.to_thread(_read_weights, self._store.root / HUB_WEIGHTS_FILE)
+            if not await self._storage.disk.run(self._has_begun):
+                obstacle = await self._why_no_replay() or await self._from_hub(weights, forkserver)
+                if obstacle:
+                    self._report.set_base_source(f"from peers, because {obstacle}")
+        except (UserError, StoreError, ChildFailed, ValidationError) as error:
+            obstacle = f"the hub's files cannot be used: {one_line(error)}"
+            self._report.set_base_source(f"from peers, because {obstacle}")
+        with suppress(StoreError):
+            for file in weights.files if weights else ():
+                await self._store.discard(file)
+
+    def _has_begun(self) -> bool:
+        storage = self._storage
+        fragments = range(len(storage.replica.fragments))
+        if all(built_path(storage.store.directory, p).exists() for p in fragments):
+            return True
+        return any(storage.store.snapshots(p) or storage.arrivals.begun(p) for p in fragments)
+
+    async def _why_no_replay(self) -> str | None:
+        """Judges by the largest fragment. Nothing is verified: a lie can only cost a download."""
+        replica, peers = self._storage.replica, (await self._donors.known())[:PEERS_ASKED_MAX]
+        p = max(replica.fragments, key=lambda fragment: fragment.size).index
+        versions: list[int] = []
+        is_replayable: list[bool] = []
+
+        async def ask(peer: str) -> None:
+            with suppress(*Expected):
+                async with asyncio.timeout(ANSWER_S):
+                    records, snapshots = unpack_page(await self._exchange.records(peer, p, 0))
+                versions.extend([*(r.version for r in records), *(s.version for s in snapshots)])
+                num_bytes = sum(record.payload_bytes for record in records)
+                if records and records[0].version == 1 and num_bytes < replica.state_bytes(p):
+                    path = merge_path(p, 1, records[0].payload_digest)
+                    is_replayable.append(
+                        await self._donors.has(peer, path, records[0].payload_bytes)
+                    )
+
+        async with asyncio.TaskGroup() as group:
+            for peer in peers:
+                group.create_task(ask(peer), name=f"asking {peer}")
+        if not any(versions) or any(is_replayable):
+            return None
+        return f"the run has moved too far from the hub's weights (version {max(versions)})"
+
+    async def _from_hub(self, weights: HubWeights, forkserver: Forkserver | None) -> str | None:
+        """Returns why the hub's files did not give all fragments, or None if they did."""
+        hub = HubFetcher(weights.source, self._store, self._report, self._exchange.throttle)
+        await self._store.scan(weights.files)
+        for file in self._store.missing(weights.files):
+            if obstacle := await hub.fetch(file):
+                return obstacle
+        request = FirstStatesRequest(self._spec, self._store.root)
+        differing = await call_in_child(
+            FIRST_STATES, request, Timeouts(total_s=BUILD_S), forkserver=forkserver
+        )
+        if differing:
+            return f"the hub's files give other values than the run's in fragments {differing}"
+        return None
+
+
+def _read_weights(path: Path) -> HubWeights:
+    with disk_access(path):
+        return HubWeights.model_validate_json(path.read_bytes())

@@ -1,0 +1,145 @@
+"""Gets a checkpoint's files from the hub's cache or the hub, with retries."""
+
+import asyncio
+from functools import partial
+from math import inf
+from pathlib import Path
+
+from huggingface_hub import constants as hub_settings
+from rich.filesize import decimal
+
+from p2pdiloco.data.records import Progress
+from p2pdiloco.errors import StoreError, UserError, advice_for_gated
+from p2pdiloco.spec import HubSource, RunFile
+from p2pdiloco_bootstrap.libp2p.throttle import Throttle
+from p2pdiloco_daemon.provision.child_calls import DOWNLOAD, ByteCount, DownloadRequest, Refusal
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.provision.store import FileStore
+from p2pdiloco_daemon.status.diagnosis import is_disk_full
+from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
+
+HUB_ANSWER_S = 8.0
+"""From the name lookup to the first byte, whatever the hub client's own timeouts are."""
+
+HUB_SILENCE_S = 20.0
+
+HUB_PATIENCE_S = 330.0
+"""The hub is waited for so long after it has stopped sending. Its rate limits last five minutes."""
+
+HUB_RETRY_S = (2.0, 30.0)
+"""The first and the longest pause, unless the hub names a longer one; it doubles."""
+
+HUB_PROGRESS_BYTES = 1 << 20
+"""A download that broke after at least this much renews the patience."""
+
+
+class HubFetcher:
+    """The files share one patience. Once it is used up, each still gets one attempt."""
+
+    def __init__(
+        self, hub: HubSource, store: FileStore, report: ProvisionReport, throttle: Throttle
+    ) -> None:
+        self._hub, self._store, self._report, self._throttle = hub, store, report, throttle
+        self._now = asyncio.get_running_loop().time
+        self._gives_up_at: float | None = None
+        self._barred_until = -inf
+        """The end of the hub's last `Retry-After`."""
+        self._differing: set[RunFile] = set()
+
+    async def fetch(self, file: RunFile) -> str | None:
+        """Returns why the store lacks the file, or None if it has it now. Raises StoreError."""
+        name, source = self._hub.repository, "from this machine's hub cache"
+        if not await self._store.adopt(file, await asyncio.to_thread(_cached, self._hub, file)):
+            if hub_settings.HF_HUB_OFFLINE:
+                return "HF_HUB_OFFLINE is set"
+            if file not in self._differing and (obstacle := await self._download(file)):
+                self._report.set_problem(None)
+                return obstacle
+            if file in self._differing or not await self._store.finish(file):
+                self._differing.add(file)
+                return f"{name_of(file)} of {name} on the hub differs from the run's"
+            source = "from the hub"
+        if is_weights(file):
+            self._report.set_base_source(f"{source} ({name})")
+        return None
+
+    async def _download(self, file: RunFile) -> str | None:
+        """Completes the partial file, or returns why it has given up."""
+        name, (pause_s, longest_s) = self._hub.repository, HUB_RETRY_S
+        if self._now() < self._barred_until:
+            return f"the hub has asked for a pause of {self._barred_until - self._now():.0f} s"
+        while (offset := await self._store.resume_offset(file)) < file.num_bytes:
+            refusal = await self._attempt(file, offset)
+            if not refusal or await self._store.resume_offset(file) >= offset + HUB_PROGRESS_BYTES:
+                self._gives_up_at, pause_s = None, HUB_RETRY_S[0]
+            if not refusal:
+                break
+            obstacle = f"the hub did not give {name} ({refusal.reason})"
+            if refusal.status in (401, 403):
+                return f"{obstacle}; {advice_for_gated(name)}"
+            wait_s = max(pause_s, refusal.retry_after_s)
+            self._gives_up_at = self._gives_up_at or self._now() + HUB_PATIENCE_S
+            if refusal.is_final or (left_s := self._gives_up_at - self._now()) < wait_s:
+                self._barred_until = self._now() + refusal.retry_after_s
+                return obstacle
+            self._report.set_problem(
+                f"The hub did not give {name_of(file)} ({refusal.reason}). Next try in "
+                f"{wait_s:.0f} s; peers are asked after {left_s:.0f} s, or at once if the node is "
+                "started with HF_HUB_OFFLINE=1."
+            )
+            await asyncio.sleep(wait_s)
+            pause_s = min(2 * pause_s, longest_s)
+        return None
+
+    async def _attempt(self, file: RunFile, offset: int) -> Refusal | None:
+        try:
+            with self._report.working(f"Downloading {name_of(file)}", is_transfer=True) as progress:
+                progress(offset, file.num_bytes)
+                target, on_bytes = self._store.partial(file), partial(self._on_bytes, progress)
+                return await download(self._hub, file, target, self._throttle, on_bytes)
+        except (UserError, ChildFailed) as error:
+            if is_disk_full(str(error)):
+                needs = f"it takes {decimal(file.num_bytes)}"
+                raise StoreError(f"Cannot store {file.name}: {error}; {needs}.") from error
+            return Refusal(str(error))
+
+    def _on_bytes(self, progress: Progress, done_bytes: int, total_bytes: int | None) -> None:
+        self._report.set_problem(None)
+        progress(done_bytes, total_bytes)
+
+
+async def download(
+    hub: HubSource, file: RunFile, target: Path, throttle: Throttle, progress: Progress
+) -> Refusal | None:
+    """Appends the rest of the file to `target`, within the upload cap."""
+
+    async def on_progress(count: ByteCount) -> None:
+        progress(count.done, count.total)
+        await throttle.download(count.new)
+
+    request = DownloadRequest(hub, name_of(file), file.num_bytes, target)
+    timeouts = Timeouts(first_progress_s=HUB_ANSWER_S, next_progress_s=HUB_SILENCE_S)
+    return await call_in_child(DOWNLOAD, request, timeouts, on_progress=on_progress)
+
+
+def name_of(file: RunFile) -> str:
+    """Returns the name in the checkpoint."""
+    return file.name.removeprefix("base/")
+
+
+def is_weights(file: RunFile) -> bool:
+    return file.name.endswith(".safetensors")
+
+
+def matching(folder: Path, pattern: str) -> list[Path]:
+    """Returns the files of a glob pattern; none if the folder cannot be read."""
+    try:
+        return sorted(folder.glob(pattern))
+    except OSError:
+        return []
+
+
+def _cached(hub: HubSource, file: RunFile) -> list[Path]:
+    """The file in every cached revision: the digest decides, and revisions often share weights."""
+    repository = Path(hub_settings.HF_HUB_CACHE, f"models--{hub.repository.replace('/', '--')}")
+    return matching(repository, f"snapshots/*/{name_of(file)}")
