@@ -81,7 +81,7 @@ def test_each_comment_of_the_short_file_can_be_set(tmp_path: Path, kind: str) ->
     text = (tmp_path / "run.toml").read_text()
     for line in re.findall(r"(?m)^# (\w+ = .*)", text):
         edited = with_defaults(parse_spec(text.replace(f"# {line}", line), "run.toml"))
-        assert (edited == run) != line.startswith(("paths", "tokens"))
+        assert (edited == run) != line.startswith(("paths", "tokens", "max_tokens"))
 
 
 @pytest.mark.parametrize("all_keys", [False, True])
