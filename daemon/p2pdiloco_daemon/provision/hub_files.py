@@ -26,6 +26,9 @@ HUB_SILENCE_S = 20.0
 HUB_PATIENCE_S = 330.0
 """The hub is waited for so long after it has stopped sending. Its rate limits last five minutes."""
 
+UNREACHED_PATIENCE_S = 20.0
+"""A hub that has never answered is waited for only so long: this network may not reach it."""
+
 HUB_RETRY_S = (2.0, 30.0)
 """The first and the longest pause, unless the hub names a longer one; it doubles."""
 
@@ -41,7 +44,8 @@ class HubFetcher:
     ) -> None:
         self._hub, self._store, self._report, self._throttle = hub, store, report, throttle
         self._now = asyncio.get_running_loop().time
-        self._gives_up_at: float | None = None
+        self._failing_since: float | None = None
+        self._has_answered = False
         self._barred_until = -inf
         """The end of the hub's last `Retry-After`."""
         self._differing: set[RunFile] = set()
@@ -71,15 +75,15 @@ class HubFetcher:
         while (offset := await self._store.resume_offset(file)) < file.num_bytes:
             refusal = await self._attempt(file, offset)
             if not refusal or await self._store.resume_offset(file) >= offset + HUB_PROGRESS_BYTES:
-                self._gives_up_at, pause_s = None, HUB_RETRY_S[0]
+                self._failing_since, pause_s = None, HUB_RETRY_S[0]
             if not refusal:
                 break
             obstacle = f"the hub did not give {name} ({refusal.reason})"
             if refusal.status in (401, 403):
                 return f"{obstacle}; {advice_for_gated(name)}"
             wait_s = max(pause_s, refusal.retry_after_s)
-            self._gives_up_at = self._gives_up_at or self._now() + HUB_PATIENCE_S
-            if refusal.is_final or (left_s := self._gives_up_at - self._now()) < wait_s:
+            self._has_answered |= refusal.status is not None
+            if refusal.is_final or (left_s := self._patience_left_s()) < wait_s:
                 self._barred_until = self._now() + refusal.retry_after_s
                 return obstacle
             self._report.set_problem(
@@ -90,6 +94,11 @@ class HubFetcher:
             await asyncio.sleep(wait_s)
             pause_s = min(2 * pause_s, longest_s)
         return None
+
+    def _patience_left_s(self) -> float:
+        self._failing_since = self._failing_since or self._now()
+        patience_s = HUB_PATIENCE_S if self._has_answered else UNREACHED_PATIENCE_S
+        return self._failing_since + patience_s - self._now()
 
     async def _attempt(self, file: RunFile, offset: int) -> Refusal | None:
         try:
@@ -104,6 +113,7 @@ class HubFetcher:
             return Refusal(str(error))
 
     def _on_bytes(self, progress: Progress, done_bytes: int, total_bytes: int | None) -> None:
+        self._has_answered = True
         self._report.set_problem(None)
         progress(done_bytes, total_bytes)
 

@@ -288,7 +288,7 @@ def test_the_hub_comes_before_peers(
 
 def test_a_silent_hub_is_given_up(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_files, "HUB_ANSWER_S", 0.2)
-    monkeypatch.setattr(hub_files, "HUB_PATIENCE_S", 0.0)
+    monkeypatch.setattr(hub_files, "UNREACHED_PATIENCE_S", 0.0)
     swarm.offer("first")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         use_hub(f"http://127.0.0.1:{silent.getsockname()[1]}", swarm, monkeypatch)
