@@ -73,12 +73,27 @@ async def opened(
     app.router.add_get("/hello", _hello)
     async with AsyncExitStack() as stack:
         host = await stack.enter_async_context(open_host(options))
+        _keep_on(machine, host)
         await stack.enter_async_context(host.serving(app))
         discovery = Discovery(host, "run")
         host.consult(discovery)
         announcing = asyncio.create_task(discovery.keep_announced())
         stack.callback(announcing.cancel)
         yield host
+
+
+def _keep_on(machine: lab.Host, host: Host) -> None:
+    """Makes the host list its own machine's interfaces, whichever task asks for its addresses."""
+    addresses = host.addresses
+
+    async def there() -> list[str]:
+        before = _machine.set(machine)
+        try:
+            return await addresses()
+        finally:
+            _machine.reset(before)
+
+    host.addresses = there  # type: ignore[method-assign]
 
 
 async def _hello(request: web.Request) -> web.Response:
