@@ -25,7 +25,7 @@ from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Ready
-from p2pdiloco_daemon.learner.process import receive_start
+from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME, receive_start
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 Vector = npt.NDArray[np.float32]
@@ -97,7 +97,11 @@ class PacedTrainer:
         self.values[p] += values
 
     def save(self, path: Path) -> None:
-        pass
+        """Writes as many bytes as Adam's two moments have."""
+        unfinished = path.with_name(path.name + ".tmp")
+        with unfinished.open("wb") as file:
+            file.writelines(values.data for values in 2 * self.values)
+        unfinished.replace(path)
 
 
 class NoJudge:
@@ -115,7 +119,8 @@ def run_learner(control_fd: int, memory_fd: int, step_s: float = STEP_S) -> None
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
     control.post(Ready(sum(f.size for f in fragments), start.device, 0))
     trainer, judge = PacedTrainer(fragments, step_s), NoJudge()
-    LearnerProcess(control, memory, trainer, judge, Path("unused"), 1 << 30).run()
+    checkpoint = Path(start.directory) / CHECKPOINT_NAME
+    LearnerProcess(control, memory, trainer, judge, checkpoint, 1 << 30).run()
 
 
 if __name__ == "__main__":

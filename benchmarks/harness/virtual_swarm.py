@@ -112,7 +112,7 @@ def virtual_storage(directory: Path, replica: Replica) -> Iterator[NodeStorage]:
         VirtualExecutor(loop) as worker,
         VirtualExecutor(loop) as disk,
     ):
-        yield NodeStorage(replica, store, worker, disk)
+        yield NodeStorage(replica, store, worker, disk, clock=loop.time)
 
 
 @asynccontextmanager

@@ -3,7 +3,7 @@
 Every replica applies the same payloads in the same order and gets the same bits; `state_digest`
 detects a divergence. The arithmetic may take seconds, so it runs in one worker thread. States are
 immutable, so any thread may read them. They take 8 bytes per parameter, or 4 in a run without
-momentum: large ones live in scratch files and are processed piece by piece.
+momentum: large ones are processed piece by piece, so that they can live in scratch files.
 """
 
 import math

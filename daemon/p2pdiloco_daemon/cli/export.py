@@ -19,6 +19,7 @@ from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
+from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 GGUF_TYPES = ("f16", "q8_0")
@@ -92,6 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
     for folder in remove_killed_exports(arguments.directory):
         print(f"removed {folder}, which an interrupted export had left")
     require_free_directory(arguments.directory)
+    _ask_to_save(node)
     _require_model(node, arguments.best)
     _require_usable_flags(arguments)
     if sys.stderr.isatty():
@@ -199,6 +201,14 @@ def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
         return
     print(f"try it: p2pdiloco sample {shlex.quote(str(directory))} --image FILE")
     print(f'or in Python: transformers.pipeline("image-classification", model={str(directory)!r})')
+
+
+def _ask_to_save(node: Path) -> None:
+    request = SaveRequest(node)
+    if request.is_possible:
+        print("asking the running node to save its newest model ...", file=sys.stderr)
+        if not request.ask():
+            print("warning: it has not answered, and may hold a newer model", file=sys.stderr)
 
 
 def _tell_how_recent(node: Path) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -25,12 +26,14 @@ from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
 
 DUTY_CYCLE = 0.05
 """The share of the time during which the child runs, its start included."""
 PAUSE_MIN_S = 60.0
 """The first score waits this long as well, so that a run's start has the machine to itself."""
 LOOK_S = 1.0
+BEST = "best model"
 
 Score = Callable[[Sequence[Vector], bool], Awaitable[Measured]]
 """Takes the anchors, and whether they are the final ones, for which the owner is waiting."""
@@ -70,6 +73,7 @@ class Evaluator:
         self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
         self._path = directory / FOLDER / "scores.json"
         self._scores = read_model(self._path, _Scores) or _Scores()
+        self._best_bytes = 4 * sum(p.size for p in storage.replica.fragments)
         self._failed: tuple[str, ...] = ()
         """The digests of the model that could not be scored last."""
 
@@ -95,9 +99,12 @@ class Evaluator:
         """Scores new models within the duty cycle, and the final one at once."""
         now = asyncio.get_running_loop().time
         due_at = now() + PAUSE_MIN_S
+        self._allowance = Allowance(CHECKPOINT_SHARE, self._best_bytes, now)
         while True:
             await asyncio.sleep(LOOK_S)
             self._drop_void_best()
+            if BEST in self._storage.put_off and self._takes_write():
+                self._storage.disk.save(BEST, self._storage.put_off.pop(BEST))
             is_final = self._is_finished and not self.is_up_to_date
             is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
             states = self._unscored()
@@ -142,8 +149,7 @@ class Evaluator:
             if self._is_void(scored):
                 return
             if self.best is None or loss < self.best.loss:
-                await disk.run(write_best, self._directory, scored, anchors)
-                self.best = scored
+                await self._keep_best(scored, anchors)
         except Expected as error:
             self._failed, self.problem = digests, f"the evaluation failed: {reason_of(error)}"
             logger.warning("%s; it is tried again later", self.problem)
@@ -153,6 +159,23 @@ class Evaluator:
         accuracies = {} if accuracy is None else {"accuracy/held_out": accuracy}
         disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss, **accuracies})
         logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
+
+    async def _keep_best(self, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
+        storage, write = self._storage, partial(write_best, self._directory, scored, anchors)
+        if self._takes_write():
+            await storage.disk.run(write)
+            storage.put_off.pop(BEST, None)
+        else:
+            storage.put_off[BEST] = write
+        self.best = scored
+
+    def _takes_write(self) -> bool:
+        """Returns whether the best model may be written now, and if so charges the budget."""
+        may_wait = self._storage.keeps_budget and not self._is_finished
+        if may_wait and not self._allowance.allows(self._best_bytes):
+            return False
+        self._allowance.spend(self._best_bytes)
+        return True
 
     async def _score(self, anchors: Sequence[Vector], score: Score) -> Measured | None:
         """Returns None if the run finishes first, so that the final model need not wait."""
@@ -170,7 +193,8 @@ class Evaluator:
         if self.best and self._is_void(self.best):
             logger.warning("the best model is dropped, because it may contain a false merge")
             self.best = None
-            self._storage.disk.save("best model", remove_best, self._directory)
+            self._storage.put_off.pop(BEST, None)
+            self._storage.disk.save(BEST, remove_best, self._directory)
 
     def _is_void(self, scored: ScoredModel) -> bool:
         """Whether a merge was proved false, and the run has left this model's lineage."""

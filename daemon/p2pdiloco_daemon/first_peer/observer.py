@@ -24,6 +24,7 @@ from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.messages import farewell
 from p2pdiloco_daemon.first_peer.scoring import held_out_score, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
+from p2pdiloco_daemon.limits.resources import relief_to_follow
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.shell.periodic import (
@@ -154,10 +155,12 @@ class Observer:
 @asynccontextmanager
 async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
     signed, directory = peer.options.signed, peer.options.directory
+    scores = peer.options.evaluates and not why_unscored(signed.spec)
+    relief = await asyncio.to_thread(relief_to_follow, signed.spec, scores)
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker))
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief))
         await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
         node.reporter.owner_view = observer = await storage.disk.run(Observer, peer, node, curves)

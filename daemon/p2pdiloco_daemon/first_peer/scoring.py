@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import mmap
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,9 +19,11 @@ from p2pdiloco.optim.paging import pieces
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.first_peer.best_model import split_anchors
+from p2pdiloco_daemon.limits.estimates import scorer_bytes
 from p2pdiloco_daemon.limits.resources import require_resources_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -29,6 +32,7 @@ from p2pdiloco_daemon.system.processes.call import (
     serve,
 )
 from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
 TIMEOUTS = Timeouts(total_s=3600.0)
 """Enough for billions of parameters on one busy core."""
@@ -64,7 +68,7 @@ async def held_out_score(
 ) -> Measured:
     """Scores the anchors, at low priority unless they are final. Raises UserError or OSError."""
     await asyncio.to_thread(require_resources_to_score, spec)
-    weights = await asyncio.to_thread(_unnamed_file, directory, anchors)
+    weights = await asyncio.to_thread(_unnamed_file, spec, directory, anchors)
     try:
         request = ScoreRequest(directory, is_urgent=is_final)
         measured = await call_in_child(SCORE, request, TIMEOUTS, stdin=weights)
@@ -77,7 +81,15 @@ async def held_out_score(
     return measured
 
 
-def _unnamed_file(directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:
+def _unnamed_file(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:
+    """Returns a file in memory, or on disk where memory is short."""
+    num_bytes = sum(anchor.nbytes for anchor in anchors)
+    if free_host_bytes() >= scorer_bytes(spec) + num_bytes:
+        fd = open_memory_file(num_bytes)
+        with mmap.mmap(fd, num_bytes) as memory:
+            for piece in (piece for anchor in anchors for piece in pieces(anchor)):
+                memory.write(piece.data)
+        return open(fd, "rb", buffering=0)
     file = TemporaryFile(dir=directory)  # noqa: SIM115  # the caller closes it
     try:
         file.writelines(piece.data for anchor in anchors for piece in pieces(anchor))
@@ -99,8 +111,9 @@ def _score_here(request: ScoreRequest) -> Measured:
     signed = read_signed_spec(request.directory)
     assert signed, "the first peer is running"
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
-    model, values = task.model(), np.memmap(sys.stdin.buffer, np.float32, "r")
     sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+    weights = mmap.mmap(sys.stdin.fileno(), 4 * sum(sizes), access=mmap.ACCESS_READ)
+    model, values = task.model(), np.frombuffer(weights, np.float32)
     set_weights(model, task.spec, split_anchors(values, sizes))
     if (score := task.score(model)) is None:
         raise UserError("the run's task has no held-out score")

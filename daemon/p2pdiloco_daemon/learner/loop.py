@@ -19,11 +19,14 @@ from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.fragment_server import FragmentServer
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
+from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, seconds_to_earn
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 CHECKPOINT_PERIOD_S = 60.0
-"""A crash loses this much of Adam's history. A write takes tens of ms for 10 M parameters."""
+"""A crash loses this much of Adam's history, or more where the `write_budget` spaces the writes."""
+MOMENTS = 2
+"""A checkpoint has at most this many float32 values for each parameter."""
 
 CHECKPOINT_SHARE_MAX = 0.02
 """The fraction of time that checkpoints may take, so a large model is saved less often."""
@@ -70,7 +73,10 @@ class LearnerProcess:
         self._evaluated_at = clock()
         self._evaluated_step = trainer.num_steps
         self._next_evaluation = clock()
-        self._next_checkpoint = clock() + CHECKPOINT_PERIOD_S
+        checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
+        earned_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE)
+        self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, earned_s)
+        self._next_checkpoint = clock() + self._checkpoint_period_s
         self._steps = Stopwatch(clock, queued)
         self._stalls = Stopwatch(clock, queued)
 
@@ -155,8 +161,8 @@ class LearnerProcess:
             self._trainer.save(self._checkpoint)
         except StoreError as error:
             self._control.post(messages.CheckpointFailed(str(error)))
-        period_s = max(CHECKPOINT_PERIOD_S, (self._clock() - started) / CHECKPOINT_SHARE_MAX)
-        self._next_checkpoint = started + period_s
+        spaced_s = (self._clock() - started) / CHECKPOINT_SHARE_MAX
+        self._next_checkpoint = started + max(self._checkpoint_period_s, spaced_s)
 
     def _evaluate_if_due(self) -> None:
         """Evaluates if requested or due. This does not count as a stall."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.models.fit import (
     TRAINED_BYTES_PER_PARAMETER,
+    USABLE_SHARE,
     Fit,
     Preferences,
     learner_bytes,
@@ -56,8 +57,12 @@ MERGES_ON_DISK = 8
 """Of each fragment, those since the older snapshot."""
 SPARSE_PAYLOADS_HELD = 3
 """Of each fragment, the two newest merges and our last merged contribution."""
-SPARSE_LOG_STATES = 1.25
+SPARSE_LOG_STATES = 2.0
 """The log of sparse merges grows to this many states before it is pruned."""
+SNAPSHOTS_HELD = 2
+MERGES_HELD = 2 * ROLLBACK_MAX
+"""Of each fragment, what may wait in memory for the write budget. Small merges are held in greater
+numbers, up to half a state."""
 
 GATHERED_SHARE = 0.15
 """Of a sharded model's state, what a rank holds whole during a pass: the weights and gradients of
@@ -82,6 +87,47 @@ class MemoryEstimate:
     def gpu_bytes(self) -> int:
         """The bytes on each GPU. The ranks are either all on GPUs or all on the host."""
         return 0 if self.num_ranks_on_host else self.rank_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class DiskRelief:
+    """What a node holds in memory to spare its disk, beyond its `MemoryEstimate`."""
+
+    holds_states: bool
+    """Whether it needs no scratch files."""
+    keeps_budget: bool
+    """Whether merges, snapshots and the inputs of audits need not be written either."""
+    num_bytes: int
+
+
+def disk_relief(spec: RunSpec, spare_bytes: float = math.inf) -> DiskRelief:
+    """Chooses the most that fits. Scratch files go first, since they write most by far."""
+    usable = USABLE_SHARE * spare_bytes
+    states = sum(num_bytes for num_bytes in _buffers(spec) if _is_paged(spec, num_bytes))
+    if (everything := states + _put_off_bytes(spec)) <= usable:
+        return DiskRelief(True, True, everything)
+    return DiskRelief(True, False, states) if states <= usable else DiskRelief(False, False, 0)
+
+
+def saved_bytes(spec: RunSpec) -> int:
+    """The snapshots and averages of all fragments, which are written together."""
+    assert spec.genesis
+    average = VECTOR_BYTES_PER_PARAMETER if _keeps_average(spec) else 0
+    return spec.genesis.num_parameters * (_state_width(spec) + average)
+
+
+def scratch_bytes(spec: RunSpec) -> int:
+    """The bytes that go to scratch files while each fragment is merged once."""
+    buffers = (p.size * width for p in fragments_of(spec) for width in _buffer_widths(spec))
+    return sum(num_bytes for num_bytes in buffers if _is_paged(spec, num_bytes))
+
+
+def _put_off_bytes(spec: RunSpec) -> int:
+    num_values = sum(fragment.size for fragment in fragments_of(spec))
+    state, payload = num_values * _state_width(spec), _payload_bytes(spec, num_values)
+    merges = 0 if spec.sync.gossips else max(MERGES_HELD * payload, state // 2)
+    audits = _audit_input_bytes(payload) if spec.security.robust else 0
+    return (SNAPSHOTS_HELD - 1) * state + saved_bytes(spec) + merges + audits
 
 
 def estimate_memory(
@@ -122,15 +168,13 @@ def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
 
 
 def daemon_bytes(spec: RunSpec) -> int:
-    """The peak of the host memory that grows with the model, beside `learner_bytes`."""
+    """The peak of the host memory that grows with the model, beside `learner_bytes`. It is the
+    least that a node needs: a `DiskRelief` takes only what is free beyond it."""
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     in_flight = sizes[: _num_in_flight(spec)]
-    buffers = [size * width for size in (*sizes, *in_flight) for width in _buffer_widths(spec)]
-    if scratch.IS_SUPPORTED and not spec.sync.gossips:
-        buffers = [num_bytes for num_bytes in buffers if not scratch.is_large(num_bytes)]
     num_held = SPARSE_PAYLOADS_HELD if _has_error_buffers(spec) else 0
     return (
-        sum(buffers)
+        sum(num_bytes for num_bytes in _buffers(spec) if not _is_paged(spec, num_bytes))
         + sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
         + _snapshot_values(spec, sizes) * VECTOR_BYTES_PER_PARAMETER
         + PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
@@ -151,7 +195,7 @@ def disk_bytes(spec: RunSpec) -> int:
         merges = round(SPARSE_LOG_STATES * sum(sizes) * _state_width(spec))
         errors = (sum(sizes) + sum(sizes[: _num_in_flight(spec)])) * VECTOR_BYTES_PER_PARAMETER
     audits = _audit_bytes(spec, sum(sizes)) if spec.security.robust else 0
-    if is_averaged(spec) and spec.end_tokens is None:
+    if _keeps_average(spec):
         states += (sum(sizes) + 2 * max(sizes)) * VECTOR_BYTES_PER_PARAMETER
     return states + merges + errors + audits + 2 * sum(sizes) * MOMENTS_BYTES_PER_PARAMETER
 
@@ -160,10 +204,14 @@ def _audit_bytes(spec: RunSpec, num_values: int) -> int:
     """The contributions that auditors may fetch, and a log that reaches back far enough to undo a
     merge. A sparse log does so anyway. A node merges as many contributions as it makes."""
     payload = _payload_bytes(spec, num_values)
-    inputs = min(2 * ROLLBACK_MAX * payload, RECENT_BYTES_MAX)
+    inputs = _audit_input_bytes(payload)
     if _has_error_buffers(spec):
         return inputs
     return inputs + num_values * _state_width(spec) + MERGES_ON_DISK // 2 * payload
+
+
+def _audit_input_bytes(payload_bytes: int) -> int:
+    return min(2 * ROLLBACK_MAX * payload_bytes, RECENT_BYTES_MAX)
 
 
 def first_files(spec: RunSpec) -> set[RunFile]:
@@ -185,6 +233,22 @@ def _has_error_buffers(spec: RunSpec) -> bool:
 
 def _state_width(spec: RunSpec) -> int:
     return (2 if spec.stores_momentum else 1) * VECTOR_BYTES_PER_PARAMETER
+
+
+def _keeps_average(spec: RunSpec) -> bool:
+    return is_averaged(spec) and spec.end_tokens is None
+
+
+def _buffers(spec: RunSpec) -> list[int]:
+    """The sizes of the states and error buffers that exist at once."""
+    sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
+    in_flight = sizes[: _num_in_flight(spec)]
+    return [size * width for size in (*sizes, *in_flight) for width in _buffer_widths(spec)]
+
+
+def _is_paged(spec: RunSpec, num_bytes: int) -> bool:
+    """Whether a buffer is a scratch file where memory is short."""
+    return scratch.IS_SUPPORTED and not spec.sync.gossips and scratch.is_large(num_bytes)
 
 
 def _buffer_widths(spec: RunSpec) -> list[int]:

@@ -5,27 +5,41 @@ Each check raises UserError with both figures.
 
 import asyncio
 import logging
+import math
 import shutil
+import sys
 from pathlib import Path
 from types import NoneType
 
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.fit import Preferences, learner_bytes, smallest_fit
+from p2pdiloco.models.fit import (
+    USABLE_SHARE,
+    Device,
+    Preferences,
+    learner_bytes,
+    plan_fit,
+    smallest_fit,
+)
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
+    VECTOR_BYTES_PER_PARAMETER,
+    DiskRelief,
     MemoryEstimate,
     daemon_bytes,
     disk_bytes,
+    disk_relief,
     estimate_memory,
     first_files,
     scorer_bytes,
+    scratch_bytes,
 )
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
@@ -57,6 +71,38 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
     logger.info("%s", _require("memory", needs.host_bytes, free, advice))
     if figures := await asyncio.to_thread(_require_disk, spec, options.directory.absolute()):
         logger.info("%s", figures)
+
+
+def relief_to_join(spec: RunSpec, options: NodeOptions, limit_bytes: int | None) -> DiskRelief:
+    """Gives the disk what is free, within the limit, beside the learner's fastest fit. Blocks."""
+    needs, wanted = memory_to_join(spec, options), options.preferences
+    fastest = plan_fit(spec, Device(sys.maxsize, cpu_threads=1), wanted)
+    faster = learner_bytes(spec, fastest) - learner_bytes(spec, smallest_fit(spec, wanted))
+    free = min(
+        free_host_bytes() + DAEMON_FIXED_BYTES, math.inf if limit_bytes is None else limit_bytes
+    )
+    return _relief(spec, free - needs.host_bytes - needs.num_ranks_on_host * faster)
+
+
+def relief_to_follow(spec: RunSpec, scores: bool) -> DiskRelief:
+    """Leaves room for the scorer, and for a model that is scored, its copy and the best. Blocks."""
+    assert spec.genesis
+    weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
+    scoring = scorer_bytes(spec) + 3 * weights if scores else 0
+    return _relief(spec, free_host_bytes() - daemon_bytes(spec) - scoring)
+
+
+def _relief(spec: RunSpec, spare_bytes: float) -> DiskRelief:
+    relief = disk_relief(spec, max(0, spare_bytes))
+    if not relief.keeps_budget:
+        logger.warning(
+            "memory is short, so every merge is written to the disk%s, which may take far more "
+            "than %s a day; %s more of free memory would avoid that",
+            "" if relief.holds_states else f" with {decimal(scratch_bytes(spec))} of scratch files",
+            decimal(BYTES_PER_DAY),
+            decimal(round(disk_relief(spec).num_bytes / USABLE_SHARE - spare_bytes)),
+        )
+    return relief
 
 
 def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:

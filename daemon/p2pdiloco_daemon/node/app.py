@@ -16,7 +16,6 @@ from functools import partial
 from typing import TypeVar
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
@@ -28,8 +27,13 @@ from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_le
 from p2pdiloco_daemon.learner.messages import UNLIMITED
 from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.estimates import DiskRelief
 from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.limits.resources import memory_to_join, require_resources_to_join
+from p2pdiloco_daemon.limits.resources import (
+    memory_to_join,
+    relief_to_join,
+    require_resources_to_join,
+)
 from p2pdiloco_daemon.node.admission import NEEDS_INVITE
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.node.context import NodeContext, find_spec, first_peers, node_context
@@ -79,6 +83,7 @@ class RunContext:
     rl: RlService | None
     """Only in a run that learns from rollouts."""
     provisioner: Provisioner
+    relief: DiskRelief
 
 
 async def run_node(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
@@ -139,9 +144,12 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     """Trains in the run until the node is stopped."""
     generates = bool(context.options.rollouts or signed.spec.traits.rolls_out)
     context.control.num_workers = 1 + len(context.options.more_devices) + generates
+    limit = 0 if context.control.state.use_min_memory else context.control.limits.memory_bytes
+    relief = await asyncio.to_thread(relief_to_join, signed.spec, context.options, limit)
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        storage = stack.enter_context(open_storage(signed.spec, context.node_dir.directory, worker))
+        directory = context.node_dir.directory
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief))
         provisioner = await _until_stopped(_provision(context, signed.spec, storage), context.stop)
         if provisioner is None:
             return
@@ -153,7 +161,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         if signed.spec.traits.rolls_out:
             rl_task = stack.enter_context(open_rl_task(signed.spec, files))
             rl = RlService(signed, shell, context.traffic, files, rl_task)
-        run = RunContext(signed, node, storage, shell, report, rl, provisioner)
+        run = RunContext(signed, node, storage, shell, report, rl, provisioner, relief)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
         node.reporter.learner, node.reporter.dispatched = report, rl.status if rl else None
@@ -286,7 +294,7 @@ async def _leave(
 def _learning(
     context: NodeContext, run: RunContext, worker: Executor
 ) -> AbstractAsyncContextManager[Learner]:
-    options = _learner_options(context, run.signed.spec, run.storage.replica.fragments)
+    options = _learner_options(context, run)
     on_event, anchors = partial(_on_learner, run), run.storage.replica.anchors
     if context.scripts is None:
         return running_learner(options, on_event, worker)
@@ -294,12 +302,10 @@ def _learning(
     return attached_learner(options, on_event, worker, context.scripts, anchors, finished, node)
 
 
-def _learner_options(
-    context: NodeContext, spec: RunSpec, fragments: tuple[Fragment, ...]
-) -> LearnerOptions:
+def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
     return LearnerOptions(
-        spec=spec,
-        fragments=fragments,
+        spec=run.signed.spec,
+        fragments=run.storage.replica.fragments,
         directory=context.node_dir.directory,
         node_key=context.identity.peer_id,
         preferences=context.options.preferences,
@@ -307,15 +313,16 @@ def _learner_options(
         more_devices=context.options.more_devices,
         is_sharded=context.options.is_sharded,
         threads=context.control.threads,
-        budget_bytes=_learner_budget(context, spec),
+        budget_bytes=_learner_budget(context, run),
         forkserver=context.options.forkserver,
     )
 
 
-def _learner_budget(context: NodeContext, spec: RunSpec) -> int:
+def _learner_budget(context: NodeContext, run: RunContext) -> int:
     if (limit := context.control.limits.memory_bytes) is None:
         return UNLIMITED
-    left = max(0, limit - memory_to_join(spec, context.options).other_bytes)
+    taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.relief.num_bytes
+    left = max(0, limit - taken)
     return 0 if context.control.state.use_min_memory else left
 
 

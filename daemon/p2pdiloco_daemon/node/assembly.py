@@ -21,6 +21,7 @@ from p2pdiloco_bootstrap.http.probe_route import add_probe
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.limits.estimates import DiskRelief
 from p2pdiloco_daemon.node.reporter import Reporter
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
@@ -98,15 +99,20 @@ class OpenNode:
 
 @contextmanager
 def open_storage(
-    spec: RunSpec, directory: Path, worker: ThreadPoolExecutor
+    spec: RunSpec, directory: Path, worker: ThreadPoolExecutor, relief: DiskRelief
 ) -> Iterator[NodeStorage]:
-    """Opens the store of a directory that the caller has locked."""
-    fragments = fragments_of(spec)
+    """Opens the store of a directory that the caller has locked, and flushes it at the end."""
+    fragments, is_short = fragments_of(spec), not relief.holds_states
     with (
         ThreadPoolExecutor(1, "disk") as disk,
-        Store(directory, len(fragments), is_locked=True) as store,
+        Store(directory, len(fragments), is_locked=True, has_scratch_files=is_short) as store,
     ):
-        yield NodeStorage(replica_of(spec, fragments), store, worker, disk)
+        replica = replica_of(spec, fragments)
+        storage = NodeStorage(replica, store, worker, disk, keeps_budget=relief.keeps_budget)
+        try:
+            yield storage
+        finally:
+            storage.flush()
 
 
 @asynccontextmanager

@@ -20,6 +20,7 @@ from p2pdiloco.spec.toml import describe_errors
 from p2pdiloco_daemon.learner.attached import why_not_attachable
 from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES, daemon_bytes, disk_bytes
 from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
+from p2pdiloco_daemon.preflight.report import Writes, writes_of
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 
@@ -36,6 +37,7 @@ class ModuleReport(BaseModel):
     codec: str
     memory_bytes: int
     disk_bytes: int
+    writes: Writes
 
     def lines(self) -> list[str]:
         sent, compared = self.num_carried_tensors, self.num_compared_tensors
@@ -46,6 +48,7 @@ class ModuleReport(BaseModel):
             f"buffers: {self.num_buffer_values:,} values, merged by their mean",
             f"fixed tensors: {sent} sent to the members, {compared} compared by digest",
             f"beside its script, a node needs about {memory} of memory and {disk} of disk",
+            *self.writes.lines(),
         ]
 
 
@@ -122,4 +125,5 @@ def _report(spec: RunSpec, layout: ModuleLayout, values: dict[str, Tensor]) -> M
         codec=spec.sync.wire,
         memory_bytes=daemon_bytes(spec) + DAEMON_FIXED_BYTES,
         disk_bytes=disk_bytes(spec) + sum(file.num_bytes for file in listed(spec)),
+        writes=writes_of(spec),
     )

@@ -7,11 +7,14 @@ from rich.filesize import decimal
 
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.models.fit import USABLE_SHARE
 from p2pdiloco.spec import GenesisSpec, RunSpec
+from p2pdiloco_daemon.limits.estimates import disk_relief, saved_bytes, scratch_bytes
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Prospect
 from p2pdiloco_daemon.rl.user_code.contents import Contents
 from p2pdiloco_daemon.status.figures import UNITS
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, LINEAGE_SHARE, seconds_to_earn
 
 CLASSES_SHOWN = 12
 """`check --json` lists all."""
@@ -72,12 +75,35 @@ class StepFacts(BaseModel):
     """Scaled to a whole batch."""
 
 
+class Writes(BaseModel):
+    """The wear of a node's disk."""
+
+    budget_bytes_per_day: int
+    memory_bytes: int
+    """The free memory, beyond a node's needs, with which it keeps to the budget."""
+    save_period_s: float
+    """The time between two saves of the model, if the budget has no room for every merge."""
+    scratch_bytes: int
+    """What a node without spare memory writes in each period, beside merges and snapshots."""
+
+    def lines(self) -> list[str]:
+        budget, memory = decimal(self.budget_bytes_per_day), decimal(self.memory_bytes)
+        period = UNITS["duration"](self.save_period_s)
+        scratch = f", and up to {decimal(self.scratch_bytes)} of scratch files in each period"
+        return [
+            f"writes: at most {budget} a day, if {memory} more of memory are free",
+            f"the model is then saved at least every {period}",
+            f"with less memory, no bound: every merge{scratch if self.scratch_bytes else ''}",
+        ]
+
+
 class NodeNeeds(BaseModel):
     memory_bytes: int
     memory_bytes_min: int
     disk_bytes: int
     download_bytes: int
     """The download that precedes the first step."""
+    writes: Writes
 
 
 class Method(BaseModel):
@@ -180,6 +206,15 @@ def method_of(spec: RunSpec) -> Method:
         adaptive=adapts(spec),
         keep_in_flight=spec.sync.keep_in_flight,
         autoscales=spec.autoscales,
+    )
+
+
+def writes_of(spec: RunSpec) -> Writes:
+    return Writes(
+        budget_bytes_per_day=BYTES_PER_DAY,
+        memory_bytes=round(disk_relief(spec).num_bytes / USABLE_SHARE),
+        save_period_s=max(1.0, seconds_to_earn(saved_bytes(spec), LINEAGE_SHARE)),
+        scratch_bytes=scratch_bytes(spec),
     )
 
 
@@ -329,6 +364,7 @@ def _node_lines(node: NodeNeeds) -> list[str]:
     return [
         f"memory: about {decimal(node.memory_bytes)}, at least {decimal(node.memory_bytes_min)}",
         f"disk: about {decimal(node.disk_bytes)}",
+        *node.writes.lines(),
         f"download before the first step: {decimal(node.download_bytes)}",
     ]
 

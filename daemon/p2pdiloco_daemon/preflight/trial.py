@@ -210,6 +210,7 @@ def _needs(spec: RunSpec) -> report.NodeNeeds:
         memory_bytes_min=node_bytes(spec, smallest_fit(spec, Preferences())),
         disk_bytes=disk_bytes(spec) + file_bytes,
         download_bytes=state_bytes + file_bytes - later_bytes,
+        writes=report.writes_of(spec),
     )
 
 

@@ -135,7 +135,9 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
     """Saves the ledger and measures the disk, every few seconds."""
     while True:
         await asyncio.sleep(SAVE_PERIOD_S)
-        shell.save()
+        if storage.ledger_allowance.allows():
+            shell.save()
+        await storage.answer_save_request()
         await storage.measure_disk(directory)
 
 

@@ -2,11 +2,13 @@
 
 It is for scores and exports. Training never reads it, and peers never exchange it. Its readers add
 the newest state themselves, so the files may lag, and need no last write when the run ends.
+A sample is written together with the lineage, so it may wait in memory for the `write_budget`.
 """
 
 import asyncio
 import logging
 from collections.abc import Sequence
+from functools import partial
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.averaging import GROWTH, Position
@@ -36,6 +38,8 @@ class RunningAverage:
         self._node, self._storage = node, storage
         self._files = AverageFiles(storage.store.directory, storage.store.scratch)
         self._labels: dict[int, Label] = {}
+        self._unwritten: dict[int, Averaged] = {}
+        """Used in the disk thread."""
 
     async def run(self) -> None:
         fragments = [fragment.index for fragment in self._storage.replica.fragments]
@@ -69,6 +73,7 @@ class RunningAverage:
 
     def _remove(self, fragments: Sequence[int]) -> None:
         for p in fragments:
+            self._unwritten.pop(p, None)
             self._files.remove(p)
 
     async def _sample_if_due(self, fragment: int) -> float:
@@ -84,14 +89,25 @@ class RunningAverage:
         averaged = await self._with(state, position)
         digest = await storage.compute(digest_of, averaged.values)
         label = self._labels[fragment] = Label(averaged.average, tokens)
-        write = self._files.write
-        if writing := storage.disk.save("average", write, fragment, label, averaged.values, digest):
+        if writing := storage.disk.save("average", self._keep, fragment, label, averaged, digest):
             await asyncio.wrap_future(writing)
         return now() - started
 
+    def _keep(self, fragment: int, label: Label, averaged: Averaged, digest: str) -> None:
+        self._unwritten[fragment] = averaged
+        write = partial(self._write, fragment, label, digest)
+        self._storage.log.keep_average(fragment, averaged.values.nbytes, write)
+
+    def _write(self, fragment: int, label: Label, digest: str) -> None:
+        if averaged := self._unwritten.pop(fragment, None):  # else it was dropped meanwhile
+            self._files.write(fragment, label, averaged.values, digest)
+
+    def _read(self, fragment: int) -> Averaged | None:
+        return self._unwritten.get(fragment) or self._files.read(fragment)
+
     async def _with(self, state: FragmentState, position: Position) -> Averaged:
         storage = self._storage
-        before = await storage.disk.run(self._files.read, state.fragment)
+        before = await storage.disk.run(self._read, state.fragment)
         scratch = storage.store.scratch
         return await storage.compute(with_newest, before, position, state.anchor, scratch)
 

@@ -38,6 +38,7 @@ from p2pdiloco_daemon.status.workers import Fit as Fit
 from p2pdiloco_daemon.status.workers import Learner as Learner
 from p2pdiloco_daemon.status.workers import Learning as Learning
 from p2pdiloco_daemon.status.workers import Rollouts as Rollouts
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 CURVE_POINTS_MAX = 500
 """Points sent per curve: more than a screen has columns for, and still only 10 KB of JSON."""
@@ -198,6 +199,24 @@ class Checkpoint:
     error: Annotated[str | None, Figure("Last save failed", "text")] = None
     bytes_on_disk: Annotated[
         int, Metric("checkpoint_bytes", "Bytes of checkpoints on disk."), Figure("On disk", "bytes")
+    ] = 0
+    written_bytes_per_day: Annotated[
+        int | None,
+        Metric("disk_written_bytes_per_day", "Bytes written to storage, extrapolated to a day."),
+        Figure("Written a day", "bytes", warn_above=BYTES_PER_DAY, optional=True),
+    ] = None
+    """The kernel's count for all of the node's processes, over the last day at most. Linux only."""
+    budget_bytes_per_day: Annotated[
+        int,
+        Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
+        Figure("Daily write budget", "bytes", note="{why_over_budget:text}"),
+    ] = BYTES_PER_DAY
+    why_over_budget: str | None = None
+    """Why the node cannot keep to the budget."""
+    unsaved_merges: Annotated[
+        int,
+        Metric("unsaved_merges", "Merges that wait in memory for the write budget."),
+        Figure("Merges not yet saved"),
     ] = 0
 
 

@@ -18,6 +18,8 @@ own_paths       The paths of `join --data`, saved for a later `join`.
 ownership       Tells our files in a peer's directory from the user's own.
 part_files      The files of a partly downloaded state.
 rounds          The contributions held for a round that this node runs, and their merge.
+save_request    Lets another process ask a running node to write what it has put off.
 scratch         Large buffers that take memory only while they are used.
 store           The on-disk store: per fragment, a log of merges and periodic snapshots.
+write_budget    The bytes that a node may write in a day, so that it does not wear out an SSD.
 """

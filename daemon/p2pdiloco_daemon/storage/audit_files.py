@@ -3,8 +3,8 @@
     DIR/fragments/audit/recent/DIGEST          a contribution that this node has made or merged
     DIR/fragments/audit/proofs/RECORD/DIGEST   the payload and the inputs of a false merge
 
-Recent files are not synced, and are removed at the next start. Proofs stay until they are dropped.
-All calls block.
+Recent payloads are files only where memory is short. Those are not synced, and are removed at the
+next start. Proofs stay until they are dropped. All calls block.
 """
 
 import shutil
@@ -32,7 +32,9 @@ class _Batch:
 
 
 class AuditFiles:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, in_memory: bool = False) -> None:
+        self._in_memory = in_memory
+        self._held: dict[str, Buffer] = {}
         self._recent, self._proofs = folder / "recent", folder / "proofs"
         self._batches: list[_Batch] = []
         self._verified: set[Path] = set()
@@ -49,9 +51,12 @@ class AuditFiles:
         """Adds contributions to that version, by digest, and removes those that are too old."""
         sizes = {digest: len(payload) for digest, payload in payloads.items()}
         with disk_access(self._recent):
-            self._recent.mkdir(parents=True, exist_ok=True)
             self._make_room(fragment, version, sum(sizes.values()))
             self._batches.append(_Batch(fragment, version, sizes))
+            if self._in_memory:
+                self._held.update(payloads)
+                return
+            self._recent.mkdir(parents=True, exist_ok=True)
             for digest, payload in payloads.items():
                 _write_once(self._recent / digest, payload)
 
@@ -68,9 +73,11 @@ class AuditFiles:
         with disk_access(folder):
             _remove(folder)
 
-    def find(self, digest: str) -> Path | None:
-        """Returns a payload's path. A proof may be old, so it is verified before it is first
+    def find(self, digest: str) -> Path | Buffer | None:
+        """Returns a payload or its path. A proof may be old, so it is verified before it is first
         served."""
+        if digest in self._held:
+            return self._held[digest]
         if (recent := self._recent / digest).is_file():
             return recent
         for path in self._proofs.glob(f"*/{digest}"):
@@ -79,9 +86,9 @@ class AuditFiles:
                 return path
         return None
 
-    def read(self, digest: str) -> bytes | None:
-        path = self.find(digest)
-        return _read(path) if path else None
+    def read(self, digest: str) -> Buffer | None:
+        found = self.find(digest)
+        return _read(found) if isinstance(found, Path) else found
 
     def _make_room(self, fragment: int, version: int, num_bytes: int) -> None:
         own = [b for b in self._batches if b.fragment == fragment]
@@ -91,7 +98,8 @@ class AuditFiles:
         while kept and num_bytes > RECENT_BYTES_MAX:
             num_bytes -= sum(kept.pop(0).sizes.values())
         for digest in _digests(self._batches) - _digests(kept):
-            (self._recent / digest).unlink(missing_ok=True)
+            if self._held.pop(digest, None) is None:
+                (self._recent / digest).unlink(missing_ok=True)
         self._batches = kept
 
 

@@ -1,18 +1,24 @@
 """Writes this node's lineage to the store, and replays it after a restart.
 
+Writes keep to the `write_budget`. A merge that it does not allow stays in memory, as do the later
+ones and the snapshots that donors share, until a snapshot of the newest state has been earned. The
+disk always holds a valid log, which may end earlier than the lineage.
+
 All calls block.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from p2pdiloco.errors import PeerError, StoreError
-from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, verify_digest
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
+from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import (
     RECORDS_KEPT,
     ROLLBACK_MAX,
@@ -23,17 +29,23 @@ from p2pdiloco.protocol.lineage import (
     describe,
     unpack_record,
 )
+from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
+from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, Allowance, Clock
 
 Weight: TypeAlias = tuple[int, int]
 """The weight of a lineage at a version, as in `Record.weight`."""
 
 SPARSE_SNAPSHOT_PERIODS = (4, 8, 16, 32)
-"""Merges between snapshots. Each divides the next, so donors agree while payload sizes vary. The
-last bounds the replay at a restart."""
+"""Merges between snapshots. Each divides the next, so donors agree while payload sizes vary."""
 PERIODS_PER_STATE = 4
 """The merges of this many periods weigh at most one state. They are all kept, since replaying them
 is cheaper than fetching a snapshot. A joiner downloads one period at most beside its snapshot."""
+LOG_MERGES_MAX = PERIODS_PER_STATE * SPARSE_SNAPSHOT_PERIODS[-1]
+"""The most merges that a restart replays."""
+SHARE_FLOOR_BYTES = 1 << 18
+"""A fragment's share of the budget counts this beside its state: its records weigh as much."""
 
 logger = logging.getLogger(__name__)
 
@@ -47,16 +59,58 @@ class Adopting:
     records: dict[int, Record]
 
 
+@dataclass(slots=True)
+class Unwritten:
+    """The part of a fragment's log that waits in memory. It reaches back two snapshot periods."""
+
+    allowance: Allowance
+    merges: dict[int, tuple[Record, Buffer]] = field(default_factory=dict)
+    snapshots: dict[int, tuple[FragmentState, bytes | None]] = field(default_factory=dict)
+    newest: tuple[FragmentState, bytes | None] | None = None
+    """The newest state and its record, while the log on disk does not lead to it."""
+    saved_version: int = 0
+    """The version that the disk leads to meanwhile."""
+    shared_version: int = 0
+    """The last version at which all donors took a snapshot."""
+    average: tuple[int, Callable[[], None]] | None = None
+    """The size and the write of an average that waits for the next snapshot."""
+
+    def fall_behind(self, state: FragmentState, record: bytes | None, saved_version: int) -> None:
+        if self.newest is None:
+            self.saved_version = saved_version
+        self.newest = state, record
+
+    def begin_period(self, version: int) -> None:
+        oldest, self.shared_version = self.shared_version, version
+        self.merges = {v: each for v, each in self.merges.items() if v > oldest}
+        self.snapshots = {v: each for v, each in self.snapshots.items() if v >= oldest}
+
+
 class LineageLog:
     """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
-    def __init__(self, store: Store, num_fragments: int, may_roll_back: bool = False) -> None:
-        """If it `may_roll_back`, the log reaches back `ROLLBACK_MAX` merges."""
+    def __init__(
+        self, store: Store, replica: Replica, keeps_budget: bool, clock: Clock = time.monotonic
+    ) -> None:
+        """In a robust run, the log reaches back `ROLLBACK_MAX` merges."""
         self._store = store
-        self._depth = ROLLBACK_MAX if may_roll_back else 0
+        self._depth = ROLLBACK_MAX if replica.is_robust else 0
+        self._keeps_budget = keeps_budget
         self._adopting: dict[int, Adopting] = {}
-        self._missed: list[dict[int, bytes]] = [{} for _ in range(num_fragments)]
-        """Records of merges that the disk refused."""
+        self._sizes = [replica.state_bytes(p.index) for p in replica.fragments]
+        self._missed: list[dict[int, bytes]] = [{} for _ in self._sizes]
+        """Records of merges that were not written."""
+        shares = [size + SHARE_FLOOR_BYTES for size in self._sizes]
+        self._unwritten = [  # the largest write is a snapshot and an average
+            Unwritten(Allowance(LINEAGE_SHARE * share / sum(shares), 2 * size, clock))
+            for size, share in zip(self._sizes, shares, strict=True)
+        ]
+
+    @property
+    def num_unsaved(self) -> int:
+        """The merges that a crash would take from this node. Any thread may ask."""
+        behind = ((each.newest, each.saved_version) for each in self._unwritten)
+        return sum(newest[0].version - saved for newest, saved in behind if newest)
 
     def begin(
         self,
@@ -83,24 +137,49 @@ class LineageLog:
         self._adopting[state.fragment] = Adopting((0, 0), records)
         self._restart(state, records, following)
 
-    def extend(self, state: FragmentState, record: Record, payload: Buffer) -> None:
-        """Logs the merge that led to `state`."""
-        adopting = self._adopting.get(state.fragment)
-        if adopting is None:
-            self._save_merge(record, payload)
+    def extend(
+        self, state: FragmentState, record: Record, payload: Buffer, is_leased: bool = False
+    ) -> None:
+        """Logs the merge that led to `state`. A lease outlasts what memory holds, so under one all
+        merges are written, beside the budget."""
+        p, unwritten = state.fragment, self._unwritten[state.fragment]
+        if adopting := self._adopting.get(p):
+            adopting.records[record.version] = record
+            if record.weight > adopting.before:
+                self._restart(state, adopting.records, ())
             return
-        adopting.records[record.version] = record
-        if record.weight > adopting.before:
-            self._restart(state, adopting.records, ())
+        unwritten.merges.pop(record.version, None)
+        if unwritten.newest is None and self._allows(p, len(payload)):
+            with self._spending(p):
+                self._save_merge(record, payload)
+            return
+        unwritten.merges[record.version] = record, payload
+        unwritten.fall_behind(state, record.pack(), record.version - 1)
+        self._miss(record)
+        for version in sorted(unwritten.merges) if is_leased else ():
+            self._save_merge(*unwritten.merges[version])
+            del unwritten.merges[version]
+
+    def _allows(self, fragment: int, num_bytes: int) -> bool:
+        return not self._keeps_budget or self._unwritten[fragment].allowance.allows(num_bytes)
+
+    @contextmanager
+    def _spending(self, fragment: int) -> Iterator[None]:
+        before = self._store.num_bytes_written
+        yield
+        self._unwritten[fragment].allowance.spend(self._store.num_bytes_written - before)
 
     def _save_merge(self, record: Record, payload: Buffer) -> None:
         try:
             self._store.save_merge(record.fragment, record.version, payload, record.pack())
         except StoreError:
-            missed = self._missed[record.fragment]
-            missed[record.version] = record.pack()
-            missed.pop(record.version - RECORDS_KEPT, None)
+            self._miss(record)
             raise
+
+    def _miss(self, record: Record) -> None:
+        missed = self._missed[record.fragment]
+        missed[record.version] = record.pack()
+        missed.pop(record.version - RECORDS_KEPT, None)
 
     def _restart(
         self, state: FragmentState, records: Mapping[int, Record], following: Sequence[Record]
@@ -108,22 +187,127 @@ class LineageLog:
         earlier = {version: record.pack() for version, record in records.items()}
         made = earlier.pop(state.version, None)
         wanted = {record.version: record.pack() for record in following}
-        missed = self._missed[state.fragment]
+        missed, held = self._missed[state.fragment], self._unwritten[state.fragment]
+        known = earlier | wanted
+        held.merges = {v: m for v, m in held.merges.items() if known.get(v) == m[0].pack()}
+        held.snapshots = {v: s for v, s in held.snapshots.items() if earlier.get(v, b"") == s[1]}
+        held.newest, held.shared_version = None, 0
         self._store.restart_log(state, made, earlier, wanted, missed, keeps_past=self._depth > 0)
         missed.clear()
         self._adopting.pop(state.fragment, None)
+        self._save_average(state.fragment)
 
     def snapshot(
         self, state: FragmentState, record: bytes, leased: Sequence[int], period: int | None = None
     ) -> None:
-        """Saves a snapshot if one is due. For `leased`, see `Store.save_snapshot`; `period` is the
-        `snapshot_period` of a sparse merge."""
-        if state.fragment in self._adopting:
+        """Saves a snapshot if one is due and the budget allows it. For `leased`, see
+        `Store.save_snapshot`; `period` is the `snapshot_period` of a sparse merge."""
+        p, version, unwritten = state.fragment, state.version, self._unwritten[state.fragment]
+        if p in self._adopting:
             return
-        if self._store.wants_snapshot(state.fragment, state.version, period):
-            missed, num_kept = self._missed[state.fragment], PERIODS_PER_STATE * (period or 0)
-            self._store.save_snapshot(state, record, leased, missed, num_kept, self._depth)
-            missed.clear()
+        every, num_kept = period or self._store.snapshot_every, PERIODS_PER_STATE * (period or 0)
+        if is_shared := version % max(every, self._depth) == 0:
+            unwritten.begin_period(version)
+        if not self._store.wants_snapshot(p, version, period):
+            return
+        if self._allows_snapshot(p):
+            with self._spending(p):
+                self._save_newest(state, record, leased, num_kept)
+            return
+        if is_shared:
+            unwritten.snapshots[version] = state, record
+        since = version - max((each.version for each in self._store.snapshots(p)), default=0)
+        if leased and since >= LOG_MERGES_MAX:  # only a snapshot prunes the log
+            self._save_newest(state, record, leased, num_kept)
+        elif since >= PERIODS_PER_STATE * every:  # bounds the replay at a restart
+            unwritten.fall_behind(state, record, version)
+
+    def snapshot_own(self, state: FragmentState, leased: Sequence[int]) -> None:
+        """Saves a state that has no record, if the budget allows it."""
+        unwritten = self._unwritten[state.fragment]
+        unwritten.begin_period(state.version)
+        if self._allows_snapshot(state.fragment):
+            with self._spending(state.fragment):
+                self._save_newest(state, None, leased)
+        else:
+            unwritten.snapshots[state.version] = state, None
+            unwritten.fall_behind(state, None, state.version - 1)
+
+    def _allows_snapshot(self, fragment: int) -> bool:
+        average = self._unwritten[fragment].average
+        return self._allows(fragment, self._sizes[fragment] + (average[0] if average else 0))
+
+    def _save_newest(
+        self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int = 0
+    ) -> None:
+        self._save_snapshot(state, record, leased, num_kept)
+        self._unwritten[state.fragment].newest = None
+        self._save_average(state.fragment)
+
+    def _save_snapshot(
+        self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int
+    ) -> None:
+        missed = self._missed[state.fragment]
+        depth = self._depth if record else 0
+        self._store.save_snapshot(state, record, leased, missed, num_kept, depth)
+        missed.clear()
+        self._unwritten[state.fragment].snapshots.pop(state.version, None)
+
+    def keep_average(self, fragment: int, num_bytes: int, write: Callable[[], None]) -> None:
+        """Calls `write` once the disk has the newest state, since an export cannot use an average
+        that is ahead of it. A later call replaces one that waits."""
+        self._unwritten[fragment].average = num_bytes, write
+        if self._unwritten[fragment].newest is None:
+            self._save_average(fragment)
+
+    def _save_average(self, fragment: int) -> None:
+        unwritten = self._unwritten[fragment]
+        if average := unwritten.average:
+            unwritten.average = None
+            average[1]()
+            unwritten.allowance.spend(average[0])
+
+    def flush(self, fragment: int, leased: Sequence[int]) -> None:
+        """Brings the disk up to date, beside the budget."""
+        newest = self._unwritten[fragment].newest
+        if newest and fragment not in self._adopting:
+            self._save_newest(*newest, leased)
+
+    # ---------------------------------------------------------------- reading what is in memory
+
+    def snapshots(self, fragment: int) -> list[SnapshotInfo]:
+        """Lists the snapshots on disk and in memory, newest first."""
+        held = self._unwritten[fragment].snapshots.values()
+        found = {each.version: each for each in self._store.snapshots(fragment)}
+        found |= {state.version: SnapshotInfo(state.version, state.digest) for state, _ in held}
+        return [found[version] for version in sorted(found, reverse=True)]
+
+    def held_merge(self, fragment: int, version: int, digest: str) -> Buffer | None:
+        held = self._unwritten[fragment].merges.get(version)
+        return held[1] if held and held[0].payload_digest == digest else None
+
+    def held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
+        """Returns a snapshot in memory. One that is damaged is dropped, with a warning."""
+        snapshots = self._unwritten[fragment].snapshots
+        if version not in snapshots or (state := snapshots[version][0]).digest != digest:
+            return None
+        try:
+            verify_digest(state)
+        except StateDamagedError as error:
+            logger.warning("%s", error)
+            del snapshots[version]
+            return None
+        return state
+
+    def state_part(
+        self, fragment: int, version: int, digest: str, leased: Sequence[int]
+    ) -> FilePart | None:
+        """Locates a snapshot for a reader. One in memory is written first, beside the budget."""
+        if fragment not in self._adopting and self.held_state(fragment, version, digest):
+            with logging_store_errors():
+                held = self._unwritten[fragment].snapshots[version]
+                self._save_snapshot(*held, leased, 0)
+        return self._store.state_part(fragment, version, digest)
 
 
 def snapshot_period(state_bytes: int, payload_bytes: int) -> int:

@@ -6,13 +6,15 @@ the order that the protocol decided.
 
 A merge is announced only once it is on disk: senders await `written` first. If the disk fails or is
 too slow, the merge is announced anyway, the status page shows the error, and the next successful
-snapshot repairs the log.
+snapshot repairs the log. The same goes, without an error, for a merge that the `write_budget` does
+not allow. Only a node with the memory for that `keeps_budget`.
 
 A peer that fetches a state holds a bounded *lease* on the snapshot and the merges after it.
 """
 
 import asyncio
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -51,8 +53,10 @@ from p2pdiloco_daemon.storage.rounds import (
     make_aggregate,
     make_merge,
 )
+from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.storage.write_budget import LEDGER_SHARE, Allowance, Clock
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -84,7 +88,14 @@ class NodeStorage:
     shuts them down."""
 
     def __init__(
-        self, replica: Replica, store: Store, worker: ThreadPoolExecutor, disk: ThreadPoolExecutor
+        self,
+        replica: Replica,
+        store: Store,
+        worker: ThreadPoolExecutor,
+        disk: ThreadPoolExecutor,
+        *,
+        keeps_budget: bool = True,
+        clock: Clock = time.monotonic,
     ) -> None:
         num = len(replica.fragments)
         self.me = PeerId("")
@@ -93,14 +104,19 @@ class NodeStorage:
         self.replica = replica
         replica.scratch = store.scratch
         self.bytes_on_disk = 0
+        self.keeps_budget = keeps_budget
+        self.put_off: dict[str, Callable[[], None]] = {}
+        """Writes of other parts that wait for the budget, by name. `flush` makes them."""
         self.store = store
         self._worker = worker
         self._num_computing = 0
         self.num_computed = 0
         self.disk = DiskQueue(disk)
         self.arrivals = Arrivals(store.parts, self.disk, store.scratch, worker)
-        self.audit_files = AuditFiles(store.directory / "fragments" / "audit")
-        self._log = LineageLog(store, num, replica.is_robust)
+        self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
+        self.log = LineageLog(store, replica, keeps_budget, clock)
+        self.ledger_allowance = Allowance(LEDGER_SHARE, 0, clock)
+        self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
         self._errors = [ErrorBuffer() for _ in range(num)]
         self._rounds: dict[RoundId, OurRound] = {}
@@ -293,7 +309,7 @@ class NodeStorage:
         """
         self.replica.put(state)
         self._errors[state.fragment] = ErrorBuffer()  # the state may contain an offer of ours
-        save, log, name = self.disk.save, self._log, _log_name(state.fragment)
+        save, log, name = self.disk.save, self.log, _log_name(state.fragment)
         if rolls_back:
             self._newest_write = save(name, log.roll_back, state, vouching, following)
         else:
@@ -312,9 +328,9 @@ class NodeStorage:
         else:
             self._errors[p] = ErrorBuffer()
         self._keep_payload(record, payload)
-        extend, snapshot, packed = self._log.extend, self._log.snapshot, record.pack()
-        self._newest_write = self.disk.save(_log_name(p), extend, state, record, payload)
-        leased = self._leased(p, record.version)
+        extend, snapshot, packed = self.log.extend, self.log.snapshot, record.pack()
+        leased, name = self._leased(p, record.version), _log_name(p)
+        self._newest_write = self.disk.save(name, extend, state, record, payload, bool(leased))
         self.disk.save(_snapshots_name(p), snapshot, state, packed, leased, self._period(record))
         self.arrivals.reached(p, record.version)
 
@@ -338,18 +354,36 @@ class NodeStorage:
         p = state.fragment
         self.replica.put(state)
         leased, name = self._leased(p, state.version), _snapshots_name(p)
-        self._newest_write = self.disk.save(name, self.store.save_snapshot, state, None, leased)
+        self._newest_write = self.disk.save(name, self.log.snapshot_own, state, leased)
 
     async def written(self) -> None:
-        """Returns when the merges that are held are on disk, or the disk has refused them."""
+        """Returns when the merges that are held are on disk, put off, or refused by the disk."""
         if self._newest_write:
             await self.disk.written(self._newest_write)
+
+    def flush(self) -> None:
+        """Queues all writes that the budget has put off."""
+        while self.put_off:
+            self.disk.save(*self.put_off.popitem())
+        for p in range(len(self.replica.fragments)):
+            if held := self.replica.state(p):
+                self.disk.save(_snapshots_name(p), self.log.flush, p, self._leased(p, held.version))
+
+    async def answer_save_request(self) -> None:
+        """Flushes if an export has asked."""
+        request = self._save_request
+        with suppress(OSError):  # the export then says that it got no answer
+            if await self.disk.run(lambda: request.is_open):
+                self.flush()
+                await self.disk.run(request.answer)
+            elif self.put_off or self.log.num_unsaved:
+                await self.disk.run(request.offer)
 
     # ---------------------------------------------------------------- what others may read
 
     def snapshots(self, fragment: int) -> tuple[SnapshotInfo, ...]:
-        """Lists the snapshots on disk, newest first, or else the current state. Blocks."""
-        stored, held = tuple(self.store.snapshots(fragment)), self.replica.state(fragment)
+        """Lists the snapshots, newest first, or else the current state. Blocks."""
+        stored, held = tuple(self.log.snapshots(fragment)), self.replica.state(fragment)
         return (SnapshotInfo(held.version, held.digest),) if held and not stored else stored
 
     async def read_merge(self, fragment: int, version: int, digest: str) -> Body | None:
@@ -371,13 +405,16 @@ class NodeStorage:
         held = self.replica.state(fragment)
         if held and version < held.version - FAR_BEHIND:
             self._note_reader(fragment, version - 1)
-        return await self.disk.run(on_disk, fragment, version, digest)
+        key = fragment, version, digest
+        return await self.disk.run(lambda: self.log.held_merge(*key) or on_disk(*key))
 
     async def state_body(self, fragment: int, version: int, digest: str) -> Body | None:
         """Returns a packed state to send, from disk if possible. One in memory is served only if it
         is on offer, because each such response holds a copy until it is sent."""
         self._note_reader(fragment, version)
-        part = await self.disk.run(self.store.state_part, fragment, version, digest)
+        newest = self.replica.state(fragment)
+        leased = self._leased(fragment, newest.version) if newest else ()
+        part = await self.disk.run(self.log.state_part, fragment, version, digest, leased)
         if part:
             return part
         if SnapshotInfo(version, digest) not in await self.disk.run(self.snapshots, fragment):
@@ -393,12 +430,12 @@ class NodeStorage:
     async def _held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         held = self.replica.state(fragment)
         if held is None or (held.version, held.digest) != (version, digest):
-            return None
+            return await self.disk.run(self.log.held_state, fragment, version, digest)
         try:
             await self.compute(verify_digest, held)
         except StateDamagedError as error:  # raised again by the next merge
             logger.warning("%s", error)
-            return None
+            return await self.disk.run(self.log.held_state, fragment, version, digest)
         return held
 
     def _note_reader(self, fragment: int, version: int) -> None:
@@ -450,7 +487,12 @@ class NodeStorage:
             return None
 
     def save_json(self, name: str, value: Mapping[str, Any]) -> None:
-        self.disk.save(name, self.store.save_json, name, dict(value))
+        self.disk.save(name, self._write_json, name, dict(value))
+
+    def _write_json(self, name: str, value: dict[str, Any]) -> None:
+        before = self.store.num_bytes_written
+        self.store.save_json(name, value)
+        self.ledger_allowance.spend(self.store.num_bytes_written - before)
 
     def load_json(self, name: str) -> Any:
         """Reads what `save_json` wrote. Blocks."""

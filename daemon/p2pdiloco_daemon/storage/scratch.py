@@ -1,5 +1,6 @@
 """Large buffers that take memory only while they are used.
 
+They cost the disk a write for each merge, so only a node that is short of memory has them.
 Each is a private mapping of an unnamed file in the node's directory, so a crash leaves nothing
 behind. What is written to it is ordinary memory. `release` copies that to the file and drops the
 pages; the kernel reads them back on demand, from its cache if it had room. The file is never

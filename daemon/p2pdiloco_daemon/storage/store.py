@@ -7,12 +7,13 @@
     DIR/fragments/P/records            the newest records whose merges are gone
     DIR/fragments/P/VERSION.part, VERSION.chunks   a state that is arriving, see `part_files`
     DIR/fragments/P/average            the average of recent anchors, see `average_files`
+    DIR/fragments/unsaved              memory may be ahead of the disk, see `save_request`
     DIR/fragments/audit                what auditors may fetch, see `audit_files`
 
 Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
 atomic. A damaged file fails its digests and is skipped with a warning: an older snapshot and a
 longer replay give the same state. Disk use is bounded by 2 snapshots (3 in a robust run) and the
-merges since the oldest (sparse ones: about a state's worth), plus what readers have leased.
+merges since the oldest (sparse ones: up to two states' worth), plus what readers have leased.
 
 All calls block; the shell makes them in a thread. Records are opaque bytes here.
 """
@@ -56,6 +57,7 @@ from p2pdiloco_daemon.storage.files import (
 from p2pdiloco_daemon.storage.ownership import TEMPORARY_NAMES
 from p2pdiloco_daemon.storage.part_files import PartFiles
 from p2pdiloco_daemon.storage.scratch import Scratch
+from p2pdiloco_daemon.storage.write_budget import FILE_BYTES
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
@@ -102,6 +104,7 @@ class Store:
         max_snapshots: int = 2,
         read_only: bool = False,
         is_locked: bool = False,
+        has_scratch_files: bool = True,
     ) -> None:
         """Creates what is missing, and removes what a crash left half-written.
 
@@ -112,11 +115,14 @@ class Store:
         """
         assert snapshot_every >= 1 and max_snapshots >= 1
         self.directory = directory
-        self._snapshot_every = snapshot_every
+        self.snapshot_every = snapshot_every
+        self.num_bytes_written = 0
         self._max_snapshots = max_snapshots
         self._fragments = [directory / "fragments" / f"{p:04d}" for p in range(num_fragments)]
         self.parts = PartFiles(self._fragments)
-        self.scratch = Scratch(None if read_only else directory / "fragments")
+        self.scratch = Scratch(
+            directory / "fragments" if has_scratch_files and not read_only else None
+        )
         self._lock: BinaryIO | None = None
         if read_only:
             return
@@ -214,18 +220,22 @@ class Store:
     def _write_snapshot(self, state: FragmentState, record: bytes | None) -> None:
         path, parts = self._path(state.fragment, state.version, "snapshot"), state_parts(state)
         head = seal(state.fragment, state.version, record or b"", parts, state.digest)
-        write_whole(path, head, parts)
+        self._write(path, head, parts)
+
+    def _write(self, path: Path, head: bytes, body: Sequence[Buffer]) -> None:
+        write_whole(path, head, body)
+        self.num_bytes_written += FILE_BYTES + sum(map(len, (head, *body)))
 
     def save_merge(self, fragment: int, version: int, payload: Buffer, record: bytes) -> None:
         """Saves a committed merge."""
         path = self._path(fragment, version, "merge")
         head = seal(fragment, version, record, [payload], payload_digest(payload))
-        write_whole(path, head, [payload])
+        self._write(path, head, [payload])
 
     def wants_snapshot(self, fragment: int, version: int, every: int | None = None) -> bool:
         """Whether a snapshot is due: at multiples of `every` (by default `snapshot_every`), which
         all donors share; if the newest is older than that; or if a merge after it is missing."""
-        every = every or self._snapshot_every
+        every = every or self.snapshot_every
         newest = self._versions(fragment, "snapshot")[-1:]
         if not newest or version % every == 0:
             return True
@@ -291,7 +301,7 @@ class Store:
     # ---------------------------------------------------------------- JSON files
 
     def save_json(self, name: str, value: Json) -> None:
-        write_whole(self._json_path(name), json.dumps(value, indent=1).encode(), [])
+        self._write(self._json_path(name), json.dumps(value, indent=1).encode(), [])
 
     def load_json(self, name: str) -> Json:
         """Returns the saved value, or None if it is missing or damaged."""
@@ -354,7 +364,7 @@ class Store:
         parts = [part for v, r in newest for part in (_RECORD_HEAD.pack(v, len(r)), r)]
         body = b"".join(parts)
         head = seal(fragment, 0, b"", [body], payload_digest(body))
-        write_whole(self._fragments[fragment] / "records", head, [body])
+        self._write(self._fragments[fragment] / "records", head, [body])
 
     def _entry(self, fragment: int, version: int, kind: str) -> Entry | None:
         """The head of a file; None, with a warning if it is there, when it cannot be used."""

@@ -1,5 +1,6 @@
 """The operating system: signals, logging, memory and child processes.
 
+disk_writes Reads the kernel's count of the bytes that processes have written to storage.
 libraries   Settings of the Hugging Face libraries, for the processes that load models.
 log         Sets up a daemon's log: ours at INFO, the libraries' at WARNING, to stderr.
 loop_lag    Measures the event loop's lag: how much too late a timer fires.

@@ -5,8 +5,10 @@ One anonymous memory file with two areas of float32, each with one flat vector p
 copied away by the daemon). It has no lock: messages say who may touch which vector.
 """
 
+import importlib
 import mmap
 import os
+import secrets
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
@@ -57,9 +59,15 @@ def memory_bytes(fragment_sizes: Sequence[int]) -> int:
 
 
 def open_memory_file(num_bytes: int) -> int:
-    """Returns the descriptor of an anonymous file of `num_bytes` zeros."""
+    """Returns the descriptor of an anonymous file of `num_bytes` zeros. One with a size is never
+    written to a disk, and on macOS it can only be mapped. An empty one is for any use."""
     if hasattr(os, "memfd_create"):
         fd = os.memfd_create("p2pdiloco-learner")
+    elif num_bytes:
+        posix = importlib.import_module("_posixshmem")  # `SharedMemory` hides its descriptor
+        name = f"/p2pdiloco-{secrets.token_hex(8)}"
+        fd = posix.shm_open(name, os.O_CREAT | os.O_EXCL | os.O_RDWR, mode=0o600)
+        posix.shm_unlink(name)
     else:
         with tempfile.TemporaryFile() as file:
             fd = os.dup(file.fileno())

@@ -1,0 +1,52 @@
+"""Lets another process ask a running node to write what it has put off.
+
+A node that has put something off keeps the file DIR/fragments/unsaved. A reader renames it, and the
+node renames it back once it has written. Without the file, the disk is up to date. All calls block.
+"""
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
+
+SAVE_S = 120.0
+"""A hard disk writes the states of 3 B parameters in this time."""
+LOOK_S = 0.2
+
+
+class SaveRequest:
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._offer = directory / "fragments" / "unsaved"
+        self._request = self._offer.with_suffix(".wanted")
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether a node runs here that may hold a newer model than its disk."""
+        return (self._offer.exists() or self.is_open) and is_in_use(self._directory)
+
+    @property
+    def is_open(self) -> bool:
+        return self._request.exists()
+
+    def ask(self, timeout_s: float = SAVE_S) -> bool:
+        """Returns whether the node has written in time."""
+        deadline = time.monotonic() + timeout_s
+        try:
+            with suppress(FileNotFoundError):  # another reader has asked
+                self._offer.rename(self._request)
+        except OSError:
+            return False
+        while self.is_open and is_in_use(self._directory):
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(LOOK_S)
+        return True
+
+    def offer(self) -> None:
+        if not (self._offer.exists() or self.is_open):
+            self._offer.touch()
+
+    def answer(self) -> None:
+        self._request.replace(self._offer)

@@ -1,0 +1,50 @@
+"""The bytes that a node may write in a day, so that it does not wear out an SSD.
+
+Each kind of file earns its share of the budget as time passes. A write that has not been earned is
+put off, and its content stays in memory.
+"""
+
+from collections.abc import Callable
+
+DAY_S = 86_400
+BYTES_PER_DAY = 50_000_000_000
+"""A consumer SSD of 1 TB is rated for about 600 TB. This takes 3 % of that in a year."""
+
+LINEAGE_SHARE = 0.6
+"""For merges, snapshots and averages. Fragments divide it by size."""
+CHECKPOINT_SHARE = 0.25
+"""For a member's inner checkpoint, or the first peer's best model."""
+LEDGER_SHARE = 0.1
+"""For the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
+
+SAVED_UP_S = 3600.0
+"""Unused budget is kept for so long, or until it is enough for the largest write."""
+FILE_BYTES = 16_384
+"""The metadata and journal blocks that a synced file costs beside its content."""
+
+Clock = Callable[[], float]
+
+
+def seconds_to_earn(num_bytes: int, share: float) -> float:
+    return DAY_S * num_bytes / (share * BYTES_PER_DAY)
+
+
+class Allowance:
+    """A token bucket for one share of the budget. Only one thread may `spend`.
+
+    It starts full, less two of its largest writes, which is what a node's start takes.
+    """
+
+    def __init__(self, share: float, largest_bytes: int, clock: Clock) -> None:
+        self._share, self._clock = share, clock
+        largest_s = seconds_to_earn(largest_bytes, share)
+        self._saved_up_s = max(SAVED_UP_S, largest_s)
+        self._earning_since = clock() - max(0.0, SAVED_UP_S - 2 * largest_s)
+
+    def allows(self, num_bytes: int = 0) -> bool:
+        return self._clock() - self._earning_since >= seconds_to_earn(num_bytes, self._share)
+
+    def spend(self, num_bytes: int) -> None:
+        """Takes the bytes that were written. What has not been earned delays the next write."""
+        since = max(self._earning_since, self._clock() - self._saved_up_s)
+        self._earning_since = since + seconds_to_earn(num_bytes, self._share)
