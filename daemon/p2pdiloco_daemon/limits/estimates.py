@@ -54,7 +54,7 @@ further contributor."""
 STATES_ON_DISK = 3
 """Two snapshots, and the current state in a scratch file."""
 MERGES_ON_DISK = 8
-"""Of each fragment, those since the older snapshot."""
+"""Of each fragment, those since the older snapshot, unless the write budget spaces snapshots."""
 SPARSE_PAYLOADS_HELD = 3
 """Of each fragment, the two newest merges and our last merged contribution."""
 SPARSE_LOG_STATES = 2.0

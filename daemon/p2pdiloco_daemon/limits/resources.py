@@ -5,7 +5,6 @@ Each check raises UserError with both figures.
 
 import asyncio
 import logging
-import math
 import shutil
 import sys
 from pathlib import Path
@@ -26,6 +25,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
+    MOMENTS_BYTES_PER_PARAMETER,
     VECTOR_BYTES_PER_PARAMETER,
     DiskRelief,
     MemoryEstimate,
@@ -73,15 +73,21 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
         logger.info("%s", figures)
 
 
-def relief_to_join(spec: RunSpec, options: NodeOptions, limit_bytes: int | None) -> DiskRelief:
-    """Gives the disk what is free, within the limit, beside the learner's fastest fit. Blocks."""
+def relief_to_join(
+    spec: RunSpec, options: NodeOptions, limit_bytes: int | None, threads: int = 1
+) -> DiskRelief:
+    """Takes what is free and within the limit. A learner on the CPU keeps room for its fastest fit,
+    and any other for the moments that it saves. Blocks."""
+    assert spec.genesis
     needs, wanted = memory_to_join(spec, options), options.preferences
-    fastest = plan_fit(spec, Device(sys.maxsize, cpu_threads=1), wanted)
-    faster = learner_bytes(spec, fastest) - learner_bytes(spec, smallest_fit(spec, wanted))
-    free = min(
-        free_host_bytes() + DAEMON_FIXED_BYTES, math.inf if limit_bytes is None else limit_bytes
-    )
-    return _relief(spec, free - needs.host_bytes - needs.num_ranks_on_host * faster)
+    fastest = plan_fit(spec, Device(sys.maxsize, cpu_threads=threads), wanted)
+    room = learner_bytes(spec, fastest) - learner_bytes(spec, smallest_fit(spec, wanted))
+    room *= needs.num_ranks_on_host
+    if not needs.num_ranks_on_host:
+        room = MOMENTS_BYTES_PER_PARAMETER * spec.genesis.num_parameters
+    free = free_host_bytes() + DAEMON_FIXED_BYTES
+    allowed = free if limit_bytes is None else min(free, limit_bytes)
+    return _relief(spec, max(0, allowed - needs.host_bytes - room))
 
 
 def relief_to_follow(spec: RunSpec, scores: bool) -> DiskRelief:
@@ -89,11 +95,11 @@ def relief_to_follow(spec: RunSpec, scores: bool) -> DiskRelief:
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
     scoring = scorer_bytes(spec) + 3 * weights if scores else 0
-    return _relief(spec, free_host_bytes() - daemon_bytes(spec) - scoring)
+    return _relief(spec, max(0, free_host_bytes() - daemon_bytes(spec) - scoring))
 
 
-def _relief(spec: RunSpec, spare_bytes: float) -> DiskRelief:
-    relief = disk_relief(spec, max(0, spare_bytes))
+def _relief(spec: RunSpec, spare_bytes: int) -> DiskRelief:
+    relief = disk_relief(spec, spare_bytes)
     if not relief.keeps_budget:
         logger.warning(
             "memory is short, so every merge is written to the disk%s, which may take far more "

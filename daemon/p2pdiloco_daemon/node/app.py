@@ -144,8 +144,9 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     """Trains in the run until the node is stopped."""
     generates = bool(context.options.rollouts or signed.spec.traits.rolls_out)
     context.control.num_workers = 1 + len(context.options.more_devices) + generates
-    limit = 0 if context.control.state.use_min_memory else context.control.limits.memory_bytes
-    relief = await asyncio.to_thread(relief_to_join, signed.spec, context.options, limit)
+    control, options = context.control, context.options
+    limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
+    relief = await asyncio.to_thread(relief_to_join, signed.spec, options, limit, control.threads)
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory = context.node_dir.directory

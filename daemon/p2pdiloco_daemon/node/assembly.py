@@ -90,6 +90,7 @@ class OpenNode:
         background = {
             "lag monitor": self.reporter.lag.run(),
             "merge rate": self.reporter.keep_measuring(),
+            "count of writes": self.reporter.writes.run(),
             "saving": save_periodically(shell.storage, shell, self._peer.node_dir.directory),
         }
         if self.average:

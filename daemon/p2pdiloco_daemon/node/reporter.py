@@ -23,8 +23,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.diagnosis import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
-from p2pdiloco_daemon.status.write_rate import WriteRate
-from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
+from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
 DIGEST_SHOWN = 12
@@ -68,7 +67,7 @@ class Reporter:
         self._versions = MergeRate()
         """Counts merges in place of tokens."""
         self._gain = GainWarning()
-        self._writes = WriteRate()
+        self.writes = DayOfWrites()
 
     @property
     def steps_taken(self) -> int:
@@ -78,8 +77,6 @@ class Reporter:
         """Samples the run's progress, so that the first reader already sees the time left."""
         while True:
             self.measure()
-            if self._writes.is_due(now := self.now()) and self.storage.replica.anchors():
-                self._writes.add(now, await asyncio.to_thread(tree_written_bytes))
             await asyncio.sleep(MEASURE_EVERY_S)
 
     def measure(self) -> None:
@@ -156,7 +153,7 @@ class Reporter:
                 last_saved_s_ago=self._seconds_since(self.storage.disk.saved_at),
                 error=self.storage.disk.error,
                 bytes_on_disk=self.storage.bytes_on_disk,
-                written_bytes_per_day=self._writes.bytes_per_day,
+                written_last_day_bytes=self.writes.num_bytes,
                 why_over_budget=None if self.storage.keeps_budget else OVER_BUDGET,
                 unsaved_merges=self.storage.log.num_unsaved,
             ),

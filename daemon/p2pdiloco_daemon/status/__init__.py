@@ -18,5 +18,4 @@ tables      Status sections that the page draws as tables; use them through `vie
 view        The status schema: one declaration for JSON, metrics, command and page.
 whole_run   The parts of the status that concern the whole run.
 workers     Status sections for learner and rollouts; use them through `view`.
-write_rate  Extrapolates a node's writes to the disk to a day.
 """

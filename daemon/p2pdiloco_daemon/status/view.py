@@ -200,12 +200,12 @@ class Checkpoint:
     bytes_on_disk: Annotated[
         int, Metric("checkpoint_bytes", "Bytes of checkpoints on disk."), Figure("On disk", "bytes")
     ] = 0
-    written_bytes_per_day: Annotated[
+    written_last_day_bytes: Annotated[
         int | None,
-        Metric("disk_written_bytes_per_day", "Bytes written to storage, extrapolated to a day."),
-        Figure("Written a day", "bytes", warn_above=BYTES_PER_DAY, optional=True),
+        Metric("disk_written_last_day_bytes", "Bytes written to storage in the last 24 hours."),
+        Figure("Written in 24 h", "bytes", warn_above=BYTES_PER_DAY, optional=True),
     ] = None
-    """The kernel's count for all of the node's processes, over the last day at most. Linux only."""
+    """The kernel's count for all of the node's processes, since its start at most. Linux only."""
     budget_bytes_per_day: Annotated[
         int,
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),

@@ -112,6 +112,10 @@ class LineageLog:
         behind = ((each.newest, each.saved_version) for each in self._unwritten)
         return sum(newest[0].version - saved for newest, saved in behind if newest)
 
+    @property
+    def has_put_off(self) -> bool:
+        return any(each.newest or each.average for each in self._unwritten)
+
     def begin(
         self,
         state: FragmentState,
@@ -195,7 +199,6 @@ class LineageLog:
         self._store.restart_log(state, made, earlier, wanted, missed, keeps_past=self._depth > 0)
         missed.clear()
         self._adopting.pop(state.fragment, None)
-        self._save_average(state.fragment)
 
     def snapshot(
         self, state: FragmentState, record: bytes, leased: Sequence[int], period: int | None = None
@@ -213,6 +216,7 @@ class LineageLog:
         if self._allows_snapshot(p):
             with self._spending(p):
                 self._save_newest(state, record, leased, num_kept)
+            self._save_average(p)
             return
         if is_shared:
             unwritten.snapshots[version] = state, record
@@ -229,6 +233,7 @@ class LineageLog:
         if self._allows_snapshot(state.fragment):
             with self._spending(state.fragment):
                 self._save_newest(state, None, leased)
+            self._save_average(state.fragment)
         else:
             unwritten.snapshots[state.version] = state, None
             unwritten.fall_behind(state, None, state.version - 1)
@@ -242,7 +247,6 @@ class LineageLog:
     ) -> None:
         self._save_snapshot(state, record, leased, num_kept)
         self._unwritten[state.fragment].newest = None
-        self._save_average(state.fragment)
 
     def _save_snapshot(
         self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int
@@ -254,24 +258,26 @@ class LineageLog:
         self._unwritten[state.fragment].snapshots.pop(state.version, None)
 
     def keep_average(self, fragment: int, num_bytes: int, write: Callable[[], None]) -> None:
-        """Calls `write` once the disk has the newest state, since an export cannot use an average
-        that is ahead of it. A later call replaces one that waits."""
+        """Calls `write` now or with the next snapshot: an export cannot use an average that is
+        ahead of the disk. A later call replaces one that waits."""
         self._unwritten[fragment].average = num_bytes, write
-        if self._unwritten[fragment].newest is None:
+        if self._unwritten[fragment].newest is None and self._allows(fragment, num_bytes):
             self._save_average(fragment)
 
     def _save_average(self, fragment: int) -> None:
         unwritten = self._unwritten[fragment]
         if average := unwritten.average:
             unwritten.average = None
-            average[1]()
-            unwritten.allowance.spend(average[0])
+            num_bytes, write = average
+            write()
+            unwritten.allowance.spend(num_bytes)
 
     def flush(self, fragment: int, leased: Sequence[int]) -> None:
         """Brings the disk up to date, beside the budget."""
-        newest = self._unwritten[fragment].newest
-        if newest and fragment not in self._adopting:
-            self._save_newest(*newest, leased)
+        if fragment not in self._adopting:
+            if newest := self._unwritten[fragment].newest:
+                self._save_newest(*newest, leased)
+            self._save_average(fragment)
 
     # ---------------------------------------------------------------- reading what is in memory
 

@@ -376,7 +376,7 @@ class NodeStorage:
             if await self.disk.run(lambda: request.is_open):
                 self.flush()
                 await self.disk.run(request.answer)
-            elif self.put_off or self.log.num_unsaved:
+            elif self.put_off or self.log.has_put_off:
                 await self.disk.run(request.offer)
 
     # ---------------------------------------------------------------- what others may read

@@ -1,9 +1,14 @@
 """Reads the kernel's count of the bytes that processes have written to storage."""
 
+import asyncio
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
+
+SAMPLE_S = 60.0
+SAMPLES_PER_DAY = 24 * 60
 
 
 def tree_written_bytes(pid: int | None = None) -> int | None:
@@ -21,3 +26,19 @@ def tree_written_bytes(pid: int | None = None) -> int | None:
             io = {key: int(value) for key, value in map(str.split, rows)}
             counts.append(io["write_bytes:"] - io["cancelled_write_bytes:"])
     return sum(counts) if counts else None
+
+
+class DayOfWrites:
+    """The bytes that this process tree has written in the last 24 hours of `run`."""
+
+    def __init__(self) -> None:
+        self._counts = deque[int](maxlen=1 + SAMPLES_PER_DAY)
+
+    @property
+    def num_bytes(self) -> int | None:
+        return max(0, self._counts[-1] - self._counts[0]) if self._counts else None
+
+    async def run(self) -> None:
+        while (count := await asyncio.to_thread(tree_written_bytes)) is not None:
+            self._counts.append(count)
+            await asyncio.sleep(SAMPLE_S)

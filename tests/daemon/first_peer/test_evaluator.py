@@ -25,6 +25,7 @@ from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
 from p2pdiloco_daemon.first_peer.scoring import Measured
+from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
 
 SCORE_S = 10.0
@@ -50,6 +51,7 @@ class Run:
         )
         self.state = make_state(0, 0, np.full(1, 9, np.float32), NO_MOMENTUM)
         self.average: Any = None
+        self.put_off: dict[str, Callable[[], None]] = {}
         self.num_scores = 0
         self.finishes_meanwhile = False
 
@@ -60,8 +62,12 @@ class Run:
 
     def follow(self, losses: Sequence[float | None], every_s: float = 300) -> Evaluator:
         """Starts an evaluator as after a restart, and makes a merge for each loss."""
-        replica = SimpleNamespace(fragments=[SimpleNamespace(index=0)], state=lambda _: self.state)
-        storage: Any = SimpleNamespace(replica=replica, disk=InlineDisk())
+        replica = SimpleNamespace(
+            fragments=[SimpleNamespace(index=0, size=1)], state=lambda _: self.state
+        )
+        storage: Any = SimpleNamespace(
+            replica=replica, disk=InlineDisk(), keeps_budget=True, put_off=self.put_off
+        )
         evaluator = Evaluator(self.directory, self.node, storage, self.curves, self.average)
 
         async def main() -> None:
@@ -109,6 +115,17 @@ def test_the_final_model_is_scored_at_once_and_only_once(run: Run) -> None:
     run.node.condition = Condition.FINISHED
     assert run.follow([3], every_s=SCORE_S + 2).status().loss == 3
     assert run.follow([None]).is_up_to_date and run.num_scores == 1
+
+
+def test_a_best_model_waits_for_the_budget_or_the_end(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", 1)
+    assert run.follow([3, 2, 4]).status().best_loss == 2
+    assert not best_path(run.directory).exists()
+    run.node.condition = Condition.FINISHED
+    run.follow([None], every_s=2)
+    assert read_best(run.directory, [1])[0].loss == 2 and not run.put_off
 
 
 def test_the_final_model_does_not_wait_for_an_earlier_one(run: Run) -> None:

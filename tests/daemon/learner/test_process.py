@@ -48,6 +48,7 @@ from p2pdiloco_daemon.learner.messages import (
     TakeSnapshot,
     pieces_of_share,
 )
+from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.system.processes.shared_memory import (
     SharedTensors,
@@ -369,6 +370,23 @@ def test_an_inner_checkpoint_is_written_every_minute(scene: Scene) -> None:
     heard = scene.run({})
     assert scene.trainer.saved == 3
     assert [each.under_way for each in heard if isinstance(each, Saving)] == [True, False] * 2
+
+
+def test_a_large_checkpoint_waits_until_the_budget_has_earned_it(
+    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    per_100_s = 8 * sum(SIZES) / write_budget.CHECKPOINT_SHARE
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", per_100_s * write_budget.DAY_S / 100)
+    scene: Scene = request.getfixturevalue("scene")
+
+    def pass_time(step: int) -> None:
+        scene.clock.now += 30
+        if step == 14:
+            scene.daemon.sendall(pack(Stop()))
+
+    scene.trainer.after_step = pass_time
+    scene.run({0: BOTH})
+    assert scene.trainer.saved == 3 + 1, "every fourth step, and at the end"
 
 
 def test_a_checkpoint_that_cannot_be_written_is_reported_and_survived(scene: Scene) -> None:

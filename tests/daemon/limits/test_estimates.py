@@ -112,6 +112,24 @@ def test_the_defaults_of_new_runs_need_snapshots_in_memory_and_less_disk() -> No
     assert estimates.disk_bytes(with_end) < estimates.disk_bytes(spec), "which keeps an average"
 
 
+@pytest.mark.skipif(not IS_SUPPORTED, reason="scratch files need Linux")
+def test_only_memory_that_is_free_and_within_the_limit_spares_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    spec = with_defaults(SPEC)
+    options = NodeOptions(directory=tmp_path, listen=("127.0.0.1", 0), device="cpu")
+    needed, found = resources.memory_to_join(spec, options).host_bytes, []
+    for room in (needed + per_parameter * NUM for per_parameter in (0, 20, 50)):
+        monkeypatch.setattr(resources, "free_host_bytes", lambda: 10**12)
+        limited = resources.relief_to_join(spec, options, room)
+        monkeypatch.setattr(resources, "free_host_bytes", lambda free=room: free)
+        assert resources.relief_to_join(spec, options, None) == limited
+        assert needed + limited.num_bytes <= room
+        found.append((limited.holds_states, limited.keeps_budget))
+    assert found == [(False, False), (True, False), (True, True)]
+    assert caplog.text.count("memory is short") == 4
+
+
 def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
     fixed = SPEC.model_copy(update={"sync": SyncSpec(wire="sparse")})
     assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, 1.0))

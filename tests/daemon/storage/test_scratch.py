@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import re
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -175,6 +176,16 @@ def test_shared_memory_is_returned_without_touching_other_fragments() -> None:
         assert np.array_equal(memory.move_out(large), LOCAL)
         assert before.all() and after.all()
         assert os.fstat(file.fileno()).st_blocks * 512 < LITTLE_BYTES
+
+
+def test_without_memfd_shared_memory_is_no_file_on_a_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create")
+    with os.fdopen(open_memory_file(memory_bytes([5]))) as file:
+        SharedTensors(file.fileno(), [5]).incoming[0][:] = 1
+        assert SharedTensors(file.fileno(), [5]).incoming[0].all()
+        assert re.fullmatch(
+            r"/dev/shm/.* \(deleted\)", os.readlink(f"/proc/self/fd/{file.fileno()}")
+        )
 
 
 def test_collected_pieces_never_enter_memory(tmp_path: Path) -> None:
