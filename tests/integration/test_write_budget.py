@@ -32,7 +32,7 @@ def test_what_was_put_off_reaches_an_export_and_the_disk(tmp_path: Path) -> None
         def on_disk() -> list[int]:
             return [s.version for s in newest_states(spec, fragments_of(spec), node.directory)]
 
-        node.until("merges", lambda status: status["checkpoint"]["unsaved_merges"] > 30)
+        node.until("merges", lambda status: status["checkpoint"]["unsaved_merges"] > 3)
         node.until("its offer", lambda _: (node.directory / "fragments" / "unsaved").exists())
         held = node.versions()
         command = cli_command("export", str(tmp_path / "model"), "--from", str(node.directory))
@@ -40,12 +40,10 @@ def test_what_was_put_off_reaches_an_export_and_the_disk(tmp_path: Path) -> None
         assert "asking the running node" in export.stderr and "warning" not in export.stderr
         assert all_reached(on_disk(), held)
 
-        swarm.wait_for_merges(3)
         held = node.versions()
         node.end()
-        assert not all_reached(on_disk(), held)
         node = swarm.join("anna", launcher=SPENT)
-        node.until("its return", lambda status: status["checkpoint"]["unsaved_merges"] > 30)
+        node.until("its return", lambda status: status["checkpoint"]["unsaved_merges"] > 3)
         node.until("the lost merges", lambda _: all_reached(node.versions(), held))
         held = node.versions()
         node.leave()

@@ -158,6 +158,7 @@ class Evaluator:
         disk.save("scores", write_model, self._path, self._scores)
         accuracies = {} if accuracy is None else {"accuracy/held_out": accuracy}
         disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss, **accuracies})
+        assert self.best
         logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
 
     async def _keep_best(self, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
