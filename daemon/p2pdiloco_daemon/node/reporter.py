@@ -27,7 +27,7 @@ from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
 DIGEST_SHOWN = 12
-OVER_BUDGET = "not kept: memory is short, so every merge is written"
+OVER_BUDGET = "memory is short, so every merge is written"
 MEASURE_EVERY_S = 1.0
 VERSIONS_BEHIND_MAX = 2
 """Further behind, a node is catching up, which says nothing about the speed of the run."""

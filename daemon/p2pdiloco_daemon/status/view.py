@@ -209,9 +209,9 @@ class Checkpoint:
     budget_bytes_per_day: Annotated[
         int,
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
-        Figure("Daily write budget", "bytes", note="{why_over_budget:text}"),
+        Figure("Daily write budget", "bytes"),
     ] = BYTES_PER_DAY
-    why_over_budget: str | None = None
+    why_over_budget: Annotated[str | None, Figure("Budget not kept", "text")] = None
     """Why the node cannot keep to the budget."""
     unsaved_merges: Annotated[
         int,

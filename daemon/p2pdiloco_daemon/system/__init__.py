@@ -1,11 +1,11 @@
 """The operating system: signals, logging, memory and child processes.
 
-disk_writes Reads the kernel's count of the bytes that processes have written to storage.
-libraries   Settings of the Hugging Face libraries, for the processes that load models.
-log         Sets up a daemon's log: ours at INFO, the libraries' at WARNING, to stderr.
-loop_lag    Measures the event loop's lag: how much too late a timer fires.
-memory      Reads the free memory of the host, a container or a GPU. All calls block.
-processes/  Processes that the daemon starts, speaks with and keeps alive.
-progress    Shows progress on stderr: a bar on a terminal, else a line now and then.
-signals     Handles the stop signals: Ctrl-C, SIGTERM, hangup, the supervisor's exit.
+disk_writes  Reads the kernel's count of the bytes that processes have written to storage.
+libraries    Settings of the Hugging Face libraries, for the processes that load models.
+log          Sets up a daemon's log: ours at INFO, the libraries' at WARNING, to stderr.
+loop_lag     Measures the event loop's lag: how much too late a timer fires.
+memory       Reads the free memory of the host, a container or a GPU. All calls block.
+processes/   Processes that the daemon starts, speaks with and keeps alive.
+progress     Shows progress on stderr: a bar on a terminal, else a line now and then.
+signals      Handles the stop signals: Ctrl-C, SIGTERM, hangup, the supervisor's exit.
 """
