@@ -23,9 +23,11 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.diagnosis import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
 DIGEST_SHOWN = 12
+OVER_BUDGET = "memory is short, so every merge is written"
 MEASURE_EVERY_S = 1.0
 VERSIONS_BEHIND_MAX = 2
 """Further behind, a node is catching up, which says nothing about the speed of the run."""
@@ -65,6 +67,7 @@ class Reporter:
         self._versions = MergeRate()
         """Counts merges in place of tokens."""
         self._gain = GainWarning()
+        self.writes = DayOfWrites()
 
     @property
     def steps_taken(self) -> int:
@@ -154,6 +157,9 @@ class Reporter:
                 last_saved_s_ago=self._seconds_since(self.storage.disk.saved_at),
                 error=self.storage.disk.error,
                 bytes_on_disk=self.storage.bytes_on_disk,
+                written_last_day_bytes=self.writes.num_bytes,
+                why_over_budget=None if self.storage.keeps_budget else OVER_BUDGET,
+                unsaved_merges=self.storage.log.num_unsaved,
             ),
             events=[
                 view.Event(seconds_ago=self.now() - at, text=text)
