@@ -237,6 +237,8 @@ class Lab:
             (host.namespace, "eth0", 2),
         ):
             _ip("-n", namespace, "address", "add", f"{subnet}:{last}/64", "dev", device, "nodad")
+        # A router asks for its neighbours from a link-local address.
+        _ip("-n", self._internet, "address", "add", "fe80::1/64", "dev", host.name, "nodad")
         _ip("-n", host.namespace, "route", "add", "default", "via", f"{subnet}:1")
         _call_in(self._internet, lambda: _IPV6_FORWARDING.write_text("1"))
         return f"{subnet}:2"

@@ -22,6 +22,7 @@ from lab_hosts import (
 from required_lab import required_lab
 
 from benchmarks.lab import Lab
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -37,6 +38,7 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
 async def until_direct(one: Host, other: Host, is_wanted: bool = True) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while await is_direct(one, other) != is_wanted:
+            await Discovery(one, "run").members()  # as a node does each minute
             await until_both_reach(one, other)
             await asyncio.sleep(POLL_S)
 
