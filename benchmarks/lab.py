@@ -49,6 +49,7 @@ _BURST_BYTES = 32 * 1024
 _PREFIX = "p2plab"
 _serials = count()
 
+_CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 _IPV6_FORWARDING = Path("/proc/sys/net/ipv6/conf/all/forwarding")
 _DELAY_DEVICE = "delay_line"
 _DELAY_TABLE = "100"
@@ -148,6 +149,12 @@ class Host:
     def send_single_packets(self) -> None:
         """Turns segmentation offload off, so that the interface counts each packet's headers."""
         _ip("-n", self.namespace, "link", "set", "dev", "eth0", "gso_max_segs", "1")
+
+    def congestion_control(self, algorithm: str | None = None) -> str:
+        """Sets TCP's algorithm if one is named, and returns the one in use."""
+        if algorithm:
+            self.call(lambda: _CONGESTION_CONTROL.write_text(algorithm))
+        return self.call(_CONGESTION_CONTROL.read_text).strip()
 
     def remote_addresses(self) -> set[str]:
         """Returns the IP addresses to which this host has a TCP connection."""

@@ -12,6 +12,7 @@ vpn          a second, shared network and no relay; goal: every pair is connecte
 moved        the owner's router gets a new address; goal: everybody is back within 2 minutes
 moved-port   the same without a relay, where the owner and one member can be dialed
 slow         1.5 s of round trip between any two hosts, and 2 % loss each way; goal: all merge
+slow-reno    the same where TCP backs off at each loss, as Cubic does too; BBR does not
 soak         see `benchmarks.network.homes_soak`; the owner's link is not shaped
 """
 
@@ -72,7 +73,8 @@ def after_a_move(homes: Homes, _minutes: float) -> Figures:
 
 
 def on_slow_links(homes: Homes, minutes: float) -> Figures:
-    return _meet(homes) | _merged_within(homes, minutes)
+    tcp = {"tcp_congestion_control": homes.lab.hosts["owner"].congestion_control()}
+    return tcp | _meet(homes) | _merged_within(homes, minutes)
 
 
 CASES: dict[str, tuple[Layout, Callable[[Homes, float], Figures], float]] = {
@@ -81,6 +83,7 @@ CASES: dict[str, tuple[Layout, Callable[[Homes, float], Figures], float]] = {
     "moved": (Layout(), after_a_move, 0),
     "moved-port": (Layout(has_relay=False, dialable=("owner", MEMBERS[0])), after_a_move, 0),
     "slow": (Layout(round_trip_s=1.5, loss=0.02), on_slow_links, 5),
+    "slow-reno": (Layout(round_trip_s=1.5, loss=0.02, congestion_control="reno"), on_slow_links, 5),
     "soak": (Layout(owners_link=UNSHAPED), soak, 120),
 }
 """The layout, the scenario and its minutes."""

@@ -45,6 +45,8 @@ class Layout:
     dialable: tuple[str, ...] = ()
     round_trip_s: float = 0.0
     loss: float = 0.0
+    congestion_control: str | None = None
+    """By default the machine's."""
     owners_link: Rate = HOME_LINK
 
 
@@ -82,6 +84,8 @@ def running_homes(layout: Layout, keep: Path | None = None) -> Iterator[Homes]:
         owner, *hosts = (_home(lab, name, layout) for name in ("owner", *MEMBERS))
         vpn = lab.private_network([owner, *hosts]) if layout.has_vpn else []
         rented = lab.public("relay", RELAY_LINK) if layout.has_relay else None
+        for host in lab.hosts.values():
+            host.congestion_control(layout.congestion_control)
         if layout.round_trip_s:
             lab.impair(layout.round_trip_s, layout.loss)
         relay = RelayProcess(root / "relay", rented) if rented else None

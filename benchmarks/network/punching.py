@@ -63,7 +63,6 @@ SLOW_ROUND_TRIP_S, SLOW_LOSS, SLOW_S = 1.5, 0.02, 60.0
 PATIENCE_S = 120.0
 MEGABYTE = random.Random(0).randbytes(10**6)
 
-_CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 _place: ContextVar[lab.Host] = ContextVar("place")
 
 
@@ -123,7 +122,7 @@ async def cpu(net: lab.Lab, start: Start) -> Figures:
 async def slow(net: lab.Lab, start: Start, algorithm: str | None = None) -> Figures:
     places = [net.public(f"host-{n}") for n in range(6)]
     for place in places if algorithm else ():
-        place.call(partial(_CONGESTION_CONTROL.write_text, str(algorithm)))
+        place.congestion_control(algorithm)
     net.impair(SLOW_ROUND_TRIP_S, SLOW_LOSS)
     hosts = [await start(place) for place in places]
     pairs = list(zip(hosts[::2], hosts[1::2], strict=True))
@@ -132,7 +131,7 @@ async def slow(net: lab.Lab, start: Start, algorithm: str | None = None) -> Figu
     return {
         "pairs": await _links(pairs),
         "kB_per_s": [round(size / SLOW_S / 1e3, 1) for size in sizes],
-        "tcp_congestion_control": places[0].call(_CONGESTION_CONTROL.read_text).strip(),
+        "tcp_congestion_control": places[0].congestion_control(),
     }
 
 

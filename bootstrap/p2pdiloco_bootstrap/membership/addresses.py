@@ -60,7 +60,7 @@ def encode(transport: str) -> bytes:
 
 
 def decode(encoded: bytes) -> str | None:
-    """Returns the text form, or None for garbage and unsupported transports (QUIC, WebRTC)."""
+    """Returns the text form, or None for garbage and for transports that hivemind does not know."""
     if len(encoded) > ADDRESS_LENGTH_MAX:
         return None
     relay = encoded.removesuffix(_CIRCUIT_CODE)
