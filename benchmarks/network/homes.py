@@ -12,6 +12,7 @@ vpn          a second, shared network and no relay; goal: every pair is connecte
 moved        the owner's router gets a new address; goal: everybody is back within 2 minutes
 moved-port   the same without a relay, where the owner and one member can be dialed
 slow         1.5 s of round trip between any two hosts, and 2 % loss each way; goal: all merge
+narrow-relay the relay has 0.5 Mbit/s up; goal: 85 % merged, and its queue is mostly empty
 soak         see `benchmarks.network.homes_soak`; the owner's link is not shaped
 """
 
@@ -26,7 +27,8 @@ from typing import Any
 from benchmarks.harness.daemons import wait_until
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import all_reached, settle_on_one_lineage
-from benchmarks.lab import UNSHAPED
+from benchmarks.lab import UNSHAPED, Rate, interface_bytes
+from benchmarks.links.household import percentiles, pinging
 from benchmarks.network.homes_soak import soak
 from benchmarks.network.homes_swarm import MEMBERS, Homes, Layout, running_homes
 
@@ -34,6 +36,10 @@ Figures = dict[str, Any]
 
 SETTLED_S = 60.0
 """Before a move, peers have this long to find out who can be dialed."""
+
+NARROW_MBIT = 0.5
+"""Unhindered, a period of 3 s sends three contributions of 21 kB and four copies of a merge of
+34 kB through the relay. With the heartbeats that is about 0.7 Mbit/s."""
 
 
 def without_first_peer(homes: Homes, minutes: float) -> Figures:
@@ -75,12 +81,32 @@ def on_slow_links(homes: Homes, minutes: float) -> Figures:
     return _meet(homes) | _merged_within(homes, minutes)
 
 
+def through_a_narrow_relay(homes: Homes, minutes: float) -> Figures:
+    """The relay's host pings a web site, as its household would. The figures include settling."""
+    relay, site = homes.lab.hosts["relay"], homes.lab.public("site")
+    relay.send_single_packets()
+    found = _meet(homes)
+    time.sleep(SETTLED_S)
+    plans = [node.get()["plan"] for node in homes.nodes]
+    with relay.open_counters() as counters, pinging([relay], site) as trips_ms:
+        started, before = time.monotonic(), interface_bytes(counters)[0]
+        found |= _merged_within(homes, minutes)
+        sent_per_s = (interface_bytes(counters)[0] - before) / (time.monotonic() - started)
+    return found | {
+        "period_s_by_member": [round(plan["period_s"], 1) for plan in plans],
+        "density_by_member": [round(plan["density"], 3) for plan in plans],
+        "share_of_the_relays_uplink": round(8e-6 * sent_per_s / NARROW_MBIT, 2),
+        "ping_beside_the_relay_ms": percentiles(trips_ms),
+    }
+
+
 CASES: dict[str, tuple[Layout, Callable[[Homes, float], Figures], float]] = {
     "relay": (Layout(), without_first_peer, 10),
     "vpn": (Layout(has_relay=False, has_vpn=True), on_a_vpn, 1),
     "moved": (Layout(), after_a_move, 0),
     "moved-port": (Layout(has_relay=False, dialable=("owner", MEMBERS[0])), after_a_move, 0),
     "slow": (Layout(round_trip_s=1.5, loss=0.02), on_slow_links, 5),
+    "narrow-relay": (Layout(relays_link=Rate(up=NARROW_MBIT, down=50)), through_a_narrow_relay, 3),
     "soak": (Layout(owners_link=UNSHAPED), soak, 120),
 }
 """The layout, the scenario and its minutes."""

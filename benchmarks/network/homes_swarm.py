@@ -46,6 +46,7 @@ class Layout:
     round_trip_s: float = 0.0
     loss: float = 0.0
     owners_link: Rate = HOME_LINK
+    relays_link: Rate = RELAY_LINK
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ def running_homes(layout: Layout, keep: Path | None = None) -> Iterator[Homes]:
         lab = stack.enter_context(open_lab())
         owner, *hosts = (_home(lab, name, layout) for name in ("owner", *MEMBERS))
         vpn = lab.private_network([owner, *hosts]) if layout.has_vpn else []
-        rented = lab.public("relay", RELAY_LINK) if layout.has_relay else None
+        rented = lab.public("relay", layout.relays_link) if layout.has_relay else None
         if layout.round_trip_s:
             lab.impair(layout.round_trip_s, layout.loss)
         relay = RelayProcess(root / "relay", rented) if rented else None
