@@ -4,11 +4,14 @@ A `Probe` times uploads of growing size to one peer. A slow peer, a relay or a b
 make the link look slower, so the `CapacityMeter` takes the best of several probes before it changes
 its estimate. It also decides when to probe, and whom.
 
+One peer shows no more than its own downlink. A relay serves many, so it splits each upload among
+several, whose downlinks add up.
+
 The caller owns clock and sockets. Rates are in bytes per second.
 """
 
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil, inf
 
@@ -30,6 +33,8 @@ ROUND_TRIP_MAX_S = 0.7
 """No more is subtracted, or a peer that answers pings late could make any link look fast."""
 LONG_ENOUGH_S, LONG_ENOUGH_MAX_S = 0.25, 0.65
 """An upload this long stands out from jitter, and one twice as long endangers no heartbeat."""
+WIDTH_MAX = 16
+"""The most peers in one probe. Downlinks of 8 Mbit/s then add up to `CAPACITY_MAX`."""
 
 PROBES_MAX = 3
 """A new estimate is the best of this many probes."""
@@ -72,6 +77,9 @@ class Probe:
     round_trip_s: float = ROUND_TRIP_MAX_S
     """The shortest known round trip. The pings may all wait in a queue, so the caller may know
     one."""
+    receivers: list[str] = field(default_factory=list)
+    """Those who share the next upload: at first `peer`, and more if the node is a relay."""
+    _trips_s: dict[str, float] = field(default_factory=dict)
     _num_pings: int = 0
     _sizes_kib: list[int] = field(default_factory=lambda: list(UPLOADS_KIB))
     _last_rate: float = 0.0
@@ -91,6 +99,24 @@ class Probe:
         else:
             self._num_pings += 1
             self.next_bytes = self._sizes_kib.pop(0) << 10 if self._num_pings == PINGS else 0
+
+    def answered_by(self, took_s: Mapping[str, float], other_bytes: float = 0.0) -> None:
+        """These `receivers` confirmed their equal pieces of `next_bytes`. The others are dropped.
+
+        When the k-th was done, the link had carried k pieces. The best k counts, so that a slow
+        peer hides nothing. The first half is left out, since a shaper's burst may have carried it.
+        """
+        num_pieces, self.receivers, trips = len(self.receivers), list(took_s), self._trips_s
+        trips |= {peer: min(trips.get(peer, ROUND_TRIP_MAX_S), s) for peer, s in took_s.items()}
+        if not took_s:
+            self.failed()
+        elif num_pieces == 1 or not self.next_bytes:
+            self.answered(min(took_s.values()), other_bytes)
+        else:
+            sending_s = sorted(s - trips[peer] for peer, s in took_s.items())
+            wholes_s = [s * num_pieces / k for k, s in enumerate(sending_s, 1)]
+            whole_s = min(wholes_s[(len(wholes_s) - 1) // 2 :])
+            self.answered(self.round_trip_s + whole_s, other_bytes)
 
     def _timed(self, size: int, ahead_bytes: float, sending_s: float) -> None:
         carried = size + ahead_bytes
@@ -150,16 +176,19 @@ class CapacityMeter:
             return False
         return waited_s >= self._pause_s or (messages_queue and waited_s >= self._alarm_pause_s)
 
-    def begin(self, peers: Sequence[str], direct: Collection[str], now: float) -> Probe:
-        """Picks one of `peers`: preferably not yet asked, not relayed, and the best last time."""
+    def begin(
+        self, peers: Sequence[str], direct: Collection[str], now: float, width: int = 1
+    ) -> Probe:
+        """Picks one of `peers`: preferably not yet asked, not relayed, and the best last time.
+        Direct ones join it, up to `width` in all."""
         self._started_at = min(self._started_at, now)
         if not self._probes and now < self._probed_at + self._pause_s:
             self._alarm_pause_s = max(PAUSE_S, PAUSE_GROWTH * self._alarm_pause_s)
         asked = [probe.peer for probe in self._probes]
         shuffled = self.rng.sample(peers, len(peers))
-        return Probe(
-            min(shuffled, key=lambda p: (p in asked, p not in direct, p != self._best_peer))
-        )
+        peer = min(shuffled, key=lambda p: (p in asked, p not in direct, p != self._best_peer))
+        others = [other for other in shuffled if other in direct and other != peer]
+        return Probe(peer, receivers=[peer, *others][:width])
 
     def finish(self, probe: Probe, now: float) -> None:
         """Records a finished probe."""

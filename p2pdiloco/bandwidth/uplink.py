@@ -102,7 +102,8 @@ class Uplink:
     _delays: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=TRIPS))
     """When a message was answered, and how much later than the best one to that peer."""
     capacity: float | None = None
-    """The measured capacity in bytes per second, in runs that measure it."""
+    """The measured capacity in bytes per second, in runs that measure it, or the share of a
+    relay's uplink if that is less."""
     allowed: float | None = None
     """The rate that the user's upload cap leaves for bodies. `upload_cap.py` enforces it."""
     _prompt_at: float = -inf
@@ -110,6 +111,8 @@ class Uplink:
     _drained_at: float = -inf
     """When the link will have carried all that was written."""
     _is_probing: bool = False
+    _measured: float | None = None
+    _share: float = inf
 
     # ---------------------------------------------------------------- probes
 
@@ -125,16 +128,24 @@ class Uplink:
 
     def measured(self, capacity: float) -> None:
         """Takes a measurement, which replaces what delays have suggested."""
-        self.capacity = capacity
+        self._measured = capacity
+        self.capacity = capacity = min(capacity, self._share)
         if self.rate is not None:
             self.carried = capacity
             self.rate = BODY_SHARE * capacity if capacity < CAPACITY_MAX else None
+
+    def keep_within(self, share: float) -> None:
+        """Paces bodies as if the link carried no more than this; see `relay_share.py`."""
+        if share != self._share:
+            self._share = share
+            if self._measured:
+                self.measured(self._measured)
 
     def allow(self, allowed: float | None) -> None:
         """Takes a new upload cap, and forgets what was measured under the old one."""
         if allowed != self.allowed:
             self.allowed = allowed
-            self.rate = self.carried = self.capacity = None
+            self.rate = self.carried = self.capacity = self._measured = None
 
     # ---------------------------------------------------------------- bodies that yield
 

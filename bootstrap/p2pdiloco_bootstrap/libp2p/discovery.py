@@ -10,6 +10,7 @@ import math
 import statistics
 import time
 import warnings
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -18,6 +19,7 @@ from typing import Any
 import msgpack
 from google.protobuf.message import DecodeError
 
+from p2pdiloco.bandwidth.relay_share import RelayLoad
 from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
 from p2pdiloco_bootstrap.libp2p.host import ANNOUNCE_RETRY_S, Host
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
@@ -65,6 +67,8 @@ class Announcement:
     """In a members-only run; see `Gate.record_proof`."""
     via: tuple[str, ...] = ()
     """The relays that carry some of its connections. Earlier releases name none."""
+    uplink: float = 0.0
+    """Its measured bytes per second, which those it relays for share. It is 0 if unknown."""
 
     def depends_on(self, relay: str) -> bool:
         """Whether it would lose members without this relay, having no other."""
@@ -109,6 +113,8 @@ class Discovery:
         fields: dict[str, object] = {"addresses": addresses, "roles": list(roles), "at": now}
         if via := await self._host.relays_in_use():
             fields["via"] = list(via[:ROLES_MAX])
+        if self._host.uplink:
+            fields["uplink"] = round(self._host.uplink)
         if gate := self._host.gate:
             fields["credential"] = gate.record_proof()
         content = msgpack.packb(fields)
@@ -150,6 +156,7 @@ class Discovery:
         host.use_relays([member.peer for member in members if RELAY_ROLE in member.roles])
         dependents = {member.peer for member in members if member.depends_on(host.peer_id)}
         host.num_dependents = len(dependents & (await host.connections()).keys())
+        host.relay_loads = _relay_loads(members)
         return members
 
     async def _read(self, shards: Iterable[int]) -> tuple[Announcement, ...]:
@@ -180,6 +187,21 @@ class Discovery:
         return f"p2pdiloco/{self._run_id}/members/{shard}"
 
 
+def _relay_loads(members: Sequence[Announcement]) -> dict[str, RelayLoad]:
+    """Returns the load of each of `members` that some record names as its relay."""
+    users = defaultdict[str, set[str]](set)
+    for member in members:
+        for relay in member.via:
+            users[relay].add(member.peer)
+    return {
+        m.peer: RelayLoad(
+            uplink=m.uplink, users=frozenset(users[m.peer]), is_dedicated=RELAY_ROLE in m.roles
+        )
+        for m in members
+        if m.peer in users
+    }
+
+
 def _shard_of(peer: str) -> int:
     return blake2b(peer.encode(), digest_size=1).digest()[0] % NUM_SHARDS
 
@@ -208,6 +230,7 @@ def _member_of(peer: str, content: object, expires_at: float) -> Announcement | 
                 expires_at=expires_at,
                 credential=rest.get("credential"),
                 via=_texts(rest.get("via")),
+                uplink=_rate(rest.get("uplink")),
             )
     return None
 
@@ -215,6 +238,10 @@ def _member_of(peer: str, content: object, expires_at: float) -> Announcement | 
 def _texts(listed: object) -> tuple[str, ...]:
     items = listed[:ROLES_MAX] if isinstance(listed, list) else ()
     return tuple(item for item in items if isinstance(item, str))
+
+
+def _rate(told: object) -> float:
+    return float(told) if isinstance(told, int) and told > 0 else 0.0
 
 
 async def _time_ahead(protocol: Any, peer: Any) -> float | None:

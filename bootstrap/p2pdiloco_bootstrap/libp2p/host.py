@@ -20,6 +20,7 @@ import aiohttp
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from p2pdiloco.bandwidth.relay_share import RelayLoad
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.connection_pruning import close_dead_links, replace_relayed_links
@@ -131,6 +132,10 @@ class Host:
         """The last result of `addresses`."""
         self.num_dependents = 0
         """The members that have no relay but this host and need one, as the DHT said last."""
+        self.relay_loads: dict[str, RelayLoad] = {}
+        """The relays in use, perhaps including this host, as the DHT said last."""
+        self.uplink = 0.0
+        """The measured bytes per second for our record, or 0."""
         self.dht = dht
         """hivemind's DHTNode."""
         self._options = options
@@ -384,12 +389,12 @@ class Host:
             await self._control.disconnect(peer)
 
     async def _announce_changes(self) -> None:
-        """Writes our record anew whenever our addresses or the relays in use have changed."""
+        """Writes our record anew whenever our addresses, relays in use or uplink have changed."""
         announced = None
         while True:
             await asyncio.sleep(ANNOUNCE_POLL_S)
             try:
-                present = set(await self.addresses()), await self.relays_in_use()
+                present = set(await self.addresses()), await self.relays_in_use(), self.uplink
                 if self._directory and present != announced:
                     await self._directory.announce_again()
                     announced = present

@@ -75,6 +75,8 @@ class Traffic:
     down: Counter[str] = field(default_factory=Counter)
     refused_messages: int = 0
     """The number of invalid messages from peers."""
+    relay_limit: str | None = None
+    """A sentence on the relay that allows less than the uplink carries, if there is one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock, compare=False, repr=False)
     """Bodies that yield to others line up here for each write."""
     throttle: Throttle = field(default_factory=Throttle, compare=False, repr=False)

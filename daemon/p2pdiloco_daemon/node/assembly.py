@@ -21,6 +21,7 @@ from p2pdiloco.strategies.hybrid import HybridStrategy
 from p2pdiloco_bootstrap.http.peer_api import exchange_application
 from p2pdiloco_bootstrap.http.probe_route import add_probe
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.node.reporter import Reporter
@@ -82,8 +83,13 @@ class OpenNode:
         shell, traffic = self.shell, self._peer.traffic
         app = exchange_application(content, traffic, shell.take_message, shell.strategy.served)
         if self._spec.sync.adaptive:
-            add_probe(app, lambda peer: peer in shell.node.state.membership.members, traffic)
+            add_probe(app, self._may_probe, traffic)
         return app
+
+    def _may_probe(self, peer: str) -> bool:
+        """A dedicated relay sends no heartbeats, but our addresses name it."""
+        is_member = peer in self.shell.node.state.membership.members
+        return is_member or peer in relays_in(self._peer.network.addresses())
 
     def start(self) -> asyncio.Task[None]:
         """Runs the core and shows it in the status. The task ends once the node has left."""

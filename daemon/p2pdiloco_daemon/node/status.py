@@ -195,6 +195,7 @@ def _traffic(traffic: Traffic) -> view.Traffic:
         received_bytes=down.total(),
         upload_limit_bytes_per_s=traffic.uplink.rate,
         upload_capacity_bytes_per_s=traffic.uplink.capacity,
+        relay_limit=traffic.relay_limit,
         by_kind={
             kind: view.ByteCount(sent_bytes=up[kind], received_bytes=down[kind])
             for kind in sorted(up.keys() | down.keys())

@@ -6,7 +6,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from math import inf
 
-from p2pdiloco.bandwidth.capacity import CapacityMeter, Probe
+from p2pdiloco.bandwidth.capacity import WIDTH_MAX, CapacityMeter, Probe
 from p2pdiloco.bandwidth.uplink import DELAY_S, Uplink
 from p2pdiloco.bandwidth.upload_cap import cost_of_writing
 from p2pdiloco.errors import PeerError
@@ -24,10 +24,12 @@ async def measure_capacity(
     members: Callable[[], Sequence[str]],
     direct_peers: Callable[[], Awaitable[Collection[str]]],
     announce: Callable[[float], None],
+    num_served: Callable[[], int] = lambda: 0,
 ) -> None:
     """Keeps measuring the uplink against `members`, and announces each new estimate in MB/s.
 
     An upload cap bounds the estimate at once. Probes go on under it: the link may be slower still.
+    A node that relays for `num_served` members probes as many at once.
     """
     announced = 0.0
 
@@ -36,27 +38,32 @@ async def measure_capacity(
         announced = min(estimate or inf, uplink.allowed or inf)
         announce(announced / 1e6)
 
+    def width() -> int:
+        return max(1, min(WIDTH_MAX, num_served()))
+
     while True:
         if uplink.allowed:
             announce_within_cap(announced)
-        await _measure_under_one_cap(exchange, uplink, members, direct_peers, announce_within_cap)
+        await _measure_afresh(exchange, uplink, members, direct_peers, announce_within_cap, width)
 
 
-async def _measure_under_one_cap(
+async def _measure_afresh(
     exchange: Exchange,
     uplink: Uplink,
     members: Callable[[], Sequence[str]],
     direct_peers: Callable[[], Awaitable[Collection[str]]],
     announce: Callable[[float], None],
+    width: Callable[[], int],
 ) -> None:
-    """Announces bytes per second, and returns when the cap has changed."""
+    """Announces bytes per second. Returns when the cap has changed, or twice as many peers can be
+    probed at once: the next regular probe may be hours away."""
     meter, now = CapacityMeter(random.Random()), asyncio.get_running_loop().time
-    allowed = uplink.allowed
-    while uplink.allowed == allowed:
+    allowed, first_width = uplink.allowed, width()
+    while uplink.allowed == allowed and width() < 2 * first_width:
         await asyncio.sleep(meter.rng.uniform(*POLL_S))
         if not meter.is_due(now(), uplink.delay_s(now()) > DELAY_S) or not (peers := members()):
             continue
-        probe, before = meter.begin(peers, await direct_peers(), now()), meter.estimate
+        probe, before = meter.begin(peers, await direct_peers(), now(), width()), meter.estimate
         probe.round_trip_s = min(probe.round_trip_s, uplink.best_round_trip_s(probe.peer))
         with uplink.probing():
             await _run(probe, exchange)
@@ -74,11 +81,16 @@ async def _measure_under_one_cap(
 
 
 async def _run(probe: Probe, exchange: Exchange) -> None:
-    try:
-        while (size := probe.next_bytes) is not None:
-            expected = exchange.throttle.written_bytes + cost_of_writing(size)
-            took_s = await exchange.time_upload(probe.peer, size)
-            probe.answered(took_s, max(0.0, exchange.throttle.written_bytes - expected))
-    except (ExchangeError, PeerError) as error:
-        logger.debug("a probe of the uplink failed: %s", error)
-        probe.failed()
+    async def upload(peer: str, size: int, took_s: dict[str, float]) -> None:
+        try:
+            took_s[peer] = await exchange.time_upload(peer, size)
+        except (ExchangeError, PeerError) as error:
+            logger.debug("a probe of the uplink failed: %s", error)
+
+    while (size := probe.next_bytes) is not None:
+        piece, took_s = size // len(probe.receivers), dict[str, float]()
+        expected = exchange.throttle.written_bytes + len(probe.receivers) * cost_of_writing(piece)
+        async with asyncio.TaskGroup() as uploads:
+            for peer in probe.receivers:
+                uploads.create_task(upload(peer, piece, took_s), name="probe")
+        probe.answered_by(took_s, max(0.0, exchange.throttle.written_bytes - expected))

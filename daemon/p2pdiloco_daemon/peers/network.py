@@ -20,7 +20,7 @@ from p2pdiloco_bootstrap.libp2p.control import Stream
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.libp2p.streams import new_session
-from p2pdiloco_bootstrap.membership.addresses import only_relayed
+from p2pdiloco_bootstrap.membership.addresses import only_relayed, relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
 
 HEALTHY_S = 60.0
@@ -177,11 +177,16 @@ class Network:
 
     async def direct_peers(self) -> set[str]:
         """Returns the peers that are connected without a relay; none while p2pd is down."""
+        return {peer for peer, relays in (await self.routes()).items() if not relays}
+
+    async def routes(self) -> dict[str, tuple[str, ...]]:
+        """Returns the relays through which each peer is connected, and none for a direct one."""
         try:
             connected = await self.host.connections() if self.host else {}
         except OSError:
-            return set()
-        return connected.keys() - only_relayed(connected).keys()
+            return {}
+        relayed = only_relayed(connected)
+        return {peer: relays_in(relayed.get(peer, ())) for peer in connected}
 
     @asynccontextmanager
     async def working(self, work: Work) -> AsyncIterator[None]:

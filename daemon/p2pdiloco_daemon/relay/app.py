@@ -15,9 +15,12 @@ from pathlib import Path
 
 from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, secret_of
 from p2pdiloco_daemon.node.admission import keeping_membership
 from p2pdiloco_daemon.peers.audience import Audience, wait_for_audience
+from p2pdiloco_daemon.peers.capacity import measure_capacity
+from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.peers.network import Work, running_network
 from p2pdiloco_daemon.relay.claims import answer_claims
 from p2pdiloco_daemon.relay.directory import RelaySettings, join_run, relay_gate
@@ -89,26 +92,44 @@ async def _wait_for_claim(directory: Path, say: Say, done: asyncio.Event, host: 
 async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
     await answer_claims(host, partial(join_run, run.directory))
     host.consult(discovery := Discovery(host, run.run_id))
+    connected: list[str] = []
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(discovery.keep_announced((RELAY_ROLE,)), name="announcing")
-        tasks.create_task(_watch_members(host, discovery), name="members")
+        tasks.create_task(_watch_members(host, discovery, connected), name="members")
+        tasks.create_task(_measure_uplink(host, connected), name="uplink")
         audience = await wait_for_audience(host, say)
         serving = f"relaying for the run {run.run_id[:16]}; Ctrl-C stops it"
         say("\n".join([*_reach(audience), serving]))
 
 
-async def _watch_members(host: Host, discovery: Discovery) -> None:
+async def _watch_members(host: Host, discovery: Discovery, connected: list[str]) -> None:
+    """Keeps the list of `connected` members current."""
     said = (0, 0)
     while True:
         await asyncio.sleep(LOOK_S)
         with suppress(OSError):  # the DHT is slow, or p2pd is gone, which `Host.watch` tells
             found = {member.peer for member in await discovery.members()}
-            connected = sorted(found & (await host.connections()).keys())
+            connected[:] = sorted(found & (await host.connections()).keys())
             if connected:
                 host.greet(random.choice(connected))
             if (counts := (len(connected), host.num_dependents)) != said:
                 logger.info("peers connected: %d; depending on this relay: %d", *counts)
                 said = counts
+
+
+async def _measure_uplink(host: Host, connected: list[str]) -> None:
+    """Tells the uplink in our record, so that members plan for their shares of it."""
+
+    async def direct() -> list[str]:
+        return connected
+
+    def announce(mb_s: float) -> None:
+        host.uplink = 1e6 * mb_s
+
+    exchange = Exchange(host.session(), traffic := Traffic())
+    await measure_capacity(
+        exchange, traffic.uplink, lambda: connected, direct, announce, lambda: len(connected)
+    )
 
 
 def _reach(audience: Audience) -> list[str]:

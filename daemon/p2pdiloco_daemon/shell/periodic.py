@@ -7,7 +7,9 @@ from itertools import islice
 from math import inf
 from pathlib import Path
 
+from p2pdiloco.bandwidth.relay_share import Share, tightest_share
 from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState
@@ -135,9 +137,12 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
 async def report_uplink_capacity(
     shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
 ) -> None:
-    """Keeps the node's uplink figure at the measured capacity. An observer does not pace its bodies
-    by it: it serves many joiners at once, and a probe shows only what one of them can take."""
+    """Keeps the node's uplink figure at the measured capacity, or at its share of a relay's uplink
+    if that is less. An observer does not pace its bodies by it: it serves many joiners at once, and
+    a probe may show only what one of them can take."""
     state, now = shell.node.state, asyncio.get_running_loop().time
+    uplink = Uplink() if state.config.is_observer else traffic.uplink
+    measured_mb_s, share_mb_s = 0.0, inf
 
     def members() -> list[str]:
         useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
@@ -145,10 +150,43 @@ async def report_uplink_capacity(
         return [member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s]
 
     def announce(mb_s: float) -> None:
-        state.uplink_mb_s = mb_s
+        nonlocal measured_mb_s
+        measured_mb_s = mb_s
+        state.uplink_mb_s = share_mb_s if share_mb_s < (mb_s or inf) else mb_s
 
-    uplink = Uplink() if state.config.is_observer else traffic.uplink
-    await measure_capacity(exchange, uplink, members, network.direct_peers, announce)
+    def num_served() -> int:
+        load = network.host.relay_loads.get(state.me) if network.host else None
+        return len(load.users) if load else 0
+
+    async with asyncio.TaskGroup() as tasks:
+        direct = network.direct_peers
+        probing = measure_capacity(exchange, uplink, members, direct, announce, num_served)
+        tasks.create_task(probing, name="probes")
+        while True:
+            await asyncio.sleep(USAGE_PERIOD_S)
+            if not (host := network.host):
+                continue
+            host.uplink = 1e6 * measured_mb_s
+            routes = await network.routes() if host.relay_loads else {}
+            routes = {peer: routes[peer] for peer in members() if peer in routes}
+            share = tightest_share(state.me, host.uplink, host.relay_loads, routes)
+            share_mb_s = share.rate / 1e6 if share else inf
+            uplink.keep_within(1e6 * share_mb_s)
+            announce(measured_mb_s)
+            _tell_of_limit(traffic, share, state.me)
+
+
+def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
+    words = None
+    if share:
+        relay = "its own uplink" if share.relay == me else f"the relay {short_id(share.relay)}"
+        words = (
+            f"this node plans for {8e-6 * share.rate:.3g} Mbit/s, because {share.num_parts} nodes "
+            f"share the {8e-6 * share.relays_uplink:.3g} Mbit/s of {relay}"
+        )
+    if words != traffic.relay_limit:
+        logger.info("%s", words or "no relay limits this node any more")
+        traffic.relay_limit = words
 
 
 async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:

@@ -161,7 +161,9 @@ class Traffic:
     ] = None
     """Keeps messages from queueing behind payloads; None until the link has been saturated."""
     upload_capacity_bytes_per_s: float | None = None
-    """The uplink's measured capacity; only in an adaptive run."""
+    """The uplink's measured capacity, or its share of a relay's; only in an adaptive run."""
+    relay_limit: Annotated[str | None, Figure("Limited by a relay", "text", optional=True)] = None
+    """Which relay allows less than the uplink carries; null if none does."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

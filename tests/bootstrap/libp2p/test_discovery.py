@@ -10,7 +10,8 @@ from typing import cast
 import msgpack
 import pytest
 
-from p2pdiloco_bootstrap.libp2p.discovery import ClockOffset, Discovery
+from p2pdiloco.bandwidth.relay_share import RelayLoad
+from p2pdiloco_bootstrap.libp2p.discovery import ClockOffset, Discovery, _members_in, _relay_loads
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.member_records import (
     RECORD_LIFETIME_S_MAX,
@@ -121,3 +122,18 @@ def test_a_wrong_clock_is_named_with_its_direction() -> None:
     assert behind is not None and "clock is 47 s behind that of 3 peers" in behind
     assert ahead is not None and "clock is 3600 s ahead of that of 1 peers" in ahead
     assert "NTP" in behind
+
+
+@pytest.mark.parametrize(
+    ("told", "uplink"), [(125_000, 125_000), (-1, 0), (float("nan"), 0), ("1", 0), (None, 0)]
+)
+def test_a_relays_load_is_read_from_the_records(told: object, uplink: float) -> None:
+    records: dict[str, dict[str, object]] = {
+        "relay": {"roles": ["relay"], "uplink": told},
+        "ann": {"via": ["relay", "gone"]},
+    }
+    usual = {"addresses": [], "roles": [], "at": 0.0}
+    shard = {peer: (msgpack.packb(usual | fields), 600.0) for peer, fields in records.items()}
+    members = list(_members_in([SimpleNamespace(value=shard)]))
+    load = RelayLoad(uplink=uplink, users=frozenset({"ann"}), is_dedicated=True)
+    assert _relay_loads(members) == {"relay": load}

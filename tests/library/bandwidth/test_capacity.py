@@ -3,7 +3,14 @@ from math import inf
 
 import pytest
 
-from p2pdiloco.bandwidth.capacity import BUDGET_PER_S, CREDIT_S, CapacityMeter, Probe
+from p2pdiloco.bandwidth.capacity import (
+    BUDGET_PER_S,
+    CAPACITY_MAX,
+    CREDIT_S,
+    WIDTH_MAX,
+    CapacityMeter,
+    Probe,
+)
 from p2pdiloco.protocol.membership import SUSPECT_MIN_S
 
 MBIT, HOUR = 125_000, 3600
@@ -113,3 +120,37 @@ def test_what_the_node_sends_beside_a_probe_counts_as_carried() -> None:
 
 def test_a_direct_peer_is_asked_first() -> None:
     assert CapacityMeter(random.Random(1)).begin(list("abcdefgh"), {"e"}, 0.0).peer == "e"
+
+
+def probed_at_once(mbit: float, downlinks_mbit: list[float]) -> float:
+    """Returns the Mbit/s that a relay measures. Its uplink is shared fairly, and each peer is 10 ms
+    farther away than the one before."""
+    downlinks = {str(index): each * MBIT for index, each in enumerate(downlinks_mbit)}
+    probe = CapacityMeter(random.Random(1)).begin(list(downlinks), downlinks, 0.0, WIDTH_MAX)
+    while (size := probe.next_bytes) is not None:
+        piece, took_s = size / len(probe.receivers), dict[str, float]()
+        left, num_left = mbit * MBIT, len(probe.receivers)
+        for peer in sorted(probe.receivers, key=downlinks.__getitem__):
+            rate = min(downlinks[peer], left / num_left)
+            left, num_left = left - rate, num_left - 1
+            if rate and piece / rate < 2.5:
+                took_s[peer] = 0.01 * (1 + int(peer)) + piece / rate
+        probe.answered_by(took_s)
+    return (probe.rate or 0.0) / MBIT
+
+
+def test_a_relay_at_home_measures_its_own_uplink() -> None:
+    assert probed_at_once(10, [50] * 5) == pytest.approx(10, rel=0.02)
+
+
+def test_slow_downlinks_do_not_make_a_relay_in_a_data_centre_look_slow() -> None:
+    assert probed_at_once(1000, [10] * 20) == CAPACITY_MAX / MBIT
+    assert probed_at_once(1000, [10] * 5) == pytest.approx(50, rel=0.02)
+
+
+def test_a_slow_and_a_dead_peer_hide_little_of_a_relays_uplink() -> None:
+    assert 9 < probed_at_once(10, [0.1, 0, 50, 50, 50]) <= 10.1
+
+
+def test_a_probe_fails_when_nobody_answers() -> None:
+    assert probed_at_once(10, [0, 0]) == 0

@@ -246,3 +246,13 @@ def test_a_slow_link_lets_a_small_payload_go_at_once_and_accepts_its_queue(capac
     steadily(uplink, range(5), 0.8 * capacity, 0.02)
     steadily(uplink, range(5, 30), 0.8 * capacity, 24_000 / capacity)
     assert uplink.rate is None
+
+
+def test_bodies_keep_within_the_share_of_a_relay_for_as_long_as_it_holds() -> None:
+    uplink = Uplink()
+    uplink.keep_within(250e3)
+    uplink.measured(1250e3)
+    uplink.wait_s(250_000, 0.0)
+    assert uplink.wait_s(1, 0.0) > 1.0
+    uplink.keep_within(inf)
+    assert uplink.capacity == 1250e3

@@ -1,0 +1,61 @@
+"""Shares a relay's uplink among the members whose traffic it carries.
+
+Every byte between two members without a direct connection leaves through a relay's uplink. Each
+user of a relay gets an equal part of it, and announces no more than that part allows. The plan,
+which fills the announced uplinks, then fits the relay too. Rates are in bytes per second.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+
+SHARE_MIN, SLOWDOWN_MAX = 8e3, 32
+"""Uplinks and users come from peers' records. Whatever they claim, a member keeps 64 kbit/s, and
+its own uplink divided by this."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayLoad:
+    """What the records of a run say of one relay."""
+
+    uplink: float
+    """As the relay has measured it, or 0 if it does not tell."""
+    users: frozenset[str]
+    is_dedicated: bool
+    """Any other relay is a member or a first peer, and needs a part for itself."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Share:
+    """The most that a member may send in all, because of `relay`."""
+
+    rate: float
+    relay: str
+    relays_uplink: float
+    num_parts: int
+
+
+def tightest_share(
+    me: str, measured: float, loads: Mapping[str, RelayLoad], routes: Mapping[str, Sequence[str]]
+) -> Share | None:
+    """Returns the share that is below our `measured` uplink (0 if unknown), if there is one.
+
+    `routes` has the relays through which we reach each member, and none for a direct connection.
+    We are taken to send as much to each, so a relay for half of them allows twice its part.
+    """
+    carried = Counter(relay for relays in routes.values() for relay in relays)
+    least, shares = max(SHARE_MIN, measured / SLOWDOWN_MAX), []
+    for relay, load in loads.items():
+        if relay == me:
+            users, fraction = load.users & routes.keys(), 1.0
+        else:
+            users = load.users | {me} | {peer for peer in routes if relay in routes[peer]}
+            fraction = carried[relay] / max(1, len(routes))
+        # A connection has two ends, and a link at the top of the probes' scale may be of any speed.
+        if fraction and len(users) >= 2 and 0 < load.uplink < CAPACITY_MAX:
+            num_parts = len(users) + (not load.is_dedicated)
+            rate = max(least, load.uplink / num_parts / fraction)
+            shares.append(Share(rate, relay, load.uplink, num_parts))
+    return min((share for share in shares if share.rate < (measured or CAPACITY_MAX)), default=None)
