@@ -11,7 +11,7 @@ import statistics
 import time
 import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any
@@ -102,6 +102,7 @@ class Discovery:
         self._run_id = run_id
         self._roles: Sequence[str] | None = None
         """The roles that were last announced."""
+        self._known: dict[str, Announcement] = {}
 
     async def announce(
         self, roles: Sequence[str] = (), lifetime_s: float = RECORD_LIFETIME_S
@@ -156,8 +157,15 @@ class Discovery:
         host.use_relays([member.peer for member in members if RELAY_ROLE in member.roles])
         dependents = {member.peer for member in members if member.depends_on(host.peer_id)}
         host.num_dependents = len(dependents & (await host.connections()).keys())
+        self._known = {member.peer: member for member in members}
         host.relay_loads = _relay_loads(members)
         return members
+
+    async def look_up_relays(self) -> None:
+        """Reads the uplinks of the relays in use, which costs a fraction of `members`."""
+        if shards := {_shard_of(relay) for relay in await self._host.relays_in_use()}:
+            self._known |= {member.peer: member for member in await self._read(sorted(shards))}
+            self._host.relay_loads = _relay_loads(self._known.values())
 
     async def _read(self, shards: Iterable[int]) -> tuple[Announcement, ...]:
         keys = [self._key(shard) for shard in shards]
@@ -187,7 +195,7 @@ class Discovery:
         return f"p2pdiloco/{self._run_id}/members/{shard}"
 
 
-def _relay_loads(members: Sequence[Announcement]) -> dict[str, RelayLoad]:
+def _relay_loads(members: Collection[Announcement]) -> dict[str, RelayLoad]:
     """Returns the load of each of `members` that some record names as its relay."""
     users = defaultdict[str, set[str]](set)
     for member in members:

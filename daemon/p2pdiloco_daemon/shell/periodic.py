@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Collection
+from contextlib import suppress
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -114,6 +115,8 @@ async def discover(
             pause_s = min(2 * pause_s, longest_s)
             if _needs_look(state, members, now() - looked_at):
                 break
+            with suppress(OSError):  # the next full look reports a DHT that does not answer
+                await discovery.look_up_relays()
         else:
             look_again.clear()
             pause_s = DISCOVERY_S[0]
@@ -142,12 +145,16 @@ async def report_uplink_capacity(
     a probe may show only what one of them can take."""
     state, now = shell.node.state, asyncio.get_running_loop().time
     uplink = Uplink() if state.config.is_observer else traffic.uplink
-    measured_mb_s, share_mb_s = 0.0, inf
+    measured_mb_s, share_mb_s, spared = 0.0, inf, set[str]()
 
     def members() -> list[str]:
         useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
         heard = state.membership.recent_heartbeats(now())
         return [member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s]
+
+    def probed() -> list[str]:
+        """A probe through the relay that limits us would fill it, and tell nothing new."""
+        return [peer for peer in members() if peer not in spared or not measured_mb_s]
 
     def announce(mb_s: float) -> None:
         nonlocal measured_mb_s
@@ -160,7 +167,7 @@ async def report_uplink_capacity(
 
     async with asyncio.TaskGroup() as tasks:
         direct = network.direct_peers
-        probing = measure_capacity(exchange, uplink, members, direct, announce, num_served)
+        probing = measure_capacity(exchange, uplink, probed, direct, announce, num_served)
         tasks.create_task(probing, name="probes")
         while True:
             await asyncio.sleep(USAGE_PERIOD_S)
@@ -171,6 +178,7 @@ async def report_uplink_capacity(
             routes = {peer: routes[peer] for peer in members() if peer in routes}
             share = tightest_share(state.me, host.uplink, host.relay_loads, routes)
             share_mb_s = share.rate / 1e6 if share else inf
+            spared = {peer for peer in routes if share and share.relay in routes[peer]}
             uplink.keep_within(1e6 * share_mb_s)
             announce(measured_mb_s)
             _tell_of_limit(traffic, share, state.me)

@@ -47,6 +47,8 @@ class OneMember:
     async def members(self) -> tuple[Announcement, ...]:
         return (BERT,)
 
+    async def look_up_relays(self) -> None: ...
+
     async def clock_offset(self) -> None: ...
 
 
