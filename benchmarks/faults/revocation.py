@@ -29,7 +29,8 @@ from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.small_run import SPEC
 from benchmarks.lab import Lab, open_lab, why_not
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.relay import reserve
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_bootstrap.membership.addresses import split_peer

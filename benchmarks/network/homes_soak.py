@@ -17,7 +17,8 @@ import psutil
 from benchmarks.harness.daemons import Daemon, is_running
 from benchmarks.harness.swarm import settle_on_one_lineage
 from benchmarks.network.homes_swarm import Homes
-from p2pdiloco_bootstrap.libp2p.host import HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate

@@ -48,6 +48,7 @@ class Layout:
     congestion_control: str | None = None
     """By default the machine's."""
     owners_link: Rate = HOME_LINK
+    relays_link: Rate = RELAY_LINK
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +84,7 @@ def running_homes(layout: Layout, keep: Path | None = None) -> Iterator[Homes]:
         lab = stack.enter_context(open_lab())
         owner, *hosts = (_home(lab, name, layout) for name in ("owner", *MEMBERS))
         vpn = lab.private_network([owner, *hosts]) if layout.has_vpn else []
-        rented = lab.public("relay", RELAY_LINK) if layout.has_relay else None
+        rented = lab.public("relay", layout.relays_link) if layout.has_relay else None
         for host in lab.hosts.values():
             host.congestion_control(layout.congestion_control)
         if layout.round_trip_s:

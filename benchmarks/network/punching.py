@@ -48,7 +48,8 @@ from benchmarks.harness.reporting import RESULTS, machine, read_json, table, wri
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p import interfaces, p2pd
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.serving import new_application
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_bootstrap.libp2p.tcp_meter import TcpMeter
@@ -229,7 +230,7 @@ def _patched(arm: str) -> Iterator[None]:
         for module, name, replacement in (
             (p2pd, "_spawn", spawn_there),
             (interfaces, "local_interfaces", lambda: _place.get().call(look)),
-            (host_module, "_check_port_is_free", lambda host, port: None),
+            (host_module, "check_port_is_free", lambda host, port: None),
             (multiaddrs, "listen_addresses", listen if arm == "tcp" else with_quic),
         ):
             stack.enter_context(patch.object(module, name, replacement))

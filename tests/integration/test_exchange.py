@@ -37,7 +37,8 @@ from p2pdiloco_bootstrap.libp2p import discovery as discovery_module
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded
 from p2pdiloco_bootstrap.libp2p.serving import (
     MAX_REQUESTS_PER_PEER,

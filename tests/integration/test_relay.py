@@ -13,7 +13,8 @@ from benchmarks.harness.daemons import RelayProcess
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.orders import Revocation
 from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_bootstrap.membership.certificate import first_peer_certificate
 from p2pdiloco_bootstrap.membership.gate import Gate

@@ -11,7 +11,8 @@ from aiohttp import web
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
 from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_body
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
@@ -27,7 +28,7 @@ BODY = bytes(range(256)) * (4 << 12)
 @pytest.fixture
 def hidden(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hosts named "hidden" listen nowhere, as behind a NAT."""
-    original = host_module._p2pd_arguments
+    original = host_module.p2pd_arguments
 
     def arguments(options: HostOptions, listen: str, control: str) -> list[str]:
         found = original(options, listen, control)
@@ -36,7 +37,7 @@ def hidden(monkeypatch: pytest.MonkeyPatch) -> None:
         kept = [argument for argument in found if not argument.startswith("-hostAddrs")]
         return [*kept, "-noListenAddrs=1"]
 
-    monkeypatch.setattr(host_module, "_p2pd_arguments", arguments)
+    monkeypatch.setattr(host_module, "p2pd_arguments", arguments)
 
 
 @asynccontextmanager

@@ -15,7 +15,8 @@ import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
 from benchmarks.harness.small_run import SPEC_0_1
-from p2pdiloco_bootstrap.libp2p.host import HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity

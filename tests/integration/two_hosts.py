@@ -5,7 +5,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 
 
 @asynccontextmanager

@@ -18,7 +18,8 @@ from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p import interfaces, tcp_meter
 from p2pdiloco_bootstrap.libp2p import p2pd as p2pd_module
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.serving import new_application
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 
@@ -46,7 +47,7 @@ def put_p2pd_into_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(interfaces, "local_interfaces", lambda: _machine.get().call(look))
     ask = tcp_meter._open_netlink
     monkeypatch.setattr(tcp_meter, "_open_netlink", lambda: _machine.get().call(ask))
-    monkeypatch.setattr(host_module, "_check_port_is_free", lambda host, port: None)
+    monkeypatch.setattr(host_module, "check_port_is_free", lambda host, port: None)
 
 
 def run_on(machine: lab.Host) -> None:

@@ -8,6 +8,7 @@ dialer              Remembers the addresses of peers, and dials the direct ones 
 discovery           Finds a run's members through signed, expiring DHT records.
 handshake           Exchanges certificates with peers, and disconnects those that have none.
 host                A libp2p host: p2pd, the DHT, and HTTP over libp2p streams.
+host_options        The options of a host, their checks, and p2pd's flags for them.
 interfaces          Lists this machine's interfaces, and the addresses at which peers may reach it.
 limits              Limits on a host's connections, relay slots and circuits.
 member_records      Signs DHT records, and validates them before a node stores or uses them.

@@ -6,21 +6,18 @@ and serves members only.
 """
 
 import asyncio
-import errno
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, field
 from itertools import chain
-from pathlib import Path
-from typing import Any, Literal, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
 
 import aiohttp
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.bandwidth.relay_share import RelayLoad
 from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.connection_pruning import close_dead_links, replace_relayed_links
 from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, P2pdClient, Stream
@@ -28,14 +25,20 @@ from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.dht import allow_for, dht_node, p2p_client, translated
 from p2pdiloco_bootstrap.libp2p.dialer import Dialer
 from p2pdiloco_bootstrap.libp2p.handshake import ADMISSION_PROTOCOL, Handshakes, NotAdmitted
-from p2pdiloco_bootstrap.libp2p.limits import FIRST_PEER, MEMBER, raise_descriptor_limit
+from p2pdiloco_bootstrap.libp2p.host_options import (
+    HostOptions,
+    by_peer,
+    check_port_is_free,
+    may_need_relays,
+    p2pd_arguments,
+    relay_addresses,
+)
+from p2pdiloco_bootstrap.libp2p.limits import raise_descriptor_limit
 from p2pdiloco_bootstrap.libp2p.neighbours import BootstrapStatus, Neighbours
 from p2pdiloco_bootstrap.libp2p.p2pd import NetworkDaemon, running_p2pd
-from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.reachability import Reachability, one_per_family
 from p2pdiloco_bootstrap.libp2p.redial import Redialer
 from p2pdiloco_bootstrap.libp2p.relay import running_relay, stop_relaying
-from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.serving import (
     MAX_REQUESTS,
     MAX_REQUESTS_PER_PEER,
@@ -44,10 +47,8 @@ from p2pdiloco_bootstrap.libp2p.serving import (
 )
 from p2pdiloco_bootstrap.libp2p.streams import PackedStream, attach, new_session
 from p2pdiloco_bootstrap.libp2p.tcp_meter import TcpMeter
-from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
-from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.visits import VISIT_HEADER
 
@@ -69,9 +70,6 @@ CLOSE_TIMEOUT_S = 2.0
 
 ANNOUNCE_POLL_S, ANNOUNCE_RETRY_S = 2.0, 5.0
 
-RELAY_BUFFER_BYTES = 16 * 1024
-"""Two per relayed connection, of which a relay may carry thousands. p2pd's default is 16 MiB."""
-
 CONNECTIONS_PER_PEER = 2 * MAX_REQUESTS_PER_PEER
 CONNECTIONS = 2 * MAX_REQUESTS
 """Streams served at once, idle ones included; one more is closed unread."""
@@ -79,27 +77,6 @@ STRANGERS_CONNECTIONS = 128
 """Streams of peers that are not admitted yet are counted apart, and cannot crowd out members."""
 
 _SERVER_KEEP_ALIVE_S = 30.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HostOptions:
-    identity_path: Path
-    listen: tuple[str, int] = ("0.0.0.0", 0)
-    """IP address and port. A wildcard address stands for both families, and port 0 for any."""
-    bootstraps: tuple[str, ...] = ()
-    """Multiaddrs with `/p2p/PEER`; also the first that a host behind NAT asks for a relay slot."""
-    relays: tuple[str, ...] = ()
-    """Multiaddrs of dedicated relays, beside those through which `bootstraps` lead."""
-    reachability: Literal["auto", "public", "private"] = "auto"
-    """public: be a relay from the start; private: nobody can dial it; auto: let peers find out."""
-    announced: tuple[str, ...] = ()
-    """Multiaddrs to tell others instead of what p2pd finds out, as behind a forwarded port."""
-    gate: Gate | None = None
-    """None in a run that is open to anybody."""
-    throttle: Throttle | None = None
-    """It caps and counts the traffic, except what p2pd relays for others."""
-    may_relay: bool = True
-    round_trips: RoundTrips = field(default_factory=RoundTrips, compare=False)
 
 
 class Directory(Protocol):
@@ -127,10 +104,15 @@ class Host:
     ) -> None:
         self.identity = identity
         self.gate = options.gate
+        self.round_trips = options.round_trips
         self.last_addresses: tuple[str, ...] = ()
         """The last result of `addresses`."""
         self.num_dependents = 0
         """The members that have no relay but this host and need one, as the DHT said last."""
+        self.relay_loads: dict[str, RelayLoad] = {}
+        """The relays in use, perhaps including this host, as the DHT said last."""
+        self.uplink = 0.0
+        """The measured bytes per second for our record, or 0."""
         self.dht = dht
         """hivemind's DHTNode."""
         self._options = options
@@ -139,8 +121,8 @@ class Host:
         self._p2p = p2p
         self._handshakes = handshakes
         self._session = new_session(self.open_stream, self.seek, options.throttle)
-        bootstraps = _by_peer(options.bootstraps)
-        relays = _by_peer((*options.relays, *_relay_addresses(options.bootstraps)))
+        bootstraps = by_peer(options.bootstraps)
+        relays = by_peer((*options.relays, *relay_addresses(options.bootstraps)))
         for configured in (bootstraps, relays):
             configured.pop(self.peer_id, None)
         self._given_relays = tuple(relays)
@@ -150,11 +132,12 @@ class Host:
         self._redialer = Redialer(self._find)
         self._maintenance: list[asyncio.Task[None]] = []
         self._reachability: Reachability | None = None
-        if relays or _may_need_relays(options):
+        if relays or may_need_relays(options):
             asks = options.reachability != "private" and not options.announced
             self._reachability = Reachability(
                 control, self.peer_id, bootstraps, asks, options.round_trips, self._admits
             )
+            self._reachability.is_hopeful = options.reachability == "public"
         self.use_relays(())
 
     @property
@@ -254,7 +237,7 @@ class Host:
     async def call(self, peer: str, protocol: str, message: bytes, timeout_s: float) -> bytes:
         """Exchanges one short message with a peer that need not be a member, or raises OSError."""
         await self.connect(peer)
-        timeout_s = self._options.round_trips.timeout_s(peer, timeout_s)
+        timeout_s = self.round_trips.timeout_s(peer, timeout_s)
         request = protobuf.delimited(message)
         try:
             async with self._control.calling(peer, protocol, request, timeout_s) as reply:
@@ -350,7 +333,7 @@ class Host:
         return self.gate is None or self.gate.admits(peer)
 
     def _adapt_dht(self, connected: Iterable[str]) -> None:
-        trips = (self._options.round_trips.to(peer) for peer in connected if self._admits(peer))
+        trips = (self.round_trips.to(peer) for peer in connected if self._admits(peer))
         allow_for(self.dht, max(trips, default=0.0))
 
     async def _maintain(self) -> None:
@@ -383,17 +366,17 @@ class Host:
 
     async def _close_if_dead(self, peer: str) -> None:
         """p2pd would keep a dead connection for 40 s, and prefer it to a relayed one that works."""
-        trips = self._options.round_trips
+        trips = self.round_trips
         if not await trips.ping(self._control, peer, trips.timeout_s(peer, PING_TIMEOUT_S)):
             await self._control.disconnect(peer)
 
     async def _announce_changes(self) -> None:
-        """Writes our record anew whenever our addresses or the relays in use have changed."""
+        """Writes our record anew whenever our addresses, relays in use or uplink have changed."""
         announced = None
         while True:
             await asyncio.sleep(ANNOUNCE_POLL_S)
             try:
-                present = set(await self.addresses()), await self.relays_in_use()
+                present = set(await self.addresses()), await self.relays_in_use(), self.uplink
                 if self._directory and present != announced:
                     await self._directory.announce_again()
                     announced = present
@@ -412,12 +395,12 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
     """A host on the network; UserError when this machine or the options do not allow one."""
     identity = Identity.load_or_create(options.identity_path)
     listen = ",".join(multiaddrs.listen_addresses(*options.listen))
-    _check_port_is_free(*options.listen)
-    _by_peer((*options.bootstraps, *options.relays))
+    check_port_is_free(*options.listen)
+    by_peer((*options.bootstraps, *options.relays))
     raise_descriptor_limit()
     async with AsyncExitStack() as stack:
         sockets = stack.enter_context(socket_prefix(options.identity_path))
-        arguments = _p2pd_arguments(options, listen, f"/unix{sockets}p2pd.sock")
+        arguments = p2pd_arguments(options, listen, f"/unix{sockets}p2pd.sock")
         starting = (
             running_relay(arguments, identity.peer_id, sockets)
             if options.reachability == "public"
@@ -469,70 +452,9 @@ def _members_only(handshakes: Handshakes) -> Middleware:
     return check
 
 
-def _may_need_relays(options: HostOptions) -> bool:
-    """Returns False if we announce where we are dialed, or all peers are on this machine."""
-    local = multiaddrs.is_loopback(multiaddrs.listen_address(*options.listen))
-    return options.reachability == "private" or not (local or options.announced)
-
-
-def _p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]:
-    local = multiaddrs.is_loopback(listen)
-    relays = options.reachability == "public" or (options.reachability == "auto" and not local)
-    limits = FIRST_PEER if options.reachability == "public" else MEMBER
-    flags: dict[str, object] = {
-        "listen": control,
-        "id": options.identity_path,
-        "hostAddrs": listen,
-        "dhtServer": 1,
-        "idleTimeout": "30s",
-        "persistentConnMaxMsgSize": 4 << 20,
-        "connManager": 1,
-        "autonat": int(not local),
-        "natPortMap": int(not local),
-        "relay": 1,
-        "relayService": int(relays and options.may_relay),
-        "relayBufferSize": RELAY_BUFFER_BYTES,
-        "tls": 1,
-        **limits.flags(),
-    }
-    if options.announced:
-        flags["announceAddrs"] = ",".join(options.announced)
-    if options.reachability != "auto":
-        flags[f"forceReachability{options.reachability.title()}"] = 1
-    return [f"-{name}={value}" for name, value in flags.items()]
-
-
 async def _cancelled(task: asyncio.Task[None]) -> None:
     """Cancels `task`, and raises its exception if it had already failed."""
     task.cancel()
     await asyncio.wait((task,))  # Unlike `await task`, it tells the caller's own cancellation.
     if not task.cancelled():
         task.result()
-
-
-def _by_peer(bootstraps: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Addresses without `/p2p/PEER`, by peer; UserError for a malformed one."""
-    grouped: dict[str, tuple[str, ...]] = {}
-    for address in bootstraps:
-        transport, peer = multiaddrs.split_peer(address)
-        grouped[peer] = (*grouped.get(peer, ()), transport)
-    return grouped
-
-
-def _relay_addresses(addresses: Iterable[str]) -> list[str]:
-    """Returns the addresses of the relays through which these addresses lead."""
-    return ["/p2p/".join(found) for each in addresses if (found := multiaddrs.relay_of(each))]
-
-
-def _check_port_is_free(host: str, port: int) -> None:
-    """Refuses a port in use. p2pd sets SO_REUSEPORT, so a second one would start there, and each
-    would get half the connections."""
-    try:
-        probe_port(host, port)
-    except OSError as error:
-        what = (
-            "is in use by another program (perhaps another node): stop that one or"
-            if error.errno == errno.EADDRINUSE
-            else f"cannot be listened on ({error.strerror}):"
-        )
-        raise UserError(f"port {port} of {host} {what} choose another") from error

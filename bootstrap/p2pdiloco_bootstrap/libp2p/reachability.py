@@ -101,6 +101,8 @@ class Reachability:
         """The address at which a peer has dialed us last."""
         self.relays: tuple[str, ...] = ()
         """The dedicated relays."""
+        self.is_hopeful = False
+        """Whether it takes slots at dedicated relays only, until a dial-back has failed."""
         self._control = control
         self._peer = peer
         self._bootstraps = tuple(bootstraps)
@@ -208,7 +210,8 @@ class Reachability:
             if self._is_member(peer) and self._refusals.over(PeerId(peer), now)
         )
         for relay in islice(candidates, RELAYS_ASKED):
-            if len(self._slots) >= RELAYS and relay not in self.relays:
+            has_enough = len(self._slots) >= RELAYS or (self.is_hopeful and self.dialable is None)
+            if has_enough and relay not in self.relays:
                 break
             if await self._reserve(relay, direct[relay]):
                 self._refusals.forgive(PeerId(relay))

@@ -14,7 +14,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.first_peer import messages
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions

@@ -27,11 +27,8 @@ from p2pdiloco_daemon.first_peer.tally import Tally
 from p2pdiloco_daemon.limits.resources import relief_to_follow
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.shell.finish import final_model_saved
-from p2pdiloco_daemon.shell.periodic import (
-    OBSERVER_ROLE,
-    discover,
-    report_uplink_capacity,
-)
+from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity
+from p2pdiloco_daemon.shell.periodic import OBSERVER_ROLE, discover
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.genesis_states import genesis_path

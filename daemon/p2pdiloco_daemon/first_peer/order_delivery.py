@@ -14,7 +14,8 @@ from p2pdiloco.protocol.membership import FANOUT
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.certificate import first_peer_certificate
 from p2pdiloco_bootstrap.membership.gate import Gate

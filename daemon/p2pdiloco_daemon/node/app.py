@@ -55,13 +55,9 @@ from p2pdiloco_daemon.rl.worker.worker import (
     running_rollouts,
 )
 from p2pdiloco_daemon.shell.finish import leave_when_finished
+from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity, report_uplink_usage
 from p2pdiloco_daemon.shell.node_shell import NodeShell
-from p2pdiloco_daemon.shell.periodic import (
-    discover,
-    drain_when_asked,
-    report_uplink_capacity,
-    report_uplink_usage,
-)
+from p2pdiloco_daemon.shell.periodic import discover, drain_when_asked
 from p2pdiloco_daemon.shell.pressure import measure_machine
 from p2pdiloco_daemon.status.api_routes import add_api
 from p2pdiloco_daemon.storage.content_source import NodeContent

@@ -11,7 +11,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import HostOptions
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate

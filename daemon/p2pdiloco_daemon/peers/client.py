@@ -147,6 +147,10 @@ class Exchange:
         self.arriving: dict[str, Download] = {}
         """The bodies that are being gathered, by path."""
 
+    def path_s(self, peer: str) -> float:
+        """Returns the shortest recent ping to the peer, or 0."""
+        return self._traffic.round_trips.least(peer)
+
     async def send(self, peer: str, message: bytes) -> None:
         """Delivers a message into the peer's inbox; returns when it lies there."""
         if len(message) > MESSAGE_BYTES_MAX:
@@ -154,7 +158,7 @@ class Exchange:
         timeout_s = self._traffic.round_trips.timeout_s(peer, MESSAGE_TIMEOUT_S)
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=timeout_s)
         now = asyncio.get_running_loop().time
-        started, uplink, path_s = now(), self._traffic.uplink, self._traffic.round_trips.least(peer)
+        started, uplink, path_s = now(), self._traffic.uplink, self.path_s(peer)
         try:
             await self._post(peer, "/v1/message", message, timeout)
         except Unreachable:

@@ -3,37 +3,28 @@
 import asyncio
 import logging
 from collections.abc import Collection
+from contextlib import suppress
 from itertools import islice
-from math import inf
 from pathlib import Path
 
-from p2pdiloco.bandwidth.capacity import ROUND_TRIP_MAX_S
-from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
+from p2pdiloco.bandwidth.uplink import SLOW_LINK
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.membership import VOICES_MAX
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.report import LearnerReport
-from p2pdiloco_daemon.peers.capacity import measure_capacity
-from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.peers.network import Network
 from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 SAVE_PERIOD_S = 2.0
-USAGE_PERIOD_S = 2.0
 DISCOVERY_S = (1.0, 60.0)
 """First and longest pause between looks into the DHT; it doubles."""
 SLOW_DISCOVERY_S = 240.0
 """The longest pause on a slow link, since a look costs some 40 kB. The record lasts 600 s."""
-PROBED_SLOWER_MAX = 64
-"""A slow link that is this much slower than ours is not probed: the probe would time its queue."""
 LEARNER_ROLE = "learner"
 OBSERVER_ROLE = "observer"
 PEERS_REMEMBERED = 16
@@ -114,6 +105,8 @@ async def discover(
             pause_s = min(2 * pause_s, longest_s)
             if _needs_look(state, members, now() - looked_at):
                 break
+            with suppress(OSError):  # the next full look reports a DHT that does not answer
+                await discovery.look_up_relays()
         else:
             look_again.clear()
             pause_s = DISCOVERY_S[0]
@@ -134,46 +127,3 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
             shell.save()
         await storage.answer_save_request()
         await storage.measure_disk(directory)
-
-
-async def report_uplink_capacity(
-    shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
-) -> None:
-    """Keeps the node's uplink figure at the measured capacity. An observer does not pace its bodies
-    by it: it serves many joiners at once, and a probe shows only what one of them can take."""
-    state, now = shell.node.state, asyncio.get_running_loop().time
-
-    def members() -> list[str]:
-        useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
-        heard = state.membership.recent_heartbeats(now())
-        useful = (member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s)
-        return [peer for peer in useful if traffic.round_trips.least(peer) <= ROUND_TRIP_MAX_S]
-
-    def announce(mb_s: float) -> None:
-        state.uplink_mb_s = mb_s
-
-    uplink = Uplink() if state.config.is_observer else traffic.uplink
-    await measure_capacity(exchange, uplink, members, network.direct_peers, announce)
-
-
-async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
-    """Keeps the node's uplink figure at the recent peak of what it sent, within its cap."""
-    state, sent_before = shell.node.state, traffic.up.total()
-    while True:
-        await asyncio.sleep(USAGE_PERIOD_S)
-        sent = traffic.up.total()
-        rate_mb_s = (sent - sent_before) / USAGE_PERIOD_S / 1e6
-        carried_mb_s = (traffic.uplink.carried or 0.0) / 1e6
-        peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * state.uplink_mb_s)
-        state.uplink_mb_s = min(peak_mb_s, (traffic.uplink.allowed or inf) / 1e6)
-        sent_before = sent
-
-
-async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:
-    """Tells the core the round trip within which nine in ten of the members lie."""
-    membership = shell.node.state.membership
-    while True:
-        await asyncio.sleep(USAGE_PERIOD_S)
-        heard = membership.last_heard(VOICES_MAX)
-        trips = sorted(traffic.round_trips.least(m.peer) for m in heard if not m.left)
-        membership.round_trip_s = trips[9 * len(trips) // 10] if trips else 0.0

@@ -8,7 +8,8 @@ from typing import cast
 import pytest
 
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded, NetworkDaemon
 from p2pdiloco_bootstrap.membership.identity import Identity
 

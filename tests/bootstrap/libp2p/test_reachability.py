@@ -120,6 +120,24 @@ def test_every_dedicated_relay_is_used_also_one_that_comes_later(
     assert host.relays() == {"one", "two", "three", "boot"}
 
 
+def test_a_first_peer_asks_members_for_a_slot_only_once_a_dial_back_has_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    host = Watched(monkeypatch)
+    for peer in ("ann", "one"):
+        host.control.add(peer, GOOD)
+
+    async def script() -> None:
+        host.it.is_hopeful, host.it.relays = True, ("one",)
+        await host.it.poll()
+        assert host.relays() == {"one"}
+        host.it.dialable = False
+        await host.it.poll()
+
+    play(script)
+    assert host.relays() == {"ann", "one"}
+
+
 def test_a_peer_that_is_no_member_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Watched(monkeypatch)
     host.control.add("revoked", GOOD)

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco_bootstrap.libp2p.host import HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 
 pytestmark = pytest.mark.loopback
 

@@ -21,7 +21,8 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.http.app import GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import exchange_application, state_path
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions, open_host
+from p2pdiloco_bootstrap.libp2p.host import Host, open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.gate import Gate

@@ -10,7 +10,8 @@ import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import NetworkError, UserError
-from p2pdiloco_bootstrap.libp2p.host import Host, HostOptions
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.peers import network as networks

@@ -53,7 +53,8 @@ loss_curve[]
 members[].alive members[].is_self members[].is_synchronizer members[].last_heard_s members[].name
 members[].peer members[].ready members[].role members[].step_s members[].tokens_per_s
 members[].versions_behind members[].has_left
-merges_total network.connected network.last_error network.reach network.restarts
+merges_total network.connected network.last_error
+network.num_dependents network.reach network.restarts
 node_name num_members page_url
 pacing.answers_total pacing.fragments[].asks_for_time pacing.fragments[].closes
 pacing.fragments[].fragment pacing.fragments[].opens pacing.fragments[].reason
@@ -86,7 +87,7 @@ term
 tokens.adds_up tokens.lost.crash tokens.lost_total tokens.merged tokens.pending tokens.processed
 tokens.rejected.late tokens.rejected_total tokens.unit
 traffic.by_kind.merge.received_bytes traffic.by_kind.merge.sent_bytes
-traffic.received_bytes traffic.sent_bytes traffic.upload_limit_bytes_per_s
+traffic.received_bytes traffic.relay_limit traffic.sent_bytes traffic.upload_limit_bytes_per_s
 uptime_s
 access.addresses[] access.members_only access.refusals.revoked access.words
 completion.end_tokens completion.export_command completion.left_s completion.percent

@@ -255,3 +255,13 @@ def test_a_long_path_is_not_mistaken_for_a_full_link(path_s: float, is_limited: 
         uplink.wait_s(CHUNK, second)
         uplink.round_trip("far", 2.05, second, path_s)
     assert (uplink.rate is not None) == is_limited
+
+
+def test_bodies_keep_within_the_share_of_a_relay_for_as_long_as_it_holds() -> None:
+    uplink = Uplink()
+    uplink.keep_within(250e3)
+    uplink.measured(1250e3)
+    uplink.wait_s(250_000, 0.0)
+    assert uplink.wait_s(1, 0.0) > 1.0
+    uplink.keep_within(inf)
+    assert uplink.capacity == 1250e3

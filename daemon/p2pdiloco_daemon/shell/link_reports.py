@@ -1,0 +1,104 @@
+"""Tells the core about the links: the uplink, a relay's share, and round trips."""
+
+import asyncio
+import logging
+from math import inf
+
+from p2pdiloco.bandwidth.relay_share import Share, tightest_share
+from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
+from p2pdiloco.display import short_id
+from p2pdiloco.protocol.membership import VOICES_MAX
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_daemon.peers.capacity import measure_capacity
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.peers.network import Network
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+
+USAGE_PERIOD_S = 2.0
+PROBED_SLOWER_MAX = 64
+"""A slow link that is this much slower than ours is not probed: the probe would time its queue."""
+
+logger = logging.getLogger(__name__)
+
+
+async def report_uplink_capacity(
+    shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
+) -> None:
+    """Keeps the node's uplink figure at the measured capacity, or at its share of a relay's uplink
+    if that is less. An observer does not pace its bodies by it: it serves many joiners at once, and
+    a probe may show only what one of them can take."""
+    state, now = shell.node.state, asyncio.get_running_loop().time
+    uplink = Uplink() if state.config.is_observer else traffic.uplink
+    measured_mb_s, share_mb_s, spared = 0.0, inf, set[str]()
+
+    def members() -> list[str]:
+        useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
+        heard = state.membership.recent_heartbeats(now())
+        return [member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s]
+
+    def probed() -> list[str]:
+        """A probe through the relay that limits us would fill it, and tell nothing new."""
+        return [peer for peer in members() if peer not in spared or not measured_mb_s]
+
+    def announce(mb_s: float) -> None:
+        nonlocal measured_mb_s
+        measured_mb_s = mb_s
+        state.uplink_mb_s = share_mb_s if share_mb_s < (mb_s or inf) else mb_s
+
+    def num_served() -> int:
+        load = network.host.relay_loads.get(state.me) if network.host else None
+        return len(load.users) if load else 0
+
+    async with asyncio.TaskGroup() as tasks:
+        direct = network.direct_peers
+        probing = measure_capacity(exchange, uplink, probed, direct, announce, num_served)
+        tasks.create_task(probing, name="probes")
+        while True:
+            await asyncio.sleep(USAGE_PERIOD_S)
+            if not (host := network.host):
+                continue
+            host.uplink = 1e6 * measured_mb_s
+            routes = await network.routes() if host.relay_loads else {}
+            routes = {peer: routes[peer] for peer in members() if peer in routes}
+            share = tightest_share(state.me, host.uplink, host.relay_loads, routes)
+            share_mb_s = share.rate / 1e6 if share else inf
+            spared = {peer for peer in routes if share and share.relay in routes[peer]}
+            uplink.keep_within(1e6 * share_mb_s)
+            announce(measured_mb_s)
+            _tell_of_limit(traffic, share, state.me)
+
+
+def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
+    words = None
+    if share:
+        relay = "its own uplink" if share.relay == me else f"the relay {short_id(share.relay)}"
+        words = (
+            f"this node plans for {8e-6 * share.rate:.3g} Mbit/s, because {share.num_parts} nodes "
+            f"share the {8e-6 * share.relays_uplink:.3g} Mbit/s of {relay}"
+        )
+    if words != traffic.relay_limit:
+        logger.info("%s", words or "no relay limits this node any more")
+        traffic.relay_limit = words
+
+
+async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
+    """Keeps the node's uplink figure at the recent peak of what it sent, within its cap."""
+    state, sent_before = shell.node.state, traffic.up.total()
+    while True:
+        await asyncio.sleep(USAGE_PERIOD_S)
+        sent = traffic.up.total()
+        rate_mb_s = (sent - sent_before) / USAGE_PERIOD_S / 1e6
+        carried_mb_s = (traffic.uplink.carried or 0.0) / 1e6
+        peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * state.uplink_mb_s)
+        state.uplink_mb_s = min(peak_mb_s, (traffic.uplink.allowed or inf) / 1e6)
+        sent_before = sent
+
+
+async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:
+    """Tells the core the round trip within which nine in ten of the members lie."""
+    membership = shell.node.state.membership
+    while True:
+        await asyncio.sleep(USAGE_PERIOD_S)
+        heard = membership.last_heard(VOICES_MAX)
+        trips = sorted(traffic.round_trips.least(m.peer) for m in heard if not m.left)
+        membership.round_trip_s = trips[9 * len(trips) // 10] if trips else 0.0
