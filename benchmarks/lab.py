@@ -151,10 +151,12 @@ class Host:
         _ip("-n", self.namespace, "link", "set", "dev", "eth0", "gso_max_segs", "1")
 
     def congestion_control(self, algorithm: str | None = None) -> str:
-        """Sets TCP's algorithm if one is named, and returns the one in use."""
+        """Sets TCP's algorithm on the default route if one is named, and returns the one in use."""
+        route = _ip("-n", self.namespace, "route", "show", "default").split()
         if algorithm:
-            self.call(lambda: _CONGESTION_CONTROL.write_text(algorithm))
-        return self.call(_CONGESTION_CONTROL.read_text).strip()
+            _ip("-n", self.namespace, "route", "change", *route[:5], "congctl", algorithm)
+        named = route[route.index("congctl") + 1] if "congctl" in route else None
+        return algorithm or named or self.call(_CONGESTION_CONTROL.read_text).strip()
 
     def remote_addresses(self) -> set[str]:
         """Returns the IP addresses to which this host has a TCP connection."""

@@ -11,8 +11,8 @@ relay        the first peer is stopped for 10 minutes; goal: 85 % merged into on
 vpn          a second, shared network and no relay; goal: every pair is connected directly
 moved        the owner's router gets a new address; goal: everybody is back within 2 minutes
 moved-port   the same without a relay, where the owner and one member can be dialed
-slow         1.5 s of round trip between any two hosts, and 2 % loss each way; goal: all merge
-slow-reno    the same where TCP backs off at each loss, as Cubic does too; BBR does not
+slow         1.5 s of round trip between any two hosts, 2 % loss each way, BBR; goal: all merge
+slow-cubic   the same with Cubic, the usual default, which backs off at each loss as BBR does not
 narrow-relay the relay has 0.5 Mbit/s up; goal: 85 % merged, and its queue is mostly empty
 soak         see `benchmarks.network.homes_soak`; the owner's link is not shaped
 """
@@ -34,6 +34,9 @@ from benchmarks.network.homes_soak import soak
 from benchmarks.network.homes_swarm import MEMBERS, Homes, Layout, running_homes
 
 Figures = dict[str, Any]
+
+FIRST_WEIGHTS_S = 900.0
+"""On slow links, the owner's one connection to the relay carries four copies of the weights."""
 
 SETTLED_S = 60.0
 """Before a move, peers have this long to find out who can be dialed."""
@@ -79,8 +82,10 @@ def after_a_move(homes: Homes, _minutes: float) -> Figures:
 
 
 def on_slow_links(homes: Homes, minutes: float) -> Figures:
-    tcp = {"tcp_congestion_control": homes.lab.hosts["owner"].congestion_control()}
-    return tcp | _meet(homes) | _merged_within(homes, minutes)
+    started = time.monotonic()
+    for node in homes.nodes:
+        wait_until(f"{node.name} to train", node.trains, FIRST_WEIGHTS_S)
+    return _meet(homes, started) | _merged_within(homes, minutes)
 
 
 def through_a_narrow_relay(homes: Homes, minutes: float) -> Figures:
@@ -107,17 +112,21 @@ CASES: dict[str, tuple[Layout, Callable[[Homes, float], Figures], float]] = {
     "vpn": (Layout(has_relay=False, has_vpn=True), on_a_vpn, 1),
     "moved": (Layout(), after_a_move, 0),
     "moved-port": (Layout(has_relay=False, dialable=("owner", MEMBERS[0])), after_a_move, 0),
-    "slow": (Layout(round_trip_s=1.5, loss=0.02), on_slow_links, 5),
-    "slow-reno": (Layout(round_trip_s=1.5, loss=0.02, congestion_control="reno"), on_slow_links, 5),
+    "slow": (Layout(round_trip_s=1.5, loss=0.02, congestion_control="bbr"), on_slow_links, 5),
+    "slow-cubic": (
+        Layout(round_trip_s=1.5, loss=0.02, congestion_control="cubic"),
+        on_slow_links,
+        5,
+    ),
     "narrow-relay": (Layout(relays_link=Rate(up=NARROW_MBIT, down=50)), through_a_narrow_relay, 3),
     "soak": (Layout(owners_link=UNSHAPED), soak, 120),
 }
 """The layout, the scenario and its minutes."""
 
 
-def _meet(homes: Homes) -> Figures:
+def _meet(homes: Homes, started: float | None = None) -> Figures:
     """The time includes the members' start, of which importing torch is most."""
-    started = time.monotonic()
+    started = started or time.monotonic()
     homes.swarm.wait_until_together()
     homes.wait_for_merges_of_all()
     return {"all_merge_after_s": round(time.monotonic() - started)}

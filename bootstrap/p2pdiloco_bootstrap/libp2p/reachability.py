@@ -198,7 +198,10 @@ class Reachability:
     async def _renew(self, direct: Mapping[str, tuple[str, ...]]) -> None:
         now = asyncio.get_running_loop().time()
         for relay, slot in list(self._slots.items()):
-            if now >= slot.renewed_at + RENEW_S and not await self._reserve(relay, direct[relay]):
+            if now < slot.renewed_at + RENEW_S:
+                continue
+            self._slots[relay] = HeldSlot(slot.addresses, now)
+            if await self._reserve(relay, direct[relay]) is False:  # silence may be a full queue
                 log.info("the relay %s has no slot for this node any more", short_id(relay))
                 del self._slots[relay]
 
@@ -228,14 +231,15 @@ class Reachability:
 
         return sorted(peers, key=rank)
 
-    async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool:
-        """Reserves or renews a slot. Returns whether the relay granted a usable one."""
+    async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool | None:
+        """Reserves or renews a slot. Returns whether a usable one was granted, or None if the
+        relay does not answer."""
         try:
             timeout_s = self._round_trips.timeout_s(relay, CONTROL_TIMEOUT_S)
             slot = await reserve(self._control, relay, timeout_s)
         except ConnectionError as error:
             log.debug("no slot at %s: %s", relay, error)
-            return False
+            return None
         dialed_at = tuple(multiaddrs.through(address, relay) for address in _direct(found_at))
         if slot.is_good:
             now = asyncio.get_running_loop().time()

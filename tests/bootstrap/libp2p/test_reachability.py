@@ -227,6 +227,10 @@ def test_a_slot_is_renewed_and_given_up_when_it_is_refused(monkeypatch: pytest.M
         await asyncio.sleep(RENEW_S)
         await host.it.poll()
         assert host.control.asked == ["ann", "ann"] and host.relays() == {"ann"}
+        del host.control.slots["ann"]
+        await asyncio.sleep(RENEW_S)
+        await host.it.poll()
+        assert host.relays() == {"ann"}, "a slot outlasts a renewal without an answer"
         host.control.slots["ann"] = SMALL
         await asyncio.sleep(RENEW_S)
         await host.it.poll()
