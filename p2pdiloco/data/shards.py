@@ -173,6 +173,8 @@ def write_shards(
             spool = Spool(file, _within_limit(rows, form, max_tokens))
             if spool.num_rows < 2:
                 needed = "2 usable conversations" if form.has_mask else "3 tokens of text"
+                if max_tokens and not form.has_mask:
+                    needed = f"2 sequences of {sequence_length} tokens"
                 raise UserError(
                     f"there is too little data: at least {needed} are needed, since a part is "
                     f"held out to measure the loss{'; raise data.max_tokens' if max_tokens else ''}"

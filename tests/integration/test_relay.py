@@ -23,6 +23,12 @@ from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.relay.claims import claim
+from p2pdiloco_daemon.relay.directory import (
+    RelaySettings,
+    join_run,
+    lock_relay_directory,
+    remember_settings,
+)
 from p2pdiloco_daemon.storage.order_file import empty_log
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
@@ -129,3 +135,18 @@ def test_a_relay_takes_nobody_elses_directory(
     assert main(["relay", "--dir", str(tmp_path), "--listen", "127.0.0.1", "--port", "0"]) == 2
     assert words in capsys.readouterr().err
     assert (tmp_path / name).read_text() == content
+
+
+@pytest.mark.parametrize(
+    "words", ["join --dir", "status --dir", "pause --dir", "export out --from"]
+)
+def test_no_command_takes_a_relay_for_a_node(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, words: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with lock_relay_directory(directory := tmp_path / "relay"):
+        remember_settings(directory, RelaySettings())
+        address = f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"
+        join_run(directory, make_invite(OWNER, RUN, [address], time.time() + 3600))
+    assert main([*words.split(), str(directory)]) == 2
+    assert "belongs to a relay" in capsys.readouterr().err

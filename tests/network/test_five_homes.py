@@ -1,14 +1,18 @@
 """An owner and four members, all behind NATs, as real daemons with the default settings."""
 
+import json
+import subprocess
 from pathlib import Path
 
 import pytest
 from required_lab import required_lab
 
-from benchmarks.harness.daemons import RelayProcess, wait_until
+from benchmarks.harness.daemons import BootstrapProcess, RelayProcess, wait_until
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from benchmarks.network.homes_swarm import PACED, PORT, SPEC, Homes, Layout, running_homes
 from p2pdiloco_bootstrap.membership.invite import PREFIX
+from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -18,15 +22,24 @@ pytestmark = [
 ]
 
 
+def members_of(first: BootstrapProcess) -> list[JsonObject]:
+    command = cli_command("members", "--dir", str(first.directory), "--json")
+    return list(json.loads(subprocess.check_output(command))["members"])
+
+
 def test_with_one_relay_the_run_goes_on_without_its_owner(tmp_path: Path) -> None:
     with required_lab(), running_homes(Layout(), tmp_path) as homes:
         first = homes.swarm.first
         assert "who can use it: anybody, through the relay" in first.words()
         homes.swarm.wait_until_together()
+        assert [each["state"] for each in members_of(first)].count("relaying") == 1
         first.leave()
         assert "depend" not in first.words()
         homes.wait_for_merges_of_all()
         settle_on_one_lineage(homes.nodes)
+        assert homes.relay
+        homes.relay.leave()
+        assert "cut off until this relay is back" in homes.relay.words()
 
 
 def test_an_owner_at_home_is_told_the_ways_out_and_gets_a_new_invite(tmp_path: Path) -> None:

@@ -175,10 +175,9 @@ class Host:
     async def entry_addresses(self) -> list[str]:
         """Our addresses for an invite. They lead through each dedicated relay that answers, also
         without a slot there: a newcomer then finds the members while we are away."""
-        ours, connected = await self.addresses(), await self.connections()
-        for relay in self._reachability.relays if self._reachability else ():
-            is_missing = relay not in multiaddrs.relays_in(ours)
-            if is_missing and relay in connected and self._admits(relay):
+        ours = await self.addresses()
+        for relay in self.connected_relays():
+            if relay not in multiaddrs.relays_in(ours):
                 direct = (a for a in self._dialer.latest(relay) if not multiaddrs.is_relayed(a))
                 circuits = (multiaddrs.through(each, relay) for each in one_per_family(direct))
                 ours += [f"{circuit}/p2p/{self.peer_id}" for circuit in circuits]
@@ -215,9 +214,9 @@ class Host:
         """Returns whether each bootstrap peer is connected, and if not, why."""
         return self._neighbours.statuses()
 
-    def reaches_relay(self) -> bool:
-        """Returns whether a dedicated relay is connected."""
-        return self._neighbours.reaches_relay()
+    def connected_relays(self) -> tuple[str, ...]:
+        """Returns the dedicated relays that are connected and admitted."""
+        return tuple(filter(self._admits, self._neighbours.connected_relays()))
 
     def remember(self, peer: str, addresses: Sequence[str]) -> None:
         """Keeps addresses (with or without `/p2p/PEER`) to dial `peer` when a request needs it."""

@@ -85,8 +85,8 @@ class Neighbours:
     def statuses(self) -> tuple[BootstrapStatus, ...]:
         return tuple(self._statuses[peer] for peer in self._bootstraps)
 
-    def reaches_relay(self) -> bool:
-        return any(status.connected and status.is_relay for status in self._statuses.values())
+    def connected_relays(self) -> tuple[str, ...]:
+        return tuple(s.peer for s in self._statuses.values() if s.connected and s.is_relay)
 
     def keep_relays(self, relays: Mapping[str, Sequence[str]]) -> None:
         """Stays connected to these as well, in place of the relays named before."""

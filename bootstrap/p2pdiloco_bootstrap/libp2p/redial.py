@@ -78,7 +78,7 @@ class Redialer:
             except OSError as error:
                 log.debug("%s is not found: %s", peer, error)
             else:
-                log.info("%s is found again", short_id(peer))
+                log.info("%s is found", short_id(peer))
                 if retry := self._retries.get(peer):
                     retry.found = True
             finally:

@@ -127,6 +127,11 @@ def find_invite(text: str) -> str:
     so all around it, and all inside it that is not base64, can be dropped without a misreading.
     """
     _, *candidates = _MENTION.split(tokens.plain(text))
+    if not candidates and "p2pdiloco-relay:" in text:
+        raise UserError(
+            "this is a relay's ticket, not an invite; it is for the run's owner: "
+            "p2pdiloco bootstrap FILE --relay TICKET"
+        )
     if not candidates:
         raise UserError(
             f"an invite starts with {PREFIX!r}, got {text.strip()[:20]!r}; copy the whole line "

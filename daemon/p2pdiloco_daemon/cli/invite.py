@@ -63,6 +63,8 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"{what} to the run {owned.spec.name}, good until {until}:", file=sys.stderr, flush=True)
     print(text, flush=True)
     print("send it privately: whoever has it can join, and read the run's data", file=sys.stderr)
+    if narrow := owned.members().narrow_audience:
+        print(f"who can reach the first peer: {narrow}", file=sys.stderr)
     if owned.members().is_finished or owned.files.orders().has_finish:
         print("the run has ended, so a newcomer only fetches the final model", file=sys.stderr)
     return 0

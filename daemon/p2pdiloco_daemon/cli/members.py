@@ -80,6 +80,8 @@ def _member_state(member: MemberEntry, known: MembersFile, log: OrderLog) -> str
         return "revoked"
     if member.accusation:
         return "faulty"
+    if is_current(known) and member.peer in known.relays:
+        return "relaying"
     if not (is_current(known) and known.versions):
         return "unknown"
     return "online" if member.is_alive else "away"

@@ -25,6 +25,7 @@ from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
 from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use, page_port
+from p2pdiloco_daemon.storage.ownership import refuse_relay
 
 STATUS_S = 5.0
 """A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
@@ -74,6 +75,7 @@ def find_target(arguments: argparse.Namespace) -> Target:
     if arguments.port is not None:
         return Target(port=arguments.port)
     if arguments.dir is not None:
+        refuse_relay(arguments.dir)
         return _in_directory(arguments.dir)
     try:
         last = _in_directory(directory := last_node())

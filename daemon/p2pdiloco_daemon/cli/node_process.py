@@ -47,6 +47,7 @@ from p2pdiloco_daemon.storage.join_options import option_words, remember_options
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.own_paths import remember_paths
+from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver, running_forkserver
@@ -107,6 +108,7 @@ def _check(arguments: argparse.Namespace) -> None:
         _base_folder(arguments.base)
     arguments.is_default_dir = arguments.dir is None
     arguments.dir = _directory(arguments.invite, arguments.dir)
+    refuse_relay(arguments.dir)
 
 
 def _claim_directory(

@@ -15,6 +15,11 @@ from p2pdiloco_daemon.status.figures import plural
 
 LISTED_MAX = 10
 
+LAST_RELAY = (
+    "warning: that was the run's last relay. Members who reach the others only through it are cut "
+    "off: start another, and send them a new invite, with which `join` keeps their key and model"
+)
+
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
@@ -57,6 +62,11 @@ def run(arguments: argparse.Namespace) -> int:
         order = owned.files.issue(log, owned.owner, body)
     for line in _describe(body, inside, log, invites):
         print(line)
+    staying = {
+        member.peer for member in inside if not log.revocation_of(member.peer, member.invite)
+    }
+    if known.relays and staying.isdisjoint(known.relays):
+        print(LAST_RELAY)
     if body.kept and not is_current(known):
         print("whoever joined by it while the first peer was down needs a new invite")
     owned.spread(order)

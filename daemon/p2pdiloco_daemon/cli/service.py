@@ -18,7 +18,6 @@ from p2pdiloco_daemon.cli.directories import (
 )
 from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.relay.directory import SETTINGS_FILE
 from p2pdiloco_daemon.service.job import (
     FIRST_PEER,
     NODE,
@@ -36,9 +35,10 @@ from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
+from p2pdiloco_daemon.storage.ownership import RELAY_FILE
 
 _ENDS = {"left": "this node has left its run", "finished": "this node's run is finished"}
-_MARKS = {RELAY: SETTINGS_FILE, NODE: JOIN_FILE, FIRST_PEER: FOLDER}
+_MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, FIRST_PEER: FOLDER}
 """The file by which each role's directory is known. A relay has a node's too."""
 
 

@@ -36,6 +36,7 @@ from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
+from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.store import Store
 
 SCORED_PARAMETERS_MAX = 2 * 10**9
@@ -139,6 +140,7 @@ def newest_states(
 
 
 def _spec_in(directory: Path) -> RunSpec:
+    refuse_relay(directory)
     of_first_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
     signed = of_first_peer or open_directory(directory, None).spec()
     if signed is None:

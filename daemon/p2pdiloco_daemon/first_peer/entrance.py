@@ -33,11 +33,11 @@ class Entrance:
                 tasks.create_task(claim(host, ticket, invite), name="claim")
             if self._audience is None:
                 relays = [ticket.peer for ticket in options.relays]
-                self._take(await wait_for_audience(host, options.say, relays))
+                self._take(host, await wait_for_audience(host, options.say, relays))
             while True:
                 await asyncio.sleep(POLL_S)
                 with suppress(OSError):  # p2pd hangs or is gone, which `Host.watch` tells
-                    self._take(await present_audience(host))
+                    self._take(host, await present_audience(host))
 
     async def first_audience(self) -> Audience:
         """Waits until the router or the relays have had their time."""
@@ -62,9 +62,12 @@ class Entrance:
                     self._peer.options.say(words)
             was_outdated = is_outdated
 
-    def _take(self, audience: Audience) -> None:
-        self._audience = audience
-        self._peer.registry.update_run(addresses=audience.addresses)
+    def _take(self, host: Host, audience: Audience) -> None:
+        self._audience, registry, relays = audience, self._peer.registry, host.connected_relays()
+        narrow = None if audience.is_open else audience.words
+        registry.update_run(addresses=audience.addresses, relays=relays, narrow_audience=narrow)
+        for relay in relays:  # it has no heartbeats
+            registry.update(relay, name="relay", last_seen=time.time())
         self._is_known.set()
 
     async def _invite(self, name: str, addresses: tuple[str, ...]) -> str:

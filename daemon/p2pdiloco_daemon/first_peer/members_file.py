@@ -53,6 +53,10 @@ class MembersFile(BaseModel, frozen=True):
     """The first peer's addresses, as an invite carries them."""
     member_addresses: tuple[str, ...] = ()
     """Addresses of members that were recently found, each with its peer id."""
+    relays: tuple[str, ...] = ()
+    """The dedicated relays that are connected."""
+    narrow_audience: str | None = None
+    """Who can reach those addresses, unless anybody can."""
     page_url: str | None = None
     versions: tuple[int, ...] = ()
     """The newest version of each fragment; empty if the first peer does not follow the merges."""

@@ -59,7 +59,7 @@ def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
         shell.node.condition is Condition.ISOLATED
         and not members.recent_heartbeats(state.now, at_most=1)
         and (network.problem or network.isolation_reason())
-        and not (network.host and network.host.reaches_relay())
+        and not (network.host and network.host.connected_relays())
     )
     isolation.look(
         LOOK_S,

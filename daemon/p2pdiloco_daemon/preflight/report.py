@@ -93,7 +93,7 @@ class Writes(BaseModel):
         return [
             f"writes: at most {budget} a day, if {memory} more of memory are free",
             f"the model is then saved at least every {period}",
-            f"with less memory, no bound: every merge{scratch if self.scratch_bytes else ''}",
+            f"with less memory it writes every merge{scratch if self.scratch_bytes else ''}",
         ]
 
 

@@ -73,12 +73,16 @@ async def _run_host(options: HostOptions, work: Work, ended: asyncio.Event) -> N
     is_idle = options.reachability != "public"
     network = running_network(lambda: options, ended.set, is_traffic_limited=is_idle)
     async with network as running, running.working(work):
-        await ended.wait()
+        try:
+            await ended.wait()
+        finally:
+            if count := running.num_dependents():
+                logger.warning("peers that are cut off until this relay is back: %d", count)
 
 
 async def _wait_for_claim(directory: Path, say: Say, done: asyncio.Event, host: Host) -> None:
     claimed = await answer_claims(host, partial(join_run, directory))
-    audience = await wait_for_audience(host, say)
+    audience = await wait_for_audience(host, say, is_relay=True)
     transports = (address.removesuffix(f"/p2p/{host.peer_id}") for address in audience.addresses)
     ticket = RelayTicket(host.peer_id, tuple(transports), secret_of(host.identity))
     lines = [
@@ -100,7 +104,7 @@ async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
         tasks.create_task(discovery.keep_announced((RELAY_ROLE,)), name="announcing")
         tasks.create_task(_watch_members(host, discovery, connected), name="members")
         tasks.create_task(_measure_uplink(host, connected), name="uplink")
-        audience = await wait_for_audience(host, say)
+        audience = await wait_for_audience(host, say, is_relay=True)
         serving = f"relaying for the run {run.run_id[:16]}; Ctrl-C stops it"
         say("\n".join([f"reached at {', '.join(audience.addresses)}", *_reach(audience), serving]))
 

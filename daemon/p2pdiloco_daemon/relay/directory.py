@@ -26,9 +26,7 @@ from p2pdiloco_daemon.storage.node_directory import (
     open_directory,
 )
 from p2pdiloco_daemon.storage.order_file import empty_log
-from p2pdiloco_daemon.storage.ownership import is_ours, require_absent
-
-SETTINGS_FILE = "relay.json"
+from p2pdiloco_daemon.storage.ownership import RELAY_FILE, is_ours, require_absent
 
 
 class RelaySettings(BaseModel, frozen=True):
@@ -42,8 +40,8 @@ class RelaySettings(BaseModel, frozen=True):
 def lock_relay_directory(directory: Path) -> BinaryIO:
     """As `lock_directory`, but refuses that of a node or a first peer, whose key is its own."""
     if not is_ours(directory):
-        require_absent(directory, [SETTINGS_FILE, f"{SETTINGS_FILE}.tmp"])
-    elif not (directory / SETTINGS_FILE).exists() and any(
+        require_absent(directory, [RELAY_FILE, f"{RELAY_FILE}.tmp"])
+    elif not (directory / RELAY_FILE).exists() and any(
         (directory / name).exists() for name in (JOIN_FILE, SPEC_FILE)
     ):
         raise UserError(f"{directory} belongs to a node or a first peer; choose another --dir")
@@ -52,7 +50,7 @@ def lock_relay_directory(directory: Path) -> BinaryIO:
 
 def remembered_settings(directory: Path) -> RelaySettings:
     """Returns the settings of the last start, or the defaults."""
-    path = directory / SETTINGS_FILE
+    path = directory / RELAY_FILE
     try:
         return RelaySettings.model_validate_json(read_small(path) or b"" if path.exists() else "{}")
     except ValidationError as error:
@@ -61,7 +59,7 @@ def remembered_settings(directory: Path) -> RelaySettings:
 
 def remember_settings(directory: Path, settings: RelaySettings) -> None:
     """Saves them if they have changed, so that a full disk does not prevent a restart."""
-    path, content = directory / SETTINGS_FILE, settings.model_dump_json().encode()
+    path, content = directory / RELAY_FILE, settings.model_dump_json().encode()
     if not path.exists() or read_small(path) != content:
         write_whole(path, content, ())
 

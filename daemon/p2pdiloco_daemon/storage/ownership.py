@@ -16,6 +16,8 @@ from p2pdiloco.errors import PeerError, UserError
 MARKER = ".p2pdiloco"
 """An empty file that is created before anything else, so that a crash leaves nothing unmarked."""
 
+RELAY_FILE = "relay.json"
+
 _FILES = (
     *("inner.safetensors", "join.json", "listen.json", "node.json", "peers.json", "run.spec"),
     *("certificate.bin", "orders.log", "join-options.json", "partners.json"),
@@ -49,6 +51,17 @@ def require_absent(directory: Path, names: Iterable[str]) -> None:
             f"{directory} already contains {', '.join(taken)}, which p2pdiloco would overwrite; "
             "choose another --dir, or move what is listed elsewhere"
         )
+
+
+def refuse_relay(directory: Path) -> None:
+    """Raises UserError for a relay's directory, which has a node's key and run but no model."""
+    with suppress(OSError, ValueError, RecursionError):
+        match json.loads((directory / RELAY_FILE).read_bytes()):
+            case {"listen": str(), "port": int(), "announced": list()}:
+                raise UserError(
+                    f"{directory} belongs to a relay, which has no model and no page; "
+                    "`p2pdiloco relay` starts it, and a node needs another directory"
+                )
 
 
 def is_ours(directory: Path) -> bool:

@@ -6,7 +6,7 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import make_invite, mentions_invite
+from p2pdiloco_bootstrap.membership.invite import make_invite, mentions_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_ticket import PREFIX, RelayTicket, read_ticket, secret_of
 
 RELAY = Identity.from_secret(bytes(range(32)))
@@ -31,6 +31,8 @@ def test_every_damage_is_noticed() -> None:
 
 def test_tickets_and_invites_are_told_apart() -> None:
     assert not mentions_invite(TEXT)
+    with pytest.raises(UserError, match="bootstrap FILE --relay TICKET"):
+        read_invite(TEXT)
     with pytest.raises(UserError, match="got an invite"):
         read_ticket(make_invite(RELAY, "run", TICKET.addresses, 2e9))
     with pytest.raises(UserError, match="that `p2pdiloco relay` prints"):

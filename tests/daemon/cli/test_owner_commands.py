@@ -149,6 +149,14 @@ def test_an_invite_names_the_first_peer_first_and_a_few_members_that_need_no_rel
     assert addresses_to_invite_to(known) == [ADDRESS, *others[0:2], *others[3:5], *others[6:8]]
 
 
+def test_revoking_the_last_relay_warns_of_the_members_behind_it(run: Run) -> None:
+    relays = [run.admit(run.say("invite")) for _ in range(2)]
+    known = read_members(run.files.directory)
+    assert known
+    write_members(run.files.directory, known.model_copy(update={"relays": tuple(relays)}))
+    assert ["last relay" in run.say("revoke", relay) for relay in relays] == [False, True]
+
+
 def test_revoking_a_member_closes_its_invite_and_keeps_the_others(run: Run) -> None:
     shared = run.say("invite")
     leaving, staying = run.admit(shared), run.admit(shared)

@@ -172,6 +172,7 @@ def test_disk(facts: dict[str, object], needed: int | None, level: Level, words:
         ("/ip4/192.0.2.7", Stage.CONNECTION, "refused", "start `p2pdiloco bootstrap` again"),
         ("/ip4/192.0.2.7", Stage.CONNECTION, "no answer", "whether the port is open"),
         ("/ip4/192.168.1.7", Stage.CONNECTION, "no answer", "private network"),
+        ("/ip4/192.168.1.7", Stage.CONNECTION, "refused", "private network"),
         ("/ip4/100.101.2.3", Stage.CONNECTION, "no answer", "join its VPN"),
         ("/ip4/192.0.2.7", Stage.HANDSHAKE, "EOF", "another program has that port"),
         ("/onion/x", Stage.ADDRESS, "no TCP", "a new invite"),
