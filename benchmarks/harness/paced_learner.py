@@ -41,13 +41,18 @@ NOISE_VALUES_MAX = 1 << 20
 class PacedTrainer:
     """Sleeps through its steps. Their random walk is added only when a fragment is read."""
 
-    def __init__(self, fragments: Sequence[Fragment], step_s: float = STEP_S) -> None:
+    def __init__(
+        self,
+        fragments: Sequence[Fragment],
+        step_s: float = STEP_S,
+        step_tokens: int = TOKENS_PER_STEP,
+    ) -> None:
         self.num_steps = 0
         self.learning_rate = 0.0
         self.steps = [0] * len(fragments)
         self.tokens = [0] * len(fragments)
         self.values: list[Vector] = [np.zeros(f.size, np.float32) for f in fragments]
-        self._step_s = step_s
+        self._step_s, self._step_tokens = step_s, step_tokens
         self._variances = [0.0] * len(fragments)
         """Of the noise that has yet to be added."""
         self._rng = np.random.default_rng(os.getpid())
@@ -59,9 +64,9 @@ class PacedTrainer:
         for p in range(len(self.values)):
             self._variances[p] += DRIFT**2
             self.steps[p] += 1
-            self.tokens[p] += TOKENS_PER_STEP
+            self.tokens[p] += self._step_tokens
         time.sleep(self._step_s)
-        return StepResult(loss=1.0, tokens=TOKENS_PER_STEP)
+        return StepResult(loss=1.0, tokens=self._step_tokens)
 
     def follow(self, step: int) -> None:
         pass
@@ -115,10 +120,13 @@ class NoJudge:
 def run_learner(control_fd: int, memory_fd: int, step_s: float = STEP_S) -> None:
     control = LearnerSocket(socket.socket(fileno=control_fd))
     start = receive_start(control)
-    fragments = fragments_of(RunSpec.model_validate_json(start.spec))
+    spec = RunSpec.model_validate_json(start.spec)
+    fragments = fragments_of(spec)
+    # A robust run leaves out a member that claims more tokens than a step can have.
+    step_tokens = spec.step_tokens_max if spec.security.robust else TOKENS_PER_STEP
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
     control.post(Ready(sum(f.size for f in fragments), start.device, 0))
-    trainer, judge = PacedTrainer(fragments, step_s), NoJudge()
+    trainer, judge = PacedTrainer(fragments, step_s, step_tokens), NoJudge()
     checkpoint = Path(start.directory) / CHECKPOINT_NAME
     LearnerProcess(control, memory, trainer, judge, checkpoint, 1 << 30).run()
 

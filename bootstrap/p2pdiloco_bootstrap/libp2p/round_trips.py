@@ -6,8 +6,10 @@ import statistics
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import islice
+from typing import TYPE_CHECKING
 
-from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+if TYPE_CHECKING:  # a paused node has round trips in its traffic, and must not load hivemind
+    from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +64,7 @@ class RoundTrips:
         recent = map(self.to, islice(reversed(self._samples), PINGS_MAX))
         self._unknown_s = min(2 * statistics.median_low(recent), ROUND_TRIP_MAX_S)
 
-    async def ping(self, control: P2pdClient, peer: str, timeout_s: float) -> bool:
+    async def ping(self, control: "P2pdClient", peer: str, timeout_s: float) -> bool:
         """Returns whether the peer's p2pd answers, and takes the time as a sample."""
         now = asyncio.get_running_loop().time
         started = now()
@@ -74,7 +76,7 @@ class RoundTrips:
         self.add(peer, now() - started)
         return True
 
-    async def measure(self, control: P2pdClient, then: Callable[[Iterable[str]], None]) -> None:
+    async def measure(self, control: "P2pdClient", then: Callable[[Iterable[str]], None]) -> None:
         """Pings the connected peers until cancelled, and passes them to `then` at each poll."""
         now, due_at = asyncio.get_running_loop().time, dict[str, float]()
         pinging: set[asyncio.Task[bool]] = set()

@@ -179,7 +179,7 @@ class Network:
     reach: Annotated[str | None, Figure("Reached by others", "text")] = None
     num_dependents: Annotated[
         int | None,
-        Figure("Members that depend on it", note="they have no other relay", optional=True),
+        Figure("Members with no other relay", optional=True),
     ] = None
     """The members that lose others when this peer stops; null if there are none."""
 

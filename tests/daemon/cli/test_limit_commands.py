@@ -1,6 +1,8 @@
 """pause, resume, leave and limit without a running node."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -73,12 +75,18 @@ def test_a_node_that_cannot_be_reached_is_told(
         assert cause in line
 
 
+def test_a_paused_node_imports_no_torch() -> None:
+    code = "import sys, p2pdiloco_daemon.cli.node_process; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
 def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
     words = (
         "join --dir /n --port 0 --listen [::]:1 --stay --via a --via b --attach --rollouts --shard "
         "--allow-code 0123456789ab --rollout-backend vllm --pacing-target 0.5 --device cpu "
         "--devices 2 --data /d --base /b --precision bf16 --micro-batch 2 "
-        "--gradient-checkpointing on --supervisor-fd 0 --credit --events"
+        "--gradient-checkpointing on --supervisor-fd 0 --credit --events "
+        "--announce [2001:db8::7]:80"
     )
     parser = build_parser()
     before, defaults = parser.parse_args(words.split()), vars(parser.parse_args(["join"]))

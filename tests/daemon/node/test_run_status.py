@@ -52,7 +52,11 @@ class Reported(Script):
             shell=Stub(
                 node=self.node,
                 storage=Stub(
-                    replica=replica, disk=Stub(saved_at=None, error=None), bytes_on_disk=0
+                    replica=replica,
+                    disk=Stub(saved_at=None, error=None),
+                    bytes_on_disk=0,
+                    keeps_budget=True,
+                    log=Stub(num_unsaved=0),
                 ),
                 notes=[],
                 first_merge_at=None,

@@ -46,6 +46,9 @@ class FakeNetwork:
     def reach(self) -> str:
         return "other nodes can dial this one"
 
+    def num_dependents(self) -> int:
+        return 0
+
     def addresses(self) -> list[str]:
         return []
 
