@@ -3,7 +3,9 @@
 """
 
 import os
+import random
 import signal
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -32,6 +34,7 @@ pytestmark = [
 
 NUM_NODES = 3
 NEEDLE_BYTES = 256
+FLIPS_MAX = 40
 
 
 @pytest.fixture(params=SPECS)
@@ -115,7 +118,10 @@ def damage(node: NodeProcess, fragment: int, which: str) -> JsonObject:
     """Until a flip meets the state that is in use, since what is on disk may be one merge behind;
     returns what the page says of the fragment then.
     """
-    while True:
+    rng = random.Random(0)
+    for _ in range(FLIPS_MAX):
+        # Right after a stop the node catches up, and its disk is always behind.
+        time.sleep(rng.uniform(0.0, 2.0))
         version, places = flip_a_bit(node, fragment, which)
 
         def outcome(version: int = version) -> JsonObject | None:
@@ -128,6 +134,7 @@ def damage(node: NodeProcess, fragment: int, which: str) -> JsonObject:
         found = wait_until("the damage to be found", outcome)
         if places and found["damaged_times"]:
             return found
+    raise AssertionError(f"none of {FLIPS_MAX} flips has met the state in use")
 
 
 def test_damage_is_told_and_healed_and_nobody_builds_on_it(swarm: Swarm) -> None:
