@@ -38,8 +38,10 @@ def test_with_one_relay_the_run_goes_on_without_its_owner(tmp_path: Path) -> Non
         homes.wait_for_merges_of_all()
         settle_on_one_lineage(homes.nodes)
         assert homes.relay
-        homes.relay.leave()
-        assert "cut off until this relay is back" in homes.relay.words()
+        relay = homes.relay
+        wait_until("its count", lambda: "depending on this relay: 4" in relay.words())
+        relay.leave()
+        assert "cut off until this relay is back" in relay.words()
 
 
 def test_an_owner_at_home_is_told_the_ways_out_and_gets_a_new_invite(tmp_path: Path) -> None:
