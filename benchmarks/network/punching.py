@@ -278,7 +278,8 @@ def main() -> None:
     for case in arguments.cases or CASES:
         found = {arm: asyncio.run(measure(case, arm)) for arm in ARMS}
         stored = read_json(arguments.output) | {case: found}
-        used = {"cpu": {}, "slow": slow_link, "slow-reno": slow_link}.get(case, settings)
+        special = {"cpu": {"downloads_mb": [100] * 3}, "slow": slow_link, "slow-reno": slow_link}
+        used = special.get(case, settings)
         write(arguments.output, stored, report(stored), used, case)
 
 
