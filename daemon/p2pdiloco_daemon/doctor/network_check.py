@@ -4,7 +4,6 @@ import re
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
-from p2pdiloco_bootstrap.membership.addresses import is_loopback
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.finding import Finding, Level
@@ -68,7 +67,7 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
         return "another program has that port, or the first peer hangs: tell the owner"
     is_refused = any("refused" in (each.failure or "") for each in attempts)
     restart = "ask the owner to start `p2pdiloco bootstrap` again"
-    is_here = all(is_loopback(each.address) for each in attempts)
+    is_here = all(each.address.startswith(("/ip4/127.", "/ip6/::1/")) for each in attempts)
     if all(_PRIVATE.match(each.address) for each in attempts) and not (is_here and is_refused):
         return (
             "these are addresses of a private network: join its VPN, or ask the owner for a public "
