@@ -110,8 +110,12 @@ def test_capped_nodes_merge_and_serve_a_newcomer_below_their_caps(lab: Lab, tmp_
         for node in (home, town):
             merged = node.get()["tokens"]["merged"]
             wait_until("another merge", partial(has_merged_more, node, merged))
-        peaks = [watch.peak_bytes_per_s(WINDOW_S) for watch in watches]
-        assert CAP / 2 < max(peaks) <= CAP, peaks
+
+        def peak() -> float:
+            return max(watch.peak_bytes_per_s(WINDOW_S) for watch in watches)
+
+        wait_until("half of the cap to be used for a whole window", lambda: peak() > CAP / 2)
+        assert peak() <= CAP
 
         for node in (home, town):  # a plan follows the median uplink, where that is slower
             say(node, "limit", "--upload", "none")
