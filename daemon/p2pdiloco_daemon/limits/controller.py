@@ -178,10 +178,10 @@ class Controller:
     async def _settle(self) -> None:
         """Saves and decides. The caller holds `_changed`."""
         self._count_traffic()
-        record = self.state.record
-        self._keep(replace(record, standing=lapsed(record.standing, self._situation())))
+        record, situation = self.state.record, self._situation()
+        self._keep(replace(record, standing=lapsed(record.standing, situation)))
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
-        self.status = self._status()
+        self.status = self._status(situation)  # a pause may have run out during the save
         if self._begun_with and self._begun_with != self._start_settings():
             self._stop("starting anew with other threads or memory")
         if self._begun_with and (self.status.pause or self.has_left):
@@ -201,8 +201,8 @@ class Controller:
         is_on_battery = bool(self.state.is_on_battery)
         return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.state.usage)
 
-    def _status(self) -> Control:
-        control = control_of(self.state.record, self._situation(), self.threads)
+    def _status(self, situation: Situation | None = None) -> Control:
+        control = control_of(self.state.record, situation or self._situation(), self.threads)
         return replace(control, problem=self._problem)
 
     def _keep(self, record: Record) -> None:
