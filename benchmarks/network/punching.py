@@ -44,7 +44,7 @@ import psutil
 from aiohttp import ClientError, web
 
 from benchmarks import lab
-from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p import interfaces, p2pd
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
@@ -278,8 +278,8 @@ def main() -> None:
     for case in arguments.cases or CASES:
         found = {arm: asyncio.run(measure(case, arm)) for arm in ARMS}
         stored = read_json(arguments.output) | {case: found}
-        special = {"cpu": {"downloads_mb": [100] * 3}, "slow": slow_link, "slow-reno": slow_link}
-        used = special.get(case, settings)
+        used: Settings = {"downloads_mb": [100] * 3} if case == "cpu" else settings
+        used = slow_link if case.startswith("slow") else used
         write(arguments.output, stored, report(stored), used, case)
 
 
