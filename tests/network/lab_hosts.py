@@ -61,6 +61,7 @@ async def opened(
     directory: Path,
     first: Host | None = None,
     reachability: Literal["auto", "public"] = "auto",
+    announced: tuple[str, ...] = (),
 ) -> AsyncIterator[Host]:
     """A host that says "hello", announces itself, and looks others up; `first` is its bootstrap."""
     run_on(machine)
@@ -69,6 +70,7 @@ async def opened(
         listen=("0.0.0.0", PORT),
         bootstraps=tuple(await first.addresses()) if first else (),
         reachability=reachability,
+        announced=announced,
     )
     app = new_application(1000)
     app.router.add_get("/hello", _hello)

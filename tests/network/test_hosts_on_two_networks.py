@@ -24,6 +24,7 @@ from required_lab import required_lab
 from benchmarks.lab import Lab
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.membership.addresses import is_relayed
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -71,6 +72,25 @@ def test_a_host_is_dialed_by_ipv4_and_by_ipv6(lab: Lab, tmp_path: Path) -> None:
                 async with opened(machine, tmp_path) as guest:
                     await guest.connect(first.peer_id, [f"{way}/tcp/{PORT}"])
                     assert await reaches(guest, first)
+
+    asyncio.run(main())
+
+
+def test_a_rented_machine_is_dialed_directly_in_a_run_that_has_a_relay(
+    lab: Lab, tmp_path: Path
+) -> None:
+    town, home, rented = lab.public("town"), lab.behind_nat("home"), lab.public("rented")
+    announced = (f"/ip4/{rented.address}/tcp/{PORT}",)
+
+    async def main() -> None:
+        async with (
+            opened(town, tmp_path, reachability="public") as relay,
+            opened(home, tmp_path, relay) as owner,
+        ):
+            await until(lambda: any(map(is_relayed, owner.last_addresses)))
+            async with opened(rented, tmp_path, owner, announced=announced) as member:
+                await until_direct(owner, member)
+                assert not any(map(is_relayed, await member.addresses()))
 
     asyncio.run(main())
 

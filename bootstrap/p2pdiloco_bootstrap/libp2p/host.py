@@ -132,7 +132,7 @@ class Host:
         self._redialer = Redialer(self._find)
         self._maintenance: list[asyncio.Task[None]] = []
         self._reachability: Reachability | None = None
-        if relays or may_need_relays(options):
+        if may_need_relays(options):
             asks = options.reachability != "private" and not options.announced
             self._reachability = Reachability(
                 control, self.peer_id, bootstraps, asks, options.round_trips, self._admits
@@ -345,6 +345,7 @@ class Host:
             tasks.create_task(replacing, name="relayed links")
             if self._reachability:
                 tasks.create_task(self._reachability.maintain(), name="reachability")
+            if self._reachability or self._options.announced:
                 tasks.create_task(self._announce_changes(), name="new addresses")
 
     async def _reach(self, peer: str) -> None:

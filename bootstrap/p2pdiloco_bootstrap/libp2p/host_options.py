@@ -40,9 +40,12 @@ class HostOptions:
 
 
 def may_need_relays(options: HostOptions) -> bool:
-    """Returns False if we announce where we are dialed, or all peers are on this machine."""
-    local = multiaddrs.is_loopback(multiaddrs.listen_address(*options.listen))
-    return options.reachability == "private" or not (local or options.announced)
+    """Returns False if we announce where we are dialed, or all peers are on this machine. Slots
+    would tell others that we cannot be dialed, so only `relays` overrule an announcement."""
+    if options.relays or options.reachability == "private":
+        return True
+    is_local = multiaddrs.is_loopback(multiaddrs.listen_address(*options.listen))
+    return not options.announced and (not is_local or bool(relay_addresses(options.bootstraps)))
 
 
 def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]:
