@@ -18,7 +18,6 @@ from p2pdiloco.bandwidth.capacity import CAPACITY_MAX, PROBES_MAX, Probe
 from p2pdiloco.errors import PeerError, UserError, one_line
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.libp2p.dialer import CONNECT_TIMEOUT_S
 from p2pdiloco_bootstrap.libp2p.host import HTTP_PROTOCOL
 from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
 from p2pdiloco_bootstrap.libp2p.reachability import (
@@ -37,6 +36,8 @@ from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.visit_report import Upload, Visitor, VisitReport
 from p2pdiloco_daemon.peers.client import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
 
+CONNECT_TIMEOUT_S = 20.0
+"""A visit knows no round trip yet, and a relayed handshake takes eight. p2pd gives up sooner."""
 SPEC_TIMEOUT_S = 30.0
 """The largest spec at 300 kbit/s."""
 HANDSHAKES_AT_ONCE = 4
