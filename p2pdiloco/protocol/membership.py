@@ -7,7 +7,7 @@ Work per event is constant: dictionaries are ordered by recency, and large swarm
 
 import math
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice, takewhile
 from math import sqrt
@@ -224,6 +224,11 @@ class Membership:
         """The factor by which everything takes longer than in a small swarm on quick links."""
         crowding = sqrt(len(self.members) / UNHURRIED_MEMBERS)
         return max(1.0, crowding, self.round_trip_s / BRISK_TRIP_S)
+
+    def take_round_trips(self, round_trip_of: Callable[[PeerId], float]) -> None:
+        """Keeps the round trip within which nine in ten of the members lie."""
+        trips = sorted(round_trip_of(m.peer) for m in self.last_heard(VOICES_MAX) if not m.left)
+        self.round_trip_s = trips[9 * len(trips) // 10] if trips else 0.0
 
     @property
     def lag_s(self) -> float:

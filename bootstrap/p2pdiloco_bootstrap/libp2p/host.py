@@ -137,7 +137,7 @@ class Host:
             self._reachability = Reachability(
                 control, self.peer_id, bootstraps, asks, options.round_trips, self._admits
             )
-            self._reachability.is_hopeful = options.reachability == "public"
+            self._reachability.assumes_public = options.reachability == "public"
         self.use_relays(())
 
     @property

@@ -101,7 +101,7 @@ class Reachability:
         """The address at which a peer has dialed us last."""
         self.relays: tuple[str, ...] = ()
         """The dedicated relays."""
-        self.is_hopeful = False
+        self.assumes_public = False
         """Whether it takes slots at dedicated relays only, until a dial-back has failed."""
         self._control = control
         self._peer = peer
@@ -213,7 +213,9 @@ class Reachability:
             if self._is_member(peer) and self._refusals.over(PeerId(peer), now)
         )
         for relay in islice(candidates, RELAYS_ASKED):
-            has_enough = len(self._slots) >= RELAYS or (self.is_hopeful and self.dialable is None)
+            has_enough = len(self._slots) >= RELAYS or (
+                self.assumes_public and self.dialable is None
+            )
             if has_enough and relay not in self.relays:
                 break
             if await self._reserve(relay, direct[relay]):

@@ -58,16 +58,16 @@ def audience_of(
     return Audience(addresses, True, frozenset((*relays, *public)), words)
 
 
-async def present_audience(host: Host, is_relay: bool = False) -> Audience:
+async def present_audience(host: Host, direct_only: bool = False) -> Audience:
     """A relay is of use at its direct addresses only. Raises OSError if p2pd is gone."""
     addresses = await host.entry_addresses()
-    if is_relay:
+    if direct_only:
         addresses = [address for address in addresses if not multiaddrs.is_relayed(address)]
     return audience_of(addresses, host.is_dialable, interfaces.local_interfaces())
 
 
 async def wait_for_audience(
-    host: Host, say: Callable[[str], None], relays: Sequence[str] = (), is_relay: bool = False
+    host: Host, say: Callable[[str], None], relays: Sequence[str] = (), direct_only: bool = False
 ) -> Audience:
     """Waits for some seconds until the `relays` serve the host, or else until the router has
     mapped its port."""
@@ -79,12 +79,12 @@ async def wait_for_audience(
 
     now, patience_s = asyncio.get_running_loop().time, RELAY_S if relays else MAPPING_S
     deadline = now() + patience_s
-    if not is_settled(audience := await present_audience(host, is_relay)):
+    if not is_settled(audience := await present_audience(host, direct_only)):
         awaited = "the relay" if relays else "the router to open a port"
         say(f"waiting up to {patience_s:.0f} s for {awaited} ...")
     while not is_settled(audience) and now() < deadline:
         await asyncio.sleep(POLL_S)
-        audience = await present_audience(host, is_relay)
+        audience = await present_audience(host, direct_only)
     return audience
 
 

@@ -52,7 +52,8 @@ async def run_relay(
 
 
 async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
-    port = settings.port or NodeDirectory(directory, "", "", ()).listen_port(settings.listen)
+    last_port = NodeDirectory(directory, "", "", ()).listen_port  # it needs no run
+    port = settings.port or await asyncio.to_thread(last_port, settings.listen)
     options = HostOptions(
         identity_path=directory / IDENTITY_FILE,
         listen=(settings.listen, port),
@@ -70,7 +71,7 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
 
 
 async def _run_host(options: HostOptions, work: Work, ended: asyncio.Event) -> None:
-    is_idle = options.reachability != "public"
+    is_idle = options.reachability != "public"  # a network with a traffic limit relays for nobody
     network = running_network(lambda: options, ended.set, is_traffic_limited=is_idle)
     async with network as running, running.working(work):
         try:
@@ -82,7 +83,7 @@ async def _run_host(options: HostOptions, work: Work, ended: asyncio.Event) -> N
 
 async def _wait_for_claim(directory: Path, say: Say, done: asyncio.Event, host: Host) -> None:
     claimed = await answer_claims(host, partial(join_run, directory))
-    audience = await wait_for_audience(host, say, is_relay=True)
+    audience = await wait_for_audience(host, say, direct_only=True)
     transports = (address.removesuffix(f"/p2p/{host.peer_id}") for address in audience.addresses)
     ticket = RelayTicket(host.peer_id, tuple(transports), secret_of(host.identity))
     lines = [
@@ -104,7 +105,7 @@ async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
         tasks.create_task(discovery.keep_announced((RELAY_ROLE,)), name="announcing")
         tasks.create_task(_watch_members(host, discovery, connected), name="members")
         tasks.create_task(_measure_uplink(host, connected), name="uplink")
-        audience = await wait_for_audience(host, say, is_relay=True)
+        audience = await wait_for_audience(host, say, direct_only=True)
         serving = f"relaying for the run {run.run_id[:16]}; Ctrl-C stops it"
         say("\n".join([f"reached at {', '.join(audience.addresses)}", *_reach(audience), serving]))
 

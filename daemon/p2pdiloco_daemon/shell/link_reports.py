@@ -7,7 +7,6 @@ from math import inf
 from p2pdiloco.bandwidth.relay_share import Share, tightest_share
 from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
 from p2pdiloco.display import short_id
-from p2pdiloco.protocol.membership import VOICES_MAX
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.peers.capacity import measure_capacity
 from p2pdiloco_daemon.peers.client import Exchange
@@ -95,10 +94,7 @@ async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
 
 
 async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:
-    """Tells the core the round trip within which nine in ten of the members lie."""
-    membership = shell.node.state.membership
+    """Keeps telling the core the round trips of the members' paths."""
     while True:
         await asyncio.sleep(USAGE_PERIOD_S)
-        heard = membership.last_heard(VOICES_MAX)
-        trips = sorted(traffic.round_trips.least(m.peer) for m in heard if not m.left)
-        membership.round_trip_s = trips[9 * len(trips) // 10] if trips else 0.0
+        shell.node.state.membership.take_round_trips(traffic.round_trips.least)

@@ -128,7 +128,7 @@ def test_a_first_peer_asks_members_for_a_slot_only_once_a_dial_back_has_failed(
         host.control.add(peer, GOOD)
 
     async def script() -> None:
-        host.it.is_hopeful, host.it.relays = True, ("one",)
+        host.it.assumes_public, host.it.relays = True, ("one",)
         await host.it.poll()
         assert host.relays() == {"one"}
         host.it.dialable = False

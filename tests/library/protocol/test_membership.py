@@ -328,3 +328,10 @@ def test_heartbeats_and_timeouts_follow_a_slow_round_trip(round_trip_s: float, f
     assert members.heartbeat_s == factor * HEARTBEAT_S
     assert living(members, last + factor * SUSPECT_MIN_S) == [B]
     assert living(members, last + factor * SUSPECT_MIN_S + 0.1) == []
+
+
+@pytest.mark.parametrize(("num_members", "round_trip_s"), [(0, 0.0), (4, 3.0), (20, 0.1)])
+def test_one_far_member_slows_a_small_swarm_only(num_members: int, round_trip_s: float) -> None:
+    members = view(*crowd(num_members))
+    members.take_round_trips(lambda peer: 3.0 if peer == crowd(1)[0] else 0.1)
+    assert members.round_trip_s == round_trip_s
