@@ -28,6 +28,10 @@ USABLE_SHARE = 0.85
 CPU_MICRO_BATCH_TOKENS = 512
 """A CPU thread gains no speed from more tokens at once."""
 
+LOGIT_CHUNK_VALUES = 1 << 25
+"""The most logits that the loss of text and chats computes at once: 223 tokens of a vocabulary of
+150,000. It holds three float32 tensors of that size, 0.4 GB, however large the micro-batch is."""
+
 RL_UNCHECKPOINTED_TOKENS_MAX = 2048
 """Longer trajectories keep only the inputs of their layers, which costs a second forward pass."""
 
