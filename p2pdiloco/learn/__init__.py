@@ -1,6 +1,8 @@
 """The inner loop and the evaluation of a local model.
 
+cross_entropy    A model's head and cross-entropy in chunks, so that logits never exist whole.
 disagreement     Measures the drift between workers, in predictions and in parameters.
+eval_mode        Evaluation mode for the length of a block.
 evaluate         Held-out loss and sampling.
 expert_load      Counts the tokens that the routers send to each expert in training.
 image_loop       Inner steps and scores of an image classifier.
@@ -10,6 +12,7 @@ local_fragments  A learner's own copy of the fragments, and how much it has trai
 local_model      The base of all inner loops: a model, its optimizer and its fragments.
 loss             Cross-entropy on the target tokens of examples, and the balancing loss.
 muon             Muon: Nesterov momentum, orthogonalized by Newton-Schulz iterations.
+packing          Packs examples into rows, and runs a model on them.
 parallel         Data parallelism among a learner's ranks, with one device's gradient.
 predictions      Packs and compares learners' predictions on a fixed probe batch.
 text             The text of a run without a manifest, which each node reads by itself.

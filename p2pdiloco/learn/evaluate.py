@@ -4,31 +4,57 @@ Both stay within the trained sequence length, since RoPE fails beyond it.
 """
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 import numpy as np
 import torch
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.inner_loop import next_token_loss
+from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.learn.inner_loop import is_out_of_memory, next_token_loss
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.text import Text, Tokenizer
+from p2pdiloco.models.fragment_tensors import is_sharded
 
 _BATCH_TOKENS = 8192
-"""Tokens per evaluation batch: the logits of a 50,000-token vocabulary then take 1.6 GB."""
+"""Tokens per evaluation batch, where memory allows."""
+
+T = TypeVar("T")
 
 
 @contextmanager
 def evaluating(model: torch.nn.Module) -> Iterator[torch.device]:
     """Turns dropout and gradients off for the block, and yields the model's device."""
-    was_training = model.training
-    try:
-        with torch.no_grad():
-            yield next(model.eval().parameters()).device
-    finally:
-        model.train(was_training)
+    with eval_mode(model), torch.no_grad():
+        yield next(model.parameters()).device
+
+
+def is_survivable(error: Exception, model: torch.nn.Module) -> bool:
+    """Whether a pass ran out of memory and may be repeated or left out. The other ranks of a
+    sharded model would wait for the rest of it."""
+    return is_out_of_memory(error) and not any(map(is_sharded, model.parameters()))
+
+
+def in_pieces(
+    model: torch.nn.Module, evaluate: Callable[[slice], T], count: int, size: int
+) -> list[T]:
+    """Evaluates `count` items, `size` at a time. It halves that whenever memory runs out, and
+    raises the error if one item does not fit."""
+    results: list[T] = []
+    first = 0
+    with evaluating(model):
+        while first < count:
+            try:
+                results.append(evaluate(slice(first, first + size)))
+                first += size
+            except (MemoryError, RuntimeError) as error:
+                size = min(size, count - first) // 2
+                if not (size and is_survivable(error, model)):
+                    raise
+    return results
 
 
 def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
@@ -45,13 +71,15 @@ def held_out_loss(
 
     Per byte, not per token, so that models with different tokenizers compare.
     """
-    total, count = 0.0, 0
-    with evaluating(model) as device:
-        for batch in _held_out_batches(text, sequence_length, windows_per_block):
-            loss = next_token_loss(model, torch.from_numpy(batch).to(device))
-            total += loss.item() * len(batch)
-            count += len(batch)
-    return total / count / text.held_out_bytes_per_token
+    windows = _held_out_windows(text, sequence_length, windows_per_block)
+    device = next(model.parameters()).device
+
+    def summed(piece: slice) -> float:
+        batch = torch.from_numpy(np.stack(windows[piece]).astype(np.int64))
+        return next_token_loss(model, batch.to(device)).item() * len(batch)
+
+    sums = in_pieces(model, summed, len(windows), max(1, _BATCH_TOKENS // len(windows[0])))
+    return sum(sums) / len(windows) / text.held_out_bytes_per_token
 
 
 def sample_text(
@@ -97,17 +125,12 @@ def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Gen
     return int(torch.multinomial(probabilities, 1, generator=generator))
 
 
-def _held_out_batches(
-    text: Text, sequence_length: int, windows_per_block: int
-) -> Iterator[np.ndarray]:
-    """int64 [B, S + 1]; S is shorter than trained only where a block has fewer tokens."""
+def _held_out_windows(text: Text, sequence_length: int, windows_per_block: int) -> list[np.ndarray]:
+    """Views of S + 1 tokens; S is shorter than trained only where a block has fewer tokens."""
     width = min(sequence_length + 1, *(len(part) for part in text.held_out))
     starts = [
         int(start)
         for part in text.held_out
         for start in np.linspace(part.start, part.stop - width, windows_per_block)
     ]
-    batch_size = max(1, _BATCH_TOKENS // width)
-    for first in range(0, len(starts), batch_size):
-        rows = [text.tokens[at : at + width] for at in starts[first : first + batch_size]]
-        yield np.stack(rows).astype(np.int64)
+    return [text.tokens[at : at + width] for at in starts]

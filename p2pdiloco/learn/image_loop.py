@@ -3,8 +3,7 @@
 Each image counts as one token.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Protocol
 
 import numpy as np
@@ -15,6 +14,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import ImageExample
+from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.image_processing import ImageProcessing
@@ -75,7 +76,7 @@ class ImageLoop(MicroBatchLoop[ImageExample]):
     def _loss(self, examples: Sequence[ImageExample]) -> Tensor:
         # One image has no batch statistics, so the running ones stand in for them.
         layers = self.model.modules() if len(examples) == 1 else ()
-        with _evaluating([layer for layer in layers if isinstance(layer, _BatchNorm)]):
+        with eval_mode(*(layer for layer in layers if isinstance(layer, _BatchNorm))):
             return cross_entropy(*_logits_and_labels(self.model, self._processing, examples))
 
     def _num_targets(self, examples: Sequence[ImageExample]) -> int:
@@ -90,19 +91,19 @@ def augmented(example: ImageExample, how: Augmentation, rng: np.random.Generator
     return ImageExample(example.pixels.take(rows, 0).take(columns, 1), example.label)
 
 
-@torch.no_grad()
 def loss_and_accuracy(
     model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
 ) -> tuple[float, float]:
     """Nats per image and the share that is classified right, in evaluation mode."""
+
+    def summed(piece: slice) -> tuple[float, int]:
+        logits, labels = _logits_and_labels(model, processing, examples[piece])
+        nats = cross_entropy(logits, labels, reduction="sum").item()
+        return nats, int((logits.argmax(1) == labels).sum())
+
     size = max(1, SCORE_PIXELS // (processing.size[0] * processing.size[1]))
-    nats, num_right = 0.0, 0
-    with _evaluating([model]):
-        for first in range(0, len(examples), size):
-            logits, labels = _logits_and_labels(model, processing, examples[first : first + size])
-            nats += cross_entropy(logits, labels, reduction="sum").item()
-            num_right += int((logits.argmax(1) == labels).sum())
-    return nats / len(examples), num_right / len(examples)
+    nats, num_right = zip(*in_pieces(model, summed, len(examples), size), strict=True)
+    return sum(nats) / len(examples), sum(num_right) / len(examples)
 
 
 def _logits_and_labels(
@@ -118,15 +119,3 @@ def _logits_and_labels(
 def _shifted(side: int, rng: np.random.Generator) -> np.ndarray:
     reach = round(side * SHIFT_SHARE)
     return (np.arange(side) + int(rng.integers(-reach, reach + 1))).clip(0, side - 1)
-
-
-@contextmanager
-def _evaluating(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
-    modes = [module.training for module in modules]
-    for module in modules:
-        module.eval()
-    try:
-        yield
-    finally:
-        for module, mode in zip(modules, modes, strict=True):
-            module.train(mode)

@@ -1,11 +1,12 @@
 """Inner steps in micro-batches that fit, and the loop of text and chats.
 
-Shapes: B sequences, S tokens, V vocabulary.
+Shapes: B sequences, S tokens.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Generic, Protocol, TypeVar
+from functools import cached_property
+from typing import Any, Generic, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -15,8 +16,10 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.local_model import LocalModel, StepResult
-from p2pdiloco.learn.loss import forward, target_loss
+from p2pdiloco.learn.loss import batch_loss
+from p2pdiloco.learn.packing import Batch, Row, collate, objection_to_packing, pack
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
@@ -29,8 +32,12 @@ DRAWS_MAX = 8
 """The most tries to draw the same batch on all ranks. They differ only if a shard arrives or goes
 between their draws."""
 
+REGROWTH_STEPS_MIN, REGROWTH_STEPS_MAX = 32, 4096
+"""The steps after which a fit that ran out of memory is tried again. A failed try costs up to one
+step, and doubles the wait."""
+
 E = TypeVar("E")
-"""One example of a batch."""
+"""What a micro-batch counts: an image, or a row of examples."""
 
 
 class Stream(Protocol):
@@ -48,7 +55,7 @@ class MicroBatchLoop(LocalModel, Generic[E]):
 
     model: PreTrainedModel
     fit: Fit
-    _dealt: DealtStream[E] | None = None
+    _dealt: DealtStream[Any] | None = None
 
     def __init__(
         self,
@@ -60,6 +67,10 @@ class MicroBatchLoop(LocalModel, Generic[E]):
     ) -> None:
         super().__init__(model, spec, fragments, device)
         self._adopt(fit)
+        self.remarks: set[str] = set()
+        """Sentences for the log on what makes the steps slower or larger than usual."""
+        self._larger_fits: list[Fit] = []
+        self._regrowth_steps, self._steps_at_fit, self._has_grown = REGROWTH_STEPS_MIN, 0, False
 
     def _next_examples(self, batch_size: int) -> Sequence[E]:
         """The next batch, in the order in which it is cut into micro-batches."""
@@ -76,8 +87,9 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         """One inner step; a step with a gradient that is not finite is skipped, not counted."""
         examples = self._draw()
         self._begin_step()
+        self._regrow()
         while (loss := self._accumulate(examples)) is None:
-            self._shrink()
+            self._shrink(len(examples))
         loss = self.parallelism.combine(self._parameters.values(), loss)
         tokens = self._end_step(self._num_targets(examples))
         return StepResult(
@@ -101,35 +113,52 @@ class MicroBatchLoop(LocalModel, Generic[E]):
     def _accumulate(self, examples: Sequence[E]) -> float | None:
         """The batch's loss and its gradient; None if memory ran out. Each micro-batch is weighted
         by its target tokens, so the gradient does not depend on how the batch is split."""
-        size, num_targets, total = self.fit.micro_batch_size, self._num_targets(examples), 0.0
+        size, num_targets, losses = self.fit.micro_batch_size, self._num_targets(examples), []
         try:
             for part, factor in self.parallelism.micro_batches(examples, size):
                 with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocasts):
                     loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
                 loss.backward()  # type: ignore[no-untyped-call]
-                total += loss.item()
+                losses.append(loss.detach())
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error):
                 raise
             return None
-        return total
+        return sum(torch.stack(losses).tolist()) if losses else 0.0
 
     @property
     def _autocasts(self) -> bool:
         precision = self.fit.precision
         return precision == "bf16" or (precision == "4bit" and self._device.type == "cuda")
 
-    def _shrink(self) -> None:
+    def _shrink(self, num_examples: int) -> None:
         self._optimizer.zero_grad()
         before = self.fit
         if not self.parallelism.can_repeat and before.smaller():
             raise MemoryError(f"out of memory with micro-batches of {before.micro_batch_size}")
-        self._adopt(before.smaller() or before)
+        used = replace(before, micro_batch_size=min(before.micro_batch_size, num_examples))
+        self._adopt(used.smaller() or before)
         if self.fit == before:
             raise UserError(
                 f"out of memory on {self._device} with one sequence at a time; close other "
                 "programs, choose a lower --precision, or join from a larger machine"
             )
+        self._larger_fits.append(before)
+        if self._has_grown:
+            self._regrowth_steps = min(2 * self._regrowth_steps, REGROWTH_STEPS_MAX)
+        self._steps_at_fit, self._has_grown = 0, False
+
+    def _regrow(self) -> None:
+        """Undoes the last `_shrink` after a while, since another program may have left.
+
+        Replicas decide each for itself, as their passes need no other rank. Shards never shrink.
+        """
+        self._steps_at_fit += 1
+        if self._larger_fits and self._steps_at_fit >= self._regrowth_steps:
+            larger = self._larger_fits.pop()
+            if self.fit.gradient_checkpointing and not larger.gradient_checkpointing:
+                self.model.activation_checkpointing_disable()
+            self.fit, self._steps_at_fit, self._has_grown = larger, 0, True
 
     def _adopt(self, fit: Fit) -> None:
         if fit.gradient_checkpointing and self.model.supports_gradient_checkpointing:
@@ -139,8 +168,9 @@ class MicroBatchLoop(LocalModel, Generic[E]):
             self.fit = replace(fit, gradient_checkpointing=False)
 
 
-class InnerLoop(MicroBatchLoop[Example]):
-    """The loop of text and chats. Without a `fit` it starts with whole batches."""
+class InnerLoop(MicroBatchLoop[Row]):
+    """The loop of text and chats. Short examples share a row, where the model keeps them apart.
+    Without a `fit` it starts with whole batches."""
 
     def __init__(
         self,
@@ -167,15 +197,32 @@ class InnerLoop(MicroBatchLoop[Example]):
     def cursor(self, value: int) -> None:
         self._stream.cursor = value
 
-    def _next_examples(self, batch_size: int) -> Sequence[Example]:
+    def _next_examples(self, batch_size: int) -> Sequence[Row]:
         examples = _as_examples(self._stream.next_batch(batch_size))
-        return sorted(examples, key=lambda example: -len(example.tokens))  # least padding
+        return [[e] for e in sorted(examples, key=lambda e: -len(e.tokens))]  # least padding
 
-    def _loss(self, examples: Sequence[Example]) -> torch.Tensor:
-        return target_loss(self.model, examples)
+    def _draw(self) -> Sequence[Row]:
+        rows = super()._draw()
+        packed = pack([example for (example,) in rows])
+        return packed if len(packed) < len(rows) and self._packs else rows
 
-    def _num_targets(self, examples: Sequence[Example]) -> int:
-        return sum(example.num_targets for example in examples)
+    @cached_property
+    def _packs(self) -> bool:
+        """Whether the model takes packed rows on every rank, as the ranks share out the rows."""
+        objection = objection_to_packing(self.model)
+        if not self.parallelism.all_have(int(objection is None)):
+            objection = objection or "another device cannot pack them"
+        if objection:
+            self.remarks.add(f"examples are padded instead of packed: {objection}")
+        return objection is None
+
+    def _loss(self, examples: Sequence[Row]) -> torch.Tensor:
+        if head_of(self.model) is None:
+            self.remarks.add("this architecture's logits are computed whole, which takes memory")
+        return batch_loss(self.model, collate(self.model, examples))
+
+    def _num_targets(self, examples: Sequence[Row]) -> int:
+        return sum(example.num_targets for row in examples for example in row)
 
 
 def is_out_of_memory(error: Exception) -> bool:
@@ -195,9 +242,7 @@ def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[E
 def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor:
     """Mean cross-entropy in nats per token; batch: int64 [B, S + 1]. In training mode a mixture of
     experts adds its balancing loss."""
-    logits_bsv, balancing = forward(model, batch[:, :-1])
-    logits_nv = logits_bsv.flatten(0, 1).float()
-    return torch.nn.functional.cross_entropy(logits_nv, batch[:, 1:].flatten()) + balancing
+    return batch_loss(model, Batch(batch[:, :-1], batch[:, 1:].flatten()))
 
 
 def bf16_is_faster(

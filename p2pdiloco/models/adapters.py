@@ -84,6 +84,7 @@ def add_adapter(
         saved.target_modules = set(targets.modules)
     for matrix in a_matrices(model).values():
         matrix.requires_grad_(not spec.freeze_a)
+    _leave_casts_to_autocast(model)
     return adapted
 
 
@@ -107,6 +108,24 @@ def linear_layers(model: PreTrainedModel) -> dict[str, torch.nn.Module]:
         for name, module in model.named_modules()
         if isinstance(module, torch.nn.Linear | Conv1D) and module not in in_head
     }
+
+
+def _leave_casts_to_autocast(model: PreTrainedModel) -> None:
+    """Saves two copies of each adapted layer's input: peft casts it to the adapter's float32, and
+    autocast casts that back and keeps it for the backward pass."""
+    from peft.tuners.lora import Linear
+
+    for layer in model.modules():
+        if isinstance(layer, Linear) and layer.get_base_layer().weight.dtype != torch.float32:
+            layer.cast_input_dtype_enabled = False
+            for matrix in layer.lora_A.values():
+                matrix.register_forward_pre_hook(_cast_input)
+
+
+def _cast_input(matrix: torch.nn.Linear, inputs: tuple[torch.Tensor]) -> torch.Tensor:
+    (values,) = inputs
+    is_cast_later = torch.is_autocast_enabled(values.device.type)
+    return values if is_cast_later else values.to(matrix.weight.dtype)
 
 
 def _defaults(model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str]) -> _Targets:

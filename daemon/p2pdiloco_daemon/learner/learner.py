@@ -42,6 +42,7 @@ from p2pdiloco_daemon.learner.messages import (
     Message,
     Ready,
     ReleaseSnapshot,
+    Remarked,
     RoundEnded,
     Routed,
     Saving,
@@ -81,6 +82,7 @@ __all__ = [
     "LearnerEvent",
     "LearnerOptions",
     "Ready",
+    "Remarked",
     "RoundLeft",
     "Routed",
     "Saving",
@@ -160,6 +162,7 @@ LearnerEvent = (
     | Evaluated
     | ShardOpened
     | Fitted
+    | Remarked
     | Routed
     | Idle
     | ShareProcessed

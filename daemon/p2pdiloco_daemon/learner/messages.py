@@ -340,6 +340,13 @@ class Fitted:
 
 
 @dataclass(frozen=True, slots=True)
+class Remarked:
+    """A sentence for the log: the learner goes on, but not in the usual way."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class Routed:
     """The tokens routed to each expert of a mixture of experts in the `steps` up to `step`."""
 
@@ -422,6 +429,7 @@ Message = (
     | Evaluated
     | ShardOpened
     | Fitted
+    | Remarked
     | Routed
     | Idle
     | ShareProcessed

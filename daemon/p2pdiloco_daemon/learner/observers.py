@@ -1,10 +1,14 @@
 """Reports the task's score, and changes during training, to the daemon."""
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from typing import TypeVar
 
 import torch
 
+from p2pdiloco.learn.evaluate import is_survivable
 from p2pdiloco.learn.expert_load import ExpertCounter
+from p2pdiloco.learn.inner_loop import MicroBatchLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.tasks.base import Score, Task
@@ -15,24 +19,38 @@ ROUTING_STEPS = 20
 """The load of the experts is counted over so many steps, so that few are idle by chance. The first
 windows are shorter, so that a slow learner has something to show."""
 
+T = TypeVar("T")
+
 
 @dataclass
 class TaskEvaluator:
-    """Evaluates the local model with the run's task."""
+    """Evaluates the local model with the run's task. What does not fit in memory is left out."""
 
+    _control: LearnerSocket
     _task: Task
     _model: torch.nn.Module
 
     def score(self) -> Score | None:
-        return self._task.score(self._model)
+        return self._if_it_fits("held-out score", self._task.score)
 
     def predictions(self) -> bytes:
-        return self._task.predictions(self._model) if self._task.spec.sync.gossips else b""
+        if not self._task.spec.sync.gossips:
+            return b""
+        return self._if_it_fits("comparison of predictions", self._task.predictions) or b""
+
+    def _if_it_fits(self, name: str, evaluate: Callable[[torch.nn.Module], T]) -> T | None:
+        try:
+            return evaluate(self._model)
+        except (MemoryError, RuntimeError) as error:
+            if not is_survivable(error, self._model):
+                raise
+        self._control.post(messages.Remarked(f"one {name} is skipped: it ran out of memory"))
+        return None
 
 
 @dataclass
 class ChangeReporter:
-    """Tells the daemon the trainer's fit, the shard that it reads, and its experts' load."""
+    """Tells the daemon the trainer's fit and remarks, its shard, and its experts' load."""
 
     _control: LearnerSocket
     _task: Task
@@ -44,16 +62,32 @@ class ChangeReporter:
     def __post_init__(self) -> None:
         self._experts = ExpertCounter(self._trainer.model)
         self._counted_from, self._window = self._trainer.num_steps, 1
+        self._remarks: set[str] = set()
 
     def report(self) -> None:
         self._report_routing()
+        self._report_remarks()
         fit, shard = self._trainer.fit, self._task.shard
         if fit and fit != self._fit:
-            reason = "a step ran out of memory" if self._fit else self._why_fit
-            self._control.post(messages.Fitted(**asdict(fit), reason=reason))
+            self._control.post(messages.Fitted(**asdict(fit), reason=self._reason_for(fit)))
         if shard is not None and shard != self._shard:
             self._control.post(messages.ShardOpened(shard))
         self._fit, self._shard = fit, shard
+
+    def _reason_for(self, fit: Fit) -> str:
+        if (last := self._fit) is None:
+            return self._why_fit
+        has_shrunk = (
+            fit.micro_batch_size < last.micro_batch_size
+            or fit.gradient_checkpointing > last.gradient_checkpointing
+        )
+        return "a step ran out of memory" if has_shrunk else "there is memory for it again"
+
+    def _report_remarks(self) -> None:
+        if isinstance(self._trainer, MicroBatchLoop):
+            for text in sorted(self._trainer.remarks - self._remarks):
+                self._control.post(messages.Remarked(text))
+                self._remarks.add(text)
 
     def _report_routing(self) -> None:
         step = self._trainer.num_steps

@@ -87,7 +87,7 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     model = task.model(fit.precision, start.device)
     trainer = task.trainer(model, start.node_key, start.device, fit)
     local = _Rank(spec, task, trainer, why_fit, _restore(trainer, start))
-    _lead(start, control, memory_fd, local, trainer, TaskEvaluator(task, model))
+    _lead(start, control, memory_fd, local, trainer, TaskEvaluator(control, task, model))
 
 
 def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
@@ -102,7 +102,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         fit, why_fit = choose_fit(spec, own)
         trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _Rank(spec, task, trainer, why_fit, _restore(trainer, own))
-        return local, Group(trainer, TaskEvaluator(task, trainer.model))
+        return local, Group(trainer, TaskEvaluator(control, task, trainer.model))
 
     def serve(rank: int) -> None:
         _, group = join(rank)

@@ -126,6 +126,8 @@ class LearnerReport(view.Learner):
             case learners.Fitted():
                 self.fit = _fit(event)
                 logger.info("the learner computes in %s (%s)", self.fit.words, event.reason)
+            case learners.Remarked():
+                logger.warning("%s", event.text)
             case learners.ShareProcessed():
                 self.shares.take(event)
             case _:

@@ -1,0 +1,127 @@
+"""A model's head and cross-entropy in chunks of tokens, so that the logits never exist whole.
+
+Each chunk's gradient is computed at once with its loss, as Liger does (arXiv 2410.10989), so no
+product is computed twice.
+
+Shapes: N targets, H hidden, V vocabulary.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.nn.functional import cross_entropy
+from transformers import PreTrainedModel
+
+from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.models.fit import LOGIT_CHUNK_VALUES
+from p2pdiloco.models.probes import PROBE_TOKENS
+
+_TINY, _HUGE = 2.0**-20, 2.0**30
+"""Outputs of the head at which a soft cap is linear, and at which it is flat."""
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The last layer of a model, with its bias or adapter, and what the architecture does to its
+    output: it keeps `vocabulary_size` columns, scales them, and may cap them softly."""
+
+    layer: torch.nn.Module
+    vocabulary_size: int
+    scale: float
+    cap: float | None
+
+    @property
+    def chunk_tokens(self) -> int:
+        return max(1, LOGIT_CHUNK_VALUES // self.vocabulary_size)
+
+    def logits(self, outputs: Tensor) -> Tensor:
+        """Turns the layer's outputs into the model's logits, in float32."""
+        logits = outputs[..., : self.vocabulary_size].float()
+        if self.cap is not None:
+            return torch.tanh(logits * (self.scale / self.cap)) * self.cap
+        return logits if self.scale == 1 else logits * self.scale
+
+    def mean_loss(self, hidden_nh: Tensor, targets_n: Tensor) -> Tensor:
+        """Mean nats per target, given the layer's inputs. It can be differentiated once."""
+        trains = torch.is_grad_enabled()
+        weights = [each for each in self.layer.parameters() if trains and each.requires_grad]
+        nats, of_hidden, of_weights = [], [], list[Tensor]()
+        for first in range(0, len(targets_n), self.chunk_tokens):
+            chunk = slice(first, first + self.chunk_tokens)
+            hidden = hidden_nh[chunk].detach().requires_grad_(trains)
+            loss = cross_entropy(self.logits(self.layer(hidden)), targets_n[chunk], reduction="sum")
+            nats.append(loss.detach())
+            if trains:
+                of_hidden.append(_differentiate(loss, hidden, weights, of_weights))
+        total = torch.stack(nats).sum()
+        if trains:
+            gradients = [torch.cat(of_hidden), *of_weights]
+            total = _Differentiated.apply(total, gradients, hidden_nh, *weights)  # type: ignore[no-untyped-call]
+        return total / len(targets_n)
+
+
+_HEADS: WeakKeyDictionary[torch.nn.Module, Head | None] = WeakKeyDictionary()
+
+
+def head_of(model: torch.nn.Module) -> Head | None:
+    """Returns the model's head, or None if its logits come about in another way.
+
+    The first call makes a short pass, so all ranks of a sharded model must make it together.
+    """
+    layer = model.get_output_embeddings() if isinstance(model, PreTrainedModel) else None
+    known = _HEADS.get(model)
+    if model not in _HEADS or (known and known.layer is not layer):  # an adapter has wrapped it
+        _HEADS[model] = None if layer is None else _probe(model, layer)
+    return _HEADS[model]
+
+
+@torch.no_grad()
+def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
+    """Replaces the layer's output by known values, and reads scale and cap off the logits. The keys
+    for them differ between the configs of architectures, and some are constants in the code."""
+    given: list[Tensor] = []
+
+    def replace(_layer: object, _inputs: object, outputs: Tensor) -> Tensor:
+        ramp = torch.linspace(-64, 64, outputs.shape[-1])
+        ramp[0], ramp[1] = _TINY, _HUGE
+        given.append(ramp.to(outputs.device).expand_as(outputs))
+        return given[-1].clone()
+
+    tokens = torch.zeros(1, PROBE_TOKENS, dtype=torch.long, device=model.device)
+    with eval_mode(model), layer.register_forward_hook(replace):
+        logits = model(input_ids=tokens, use_cache=False).logits.float()
+    if [each.shape[:-1] for each in given] != [tokens.shape]:
+        return None
+    at_tiny, at_huge = logits[0, 0, :2].tolist()
+    scale = at_tiny / _TINY
+    head = Head(layer, logits.shape[-1], scale, at_huge if at_huge < scale * _HUGE / 2 else None)
+    expected = head.logits(given[0])
+    return head if expected.shape == logits.shape and expected.allclose(logits, 1e-4) else None
+
+
+def _differentiate(
+    loss: Tensor, hidden: Tensor, weights: list[Tensor], sums: list[Tensor]
+) -> Tensor:
+    """Returns the gradient of `hidden`, and adds those of the weights to `sums`."""
+    of_hidden, *of_weights = torch.autograd.grad(loss, [hidden, *weights])
+    if sums:
+        torch._foreach_add_(sums, of_weights)
+    else:
+        sums += of_weights
+    return of_hidden
+
+
+class _Differentiated(torch.autograd.Function):
+    """A value whose gradients with respect to `inputs` are already known."""
+
+    @staticmethod
+    def forward(context: Any, value: Tensor, gradients: list[Tensor], *inputs: Tensor) -> Tensor:
+        context.save_for_backward(*gradients)
+        return value.clone()
+
+    @staticmethod
+    def backward(context: Any, *factors: Tensor) -> tuple[Tensor | None, ...]:
+        return None, None, *(each.float() * factors[0] for each in context.saved_tensors)

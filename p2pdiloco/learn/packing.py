@@ -1,0 +1,155 @@
+"""Packs examples into rows, and runs a model on them.
+
+transformers keeps the examples of a row apart where their `position_ids` start again at 0, as long
+as it gets no `attention_mask`. Padding is on the right, where a causal model never looks.
+
+Shapes: B rows, S tokens, N targets, H hidden, V vocabulary.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.records import Example
+from p2pdiloco.errors import one_line
+from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.models.experts import balancing_coefficient, expert_modules
+from p2pdiloco.models.probes import PROBE_TOKENS, num_embeddings
+
+Row = Sequence[Example]
+"""Examples that share one sequence of a batch."""
+
+_ROUNDING_SHARE = 0.05
+"""Logits that differ by more than this share of the largest one differ by more than bf16 rounds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """The int64 tensors of one pass."""
+
+    inputs_bs: Tensor
+    targets_n: Tensor
+    wanted_n: Tensor | None = None
+    """The places among the B S inputs that predict the targets; None for all."""
+    positions_bs: Tensor | None = None
+    """None if each row is one example."""
+    real_bs: Tensor | None = None
+    """0 at padding, for routers to leave it out of their counts; None if there is no need."""
+
+
+def pack(examples: Sequence[Example]) -> list[Row]:
+    """Fills rows as long as the longest example, by best fit decreasing. The fullest come first.
+
+    Longer rows would cost attention that is masked away, and memory that no fit has planned.
+    """
+    rows: list[list[Example]] = []
+    rooms: list[tuple[int, int]] = []
+    width = max(map(_length, examples))
+    for example in sorted(examples, key=_length, reverse=True):
+        at = bisect_left(rooms, (_length(example), 0))
+        room, index = rooms.pop(at) if at < len(rooms) else (width, len(rows))
+        if index == len(rows):
+            rows.append([])
+        rows[index].append(example)
+        insort(rooms, (room - _length(example), index))
+    return [rows[index] for _, index in rooms]
+
+
+def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
+    """Builds the batch on the host, and moves it to the model's device in one copy."""
+    width = max(sum(map(_length, row)) for row in rows)
+    inputs, following, is_wanted, is_real, positions = np.zeros((5, len(rows), width), np.int64)
+    for index, row in enumerate(rows):
+        start = 0
+        for example in row:
+            span = np.s_[index, start : start + _length(example)]
+            inputs[span], following[span] = example.tokens[:-1], example.tokens[1:]
+            is_wanted[span], is_real[span] = example.is_target[1:], 1
+            positions[index, start:] = np.arange(width - start)
+            start += _length(example)
+    wanted = np.flatnonzero(is_wanted)
+    parts = [inputs.ravel(), following.ravel()[wanted], wanted, positions.ravel(), is_real.ravel()]
+    joined = torch.from_numpy(np.concatenate(parts)).to(next(model.parameters()).device)
+    inputs_t, targets_n, wanted_n, positions_t, real_t = joined.split_with_sizes([*map(len, parts)])
+    return Batch(
+        inputs_t.view(-1, width),
+        targets_n,
+        None if is_wanted.all() else wanted_n,
+        positions_t.view(-1, width) if max(map(len, rows)) > 1 else None,
+        real_t.view(-1, width) if not is_real.all() and expert_modules(model) else None,
+    )
+
+
+def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | float]:
+    """The logits, and the term to add to their loss.
+
+    The term is the routers' balancing loss (Switch Transformer, arXiv 2101.03961, eq. 4 to 6) as
+    the architecture computes it, times its coefficient. It is 0 for a model that has none, and
+    outside of training mode, so that a held-out loss is pure cross-entropy.
+    """
+    coefficient = balancing_coefficient(model) if model.training else 0.0
+    given = {
+        "position_ids": batch.positions_bs,
+        "attention_mask": batch.real_bs,
+        "output_router_logits": True if coefficient else None,
+    }
+    options = {name: value for name, value in given.items() if value is not None}
+    with ExitStack() as hooks:
+        if batch.positions_bs is not None and batch.real_bs is not None:
+            hooks.enter_context(
+                model.base_model.register_forward_pre_hook(_unmask, with_kwargs=True)
+            )
+        output = model(input_ids=batch.inputs_bs, use_cache=False, **options)
+    balancing = getattr(output, "aux_loss", None) if coefficient else None
+    return output.logits, 0.0 if balancing is None else coefficient * balancing
+
+
+def objection_to_packing(model: PreTrainedModel) -> str | None:
+    """Tries two short rows, and returns why this model cannot take packed ones, if that is so.
+
+    A recurrent or convolutional layer carries one example into the next, and some attention layers
+    ignore the positions. The gradient shows that exactly, in any precision and however small the
+    weights are. All ranks of a sharded model must call it together.
+    """
+    half, size = PROBE_TOKENS // 2, num_embeddings(model)
+    tokens = torch.linspace(size // 8, size // 2, 4 * half).long().to(model.device)
+    positions_bs = torch.arange(half, device=model.device).repeat(2, 2)
+    real_bs = torch.ones_like(positions_bs) if expert_modules(model) else None
+    packed = Batch(tokens.view(2, -1), tokens, None, positions_bs, real_bs)
+    nudges: list[Tensor] = []
+
+    def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
+        nudges.append(torch.zeros_like(embedded_bsh, requires_grad=True))
+        return embedded_bsh + nudges[-1]
+
+    try:
+        with eval_mode(model):
+            with torch.no_grad():
+                apart, _ = forward(model, Batch(tokens.view(4, -1), tokens))
+            with model.get_input_embeddings().register_forward_hook(nudge):
+                together, _ = forward(model, packed)
+            (influence_bsh,) = torch.autograd.grad(together[:, half:, 0].sum(), nudges[0])
+    except (MemoryError, RuntimeError, TypeError, ValueError, IndexError) as error:
+        return f"a trial with packed rows failed ({one_line(error)})"
+    if influence_bsh[:, :half].count_nonzero():
+        return "in this architecture an example would see the one before it"
+    if (together.reshape_as(apart) - apart).abs().max() > _ROUNDING_SHARE * apart.abs().max():
+        return "this architecture numbers the positions in its own way"
+    return None
+
+
+def _unmask(_body: object, inputs: Any, options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Keeps the mask from the layers. The balancing loss is computed above them."""
+    return inputs, options | {"attention_mask": None}
+
+
+def _length(example: Example) -> int:
+    """The number of inputs: the last token predicts nothing."""
+    return len(example.tokens) - 1
