@@ -1,0 +1,148 @@
+"""Operations per trained token on the stand-in device, for short chats with LoRA.
+
+    python -m benchmarks.devices.operations gsm8k-train.jsonl
+
+The host launches each operation by itself, so with small batches their number sets a GPU's speed.
+Views are not counted, and attention counts as one operation, as on a recent card.
+
+The batch and the fit are planned for the real SmolLM2-135M on a card with 24 GB, in a swarm of four
+such cards at 20 Mbit/s. `check`'s estimate for a gaming card is the step time, from which the plan
+takes the period. The batch also depends on the run's length, so there are two.
+
+The steps are counted on a model with the same layers and vocabulary, but a width of 16. That
+changes no count. The time of a GPU is not measured.
+"""
+
+import argparse
+from dataclasses import asdict
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
+
+from benchmarks.harness import stand_in_device
+from benchmarks.harness.reporting import RESULTS, read_json, table, write
+from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
+from p2pdiloco.models.presets import parameter_shapes
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS
+from p2pdiloco.spec import AdapterSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks.chat import ChatTask
+from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
+from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs
+from p2pdiloco_daemon.preflight.prospects import card_step_s
+from p2pdiloco_daemon.preflight.report import DataFacts
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+
+OUTPUT = RESULTS / "device_operations"
+CARD = Device(free_bytes=23 * 10**9, bf16_is_faster=True)
+UPLINK_MBIT = 20
+EXAMPLES_MIN = 32
+"""So many are counted in each case, or one step if that has more."""
+NARROW = {
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "head_dim": 8,
+}
+
+
+def batch_factors(spec: RunSpec, data: DataFacts) -> dict[str, int]:
+    """Returns the multiple of the spec's batch that the card takes in a short and a long run."""
+    assert spec.genesis and spec.footprint
+    size = spec.genesis.num_parameters + spec.footprint.num_frozen_parameters
+    steps_per_epoch = data.num_examples / spec.inner.batch_size
+    step_s = card_step_s(size, round(data.num_tokens / steps_per_epoch))
+    runs_s = {
+        f"{FINE_TUNING_EPOCHS} epochs": FINE_TUNING_EPOCHS * steps_per_epoch * step_s / MEMBERS,
+        "an hour": 3600.0,
+    }
+    return {
+        name: merge_costs(spec, step_s, run_s, [UPLINK_MBIT])[0].batch_factor
+        for name, run_s in runs_s.items()
+    }
+
+
+def narrow_model(dtype: torch.dtype) -> PreTrainedModel:
+    torch.manual_seed(0)
+    config = AutoConfig.from_pretrained(CHAT_MODEL, **NARROW)
+    return AutoModelForCausalLM.from_config(config, dtype=dtype).train()
+
+
+def count_ours(task: ChatTask, fit: Fit, batch_factor: int, ledger: Ledger) -> dict[str, Any]:
+    spec, model = task.spec, narrow_model(torch.bfloat16)
+    assert spec.adapter and fit.precision == "bf16"
+    add_adapter(model, spec.adapter, spec.seed)
+    fragments = plan_fragments(parameter_shapes(model), 1, ())
+    loop = InnerLoop(model, task.batches("node"), spec.inner, fragments, DEVICE, fit=fit)
+    loop.step()  # makes the optimizer's state
+    loop.steer(1.0, batch_factor)
+    batch_size = batch_factor * spec.inner.batch_size
+    num_steps = -(-EXAMPLES_MIN // batch_size)
+    with ledger.recording() as events:
+        num_tokens = sum(loop.step().tokens for _ in range(num_steps))
+    return _figures(events, num_steps, num_tokens, batch_size) | {"fit": asdict(loop.fit)}
+
+
+def _figures(events: Events, num_steps: int, num_tokens: int, batch_size: int) -> dict[str, Any]:
+    waits = events.total("sync") + events.total("to_host") + events.total("to_device")
+    return {
+        "batch_size": batch_size,
+        "operations_per_step": round(events.total("kernel") / num_steps),
+        "waits_per_step": round(waits / num_steps, 1),
+        "operations_per_token": round(events.total("kernel") / num_tokens, 3),
+    }
+
+
+def report(found: dict[str, Any]) -> str:
+    before = next(iter(found["before"].values()))["operations_per_token"]
+    rows = [
+        [
+            f"{code}, {case}",
+            *(each[key] for key in ("batch_size", "operations_per_step", "waits_per_step")),
+            f"{each['operations_per_token']:.2f}",
+            f"{each['operations_per_token'] / before:.3f}",
+        ]
+        for code, cases in found.items()
+        for case, each in cases.items()
+    ]
+    columns = ["case", "batch", "operations per step", "reads and copies per step"]
+    return table([*columns, "operations per answer token", "share of the first"], rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("data")
+    parser.add_argument("--label", default="now", help="the name under which it is stored")
+    arguments = parser.parse_args()
+    quiet_libraries()
+    ledger = stand_in_device.install(has_float64=False)
+    ledger.fuses_attention = True
+    data = data_of([arguments.data], None)
+    draft = with_defaults(pretrained_draft("operations", CHAT_MODEL, data, AdapterSpec(), None))
+    with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
+        built = build_run(Inputs(draft, Path(work)), Path(work), is_kept=False)
+        assert built.data
+        task = ChatTask(built.spec, RunFiles.in_directory(Path(work)))
+        fit = plan_fit(built.spec, CARD, Preferences())
+        factors = batch_factors(built.spec, built.data)
+        print(fit, factors, built.spec.footprint)
+        cases = {name: count_ours(task, fit, n, ledger) for name, n in list(factors.items())[:1]}
+    found = read_json(OUTPUT) | {arguments.label: cases}
+    settings = {"card": CARD, "uplink_mbit": UPLINK_MBIT, "narrow": NARROW, "inner": draft.inner}
+    write(OUTPUT, found, report(found), settings, part=arguments.label)
+
+
+if __name__ == "__main__":
+    main()
