@@ -9,6 +9,7 @@ inner_optimizer  The inner optimizer: AdamW, optionally with Muon for hidden mat
 local_fragments  A learner's own copy of the fragments, and how much it has trained on each.
 local_model      The base of all inner loops: a model, its optimizer and its fragments.
 loss             Cross-entropy on the target tokens of examples, and the balancing loss.
+mixed_precision  Products in 16 bits under autocast, with a scaled loss for fp16.
 muon             Muon: Nesterov momentum, orthogonalized by Newton-Schulz iterations.
 parallel         Data parallelism among a learner's ranks, with one device's gradient.
 predictions      Packs and compares learners' predictions on a fixed probe batch.

@@ -3,7 +3,7 @@
 Shapes: B sequences, S tokens, V vocabulary.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Generic, Protocol, TypeVar
 
@@ -21,9 +21,6 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
-
-BF16_MIN_PARAMETERS = 5_000_000
-"""Below this many parameters bf16 autocast won nothing on any machine tried."""
 
 DRAWS_MAX = 8
 """The most tries to draw the same batch on all ranks. They differ only if a shard arrives or goes
@@ -58,7 +55,7 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         device: torch.device | str,
         fit: Fit,
     ) -> None:
-        super().__init__(model, spec, fragments, device)
+        super().__init__(model, spec, fragments, device, fit.precision)
         self._adopt(fit)
 
     def _next_examples(self, batch_size: int) -> Sequence[E]:
@@ -104,20 +101,15 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         size, num_targets, total = self.fit.micro_batch_size, self._num_targets(examples), 0.0
         try:
             for part, factor in self.parallelism.micro_batches(examples, size):
-                with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocasts):
+                with self._precision.autocast():
                     loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
-                loss.backward()  # type: ignore[no-untyped-call]
+                self._precision.backward(loss)
                 total += loss.item()
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error):
                 raise
             return None
         return total
-
-    @property
-    def _autocasts(self) -> bool:
-        precision = self.fit.precision
-        return precision == "bf16" or (precision == "4bit" and self._device.type == "cuda")
 
     def _shrink(self) -> None:
         self._optimizer.zero_grad()
@@ -198,27 +190,3 @@ def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor
     logits_bsv, balancing = forward(model, batch[:, :-1])
     logits_nv = logits_bsv.flatten(0, 1).float()
     return torch.nn.functional.cross_entropy(logits_nv, batch[:, 1:].flatten()) + balancing
-
-
-def bf16_is_faster(
-    num_parameters: int, device: torch.device | str, clock: Callable[[], float]
-) -> bool:
-    """Whether to train under bf16 autocast, measured on this device; `clock` gives seconds.
-
-    Models below BF16_MIN_PARAMETERS stay in float32. A win must be clear (a fifth), since bf16
-    costs precision.
-    """
-    if num_parameters < BF16_MIN_PARAMETERS or torch.device(device).type == "mps":
-        return False
-    probe = torch.nn.Linear(1024, 1024, device=device)
-    inputs = torch.ones(1024, 1024, device=device)
-
-    def seconds(enabled: bool) -> float:
-        with torch.autocast(inputs.device.type, torch.bfloat16, enabled=enabled):
-            probe(inputs).sum().item()
-            start = clock()
-            for _ in range(4):
-                probe(inputs).sum().item()
-            return clock() - start
-
-    return 1.2 * seconds(True) < seconds(False)

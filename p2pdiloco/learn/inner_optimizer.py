@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.learn import muon
+from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.experts import mixture_names, stack_names
 from p2pdiloco.models.fragment_tensors import is_sharded, local_shard, shard_like, whole
 from p2pdiloco.models.presets import embedding_names, trained_parameters
@@ -22,7 +23,7 @@ class InnerOptimizer:
         self.spec = spec
         """The settings, whose peak rates may be replaced between steps."""
         self._device = device
-        self._fused = device.type in ("cpu", "cuda")
+        self._fused = traits_of(device).fuses_adamw
         self._parameters = trained_parameters(model)
         self._hidden = hidden_matrix_names(model) if spec.optimizer == "muon" else frozenset()
         hidden = [each for name, each in self._parameters.items() if name in self._hidden]
@@ -123,5 +124,5 @@ def _make_adam(parameters: Sequence[Tensor], spec: InnerSpec, fused: bool) -> to
         [group for group in groups if group["params"]],
         lr=spec.learning_rate,
         betas=spec.betas,
-        fused=fused,
+        fused=fused or None,  # False would also rule out the foreach kernels
     )

@@ -18,8 +18,9 @@ from safetensors.torch import load_file, save_file
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer
 from p2pdiloco.learn.local_fragments import LocalFragments
+from p2pdiloco.learn.mixed_precision import MixedPrecision
 from p2pdiloco.learn.parallel import Parallelism
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
@@ -56,6 +57,7 @@ class LocalModel(LocalFragments):
         spec: InnerSpec,
         fragments: Sequence[Fragment],
         device: torch.device | str = "cpu",
+        precision: Precision = "float32",
     ) -> None:
         self.model = model.to(device)
         self.num_steps = 0
@@ -65,6 +67,7 @@ class LocalModel(LocalFragments):
         """The role of this device; replaced if it is one of several ranks."""
         self._spec = spec
         self._device = torch.device(device)
+        self._precision = MixedPrecision(precision, self._device)
         self._steps_behind = 0
         """The number of steps by which the schedule is ahead of `num_steps`."""
         self._rate_factor, self._batch_factor = 1.0, 1
@@ -107,7 +110,9 @@ class LocalModel(LocalFragments):
     def _end_step(self, num_tokens: int) -> int:
         """Applies the gradient and returns `num_tokens`, or 0 if it is not finite and is
         skipped."""
+        self._precision.unscale(self._parameters.values())
         norm = self.parallelism.clip(self._parameters.values(), self._spec.clip_norm)
+        self._precision.update(math.isfinite(norm))
         if not math.isfinite(norm):
             return 0
         self._optimizer.step(self.learning_rate)

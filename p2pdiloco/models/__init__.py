@@ -1,7 +1,10 @@
 """Models: presets, checkpoints, adapters, and how they fit a machine.
 
+accelerators      Asks torch which row of `devices` a device has, and sets torch up for it.
 adapters          LoRA by `peft`: only the adapter is trained, merged and sent.
+attention_shape   Reads the sizes of a model's attention from the config in a spec.
 checkpoint        Loads pretrained checkpoints from a folder or the Hugging Face hub.
+devices           The table of what each kind of device computes best with.
 experts           Finds the parts of a mixture of experts, by transformers 5's conventions.
 fit               Plans a learner's precision, micro-batch and gradient checkpointing.
 four_bit          A frozen base with 4-bit linear layers, by bitsandbytes.

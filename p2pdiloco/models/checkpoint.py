@@ -26,6 +26,7 @@ from transformers.utils import cached_file
 
 from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import four_bit, refusals
+from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
@@ -127,7 +128,7 @@ def load_weights(
     """Loads a model of `kind`, an auto class of transformers. Only the top-level modules named in
     `new_modules`, and what `trim` takes out, may be missing from the checkpoint or have another
     shape there."""
-    dtype = torch.bfloat16 if precision == "bf16" else torch.float32
+    dtype = float_type(precision)
     is_packed, packs = four_bit.is_4bit(config), precision == "4bit"
     with loading(source):
         model, found = kind.from_pretrained(

@@ -10,17 +10,23 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict
 
+from p2pdiloco.models.attention_shape import attention_shape
+from p2pdiloco.models.devices import CPU, HALVES, DeviceTraits, FloatType
+from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX
 from p2pdiloco.spec import Footprint, RunSpec
 
-Precision = Literal["float32", "bf16", "4bit"]
-"""`bf16`: products and the frozen base in bf16; `4bit`: the base's linear layers in NF4. What is
-trained is always held in float32."""
+Precision = Literal["float32", "bf16", "fp16", "4bit"]
+"""`bf16`, `fp16`: products and the frozen base in that type; `4bit`: the base's linear layers in
+NF4. What is trained is always held in float32."""
 
 TRAINED_BYTES_PER_PARAMETER = 16
 """Weights, gradients and Adam's two moments in float32."""
 
 NF4_BYTES_PER_PARAMETER = 0.57
 """Four bits, and a float32 scale for every 64."""
+
+ATTENTION_GRADIENTS = 2
+"""The backward pass of unfused attention adds so many matrices of the size of a layer's weights."""
 
 USABLE_SHARE = 0.85
 """The share of free memory that a plan takes where it has a choice: allocators waste the rest."""
@@ -71,9 +77,10 @@ class Device:
     """The properties of the training device that a plan needs."""
 
     free_bytes: int
-    bf16_is_faster: bool = False
+    fastest: Precision = "float32"
     cpu_threads: int | None = None
     """None for an accelerator."""
+    traits: DeviceTraits = CPU
 
 
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
@@ -81,41 +88,48 @@ def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: i
     the machine's owner chooses 4 bits, unless the base comes so."""
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
+    least = smallest_fit(spec, wanted, device.traits).precision
     for _ in range(num_failures):
-        fit = fit.smaller() or replace(fit, precision=smallest_fit(spec, wanted).precision)
+        fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, spec.inner.batch_size))
+        fit = fit.smaller() or replace(fit, precision=least)
     return fit
 
 
 def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    fastest: Precision = "bf16" if device.bf16_is_faster else "float32"
-    smallest = smallest_fit(spec, wanted)
-    size = min(wanted.micro_batch_size or _useful_size(spec, device), spec.inner.batch_size)
-    for precision in (wanted.precision or fastest, smallest.precision):
+    smallest = smallest_fit(spec, wanted, device.traits)
+    size = min(wanted.micro_batch_size or _useful_size(spec, device), _size_max(spec, device))
+    for precision in (wanted.precision or device.fastest, smallest.precision):
         fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
         while fit:
             allowed = _as_wanted(fit, spec, wanted)
-            if learner_bytes(spec, allowed) <= USABLE_SHARE * device.free_bytes:
+            if learner_bytes(spec, allowed, device.traits) <= USABLE_SHARE * device.free_bytes:
                 return allowed
             fit = fit.smaller()
     return smallest
 
 
-def smallest_fit(spec: RunSpec, wanted: Preferences) -> Fit:
+def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
     """Returns the fit with the least memory among those that the owner allows."""
     wanted = _for_rl(spec, wanted)
-    least: Precision = "4bit" if spec.footprint and spec.footprint.base_is_4bit else "bf16"
+    least: Precision = "4bit" if spec.footprint and spec.footprint.base_is_4bit else traits.half
     precision = wanted.precision or (least if spec.adapter else "float32")
     return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
 
 
-def learner_bytes(spec: RunSpec, fit: Fit) -> int:
+def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     """The memory that a learner takes on its device. Activations count only where the run has a
     manifest, which says how large they are."""
     assert spec.genesis, "a draft has no size yet"
     trained = spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER
     if (footprint := spec.footprint) is None:
         return trained
-    return trained + _frozen_bytes(footprint, fit.precision) + _activation_bytes(footprint, fit)
+    passing = _activation_bytes(footprint, fit) + _unfused_attention_bytes(spec, fit, traits)
+    return trained + _frozen_bytes(footprint, fit.precision) + passing
+
+
+def product_type(precision: Precision, traits: DeviceTraits) -> FloatType:
+    """Returns the type in which matrices are multiplied."""
+    return traits.precision if precision == "4bit" else precision
 
 
 def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
@@ -131,13 +145,25 @@ def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
 
 
 def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
-    fit = replace(fit, **wanted.model_dump(exclude_none=True))
-    return replace(fit, micro_batch_size=min(fit.micro_batch_size, spec.inner.batch_size))
+    """Applies the preferences. A micro-batch beyond the spec's batch is taken only if it fits."""
+    size = max(fit.micro_batch_size, min(wanted.micro_batch_size or 1, spec.inner.batch_size))
+    checkpointing = wanted.gradient_checkpointing
+    return Fit(
+        wanted.precision or fit.precision,
+        size,
+        fit.gradient_checkpointing if checkpointing is None else checkpointing,
+    )
+
+
+def _size_max(spec: RunSpec, device: Device) -> int:
+    """The largest batch that the core may steer a learner to. A CPU has no use for it at once."""
+    grows = spec.inner.autoscale and spec.footprint and device.traits != CPU
+    return spec.inner.batch_size * (BATCH_FACTOR_MAX if grows else 1)
 
 
 def _useful_size(spec: RunSpec, device: Device) -> int:
     if device.cpu_threads is None or spec.footprint is None:
-        return spec.inner.batch_size
+        return _size_max(spec, device)
     if not spec.traits.has_sequences:
         least = BATCH_NORM_IMAGES_MIN if spec.genesis and spec.genesis.has_buffers else 1
         num_bytes = device.cpu_threads * CPU_MICRO_BATCH_BYTES
@@ -148,7 +174,7 @@ def _useful_size(spec: RunSpec, device: Device) -> int:
 
 def _frozen_bytes(footprint: Footprint, precision: Precision) -> int:
     quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
-    others = (footprint.num_frozen_parameters - quantized) * (2 if precision == "bf16" else 4)
+    others = (footprint.num_frozen_parameters - quantized) * (2 if precision in HALVES else 4)
     return others + int(quantized * NF4_BYTES_PER_PARAMETER)
 
 
@@ -157,3 +183,16 @@ def _activation_bytes(footprint: Footprint, fit: Fit) -> int:
     if fit.gradient_checkpointing:
         return num_tokens * footprint.checkpointed_bytes_per_token
     return num_tokens * footprint.activation_bytes_per_token
+
+
+def _unfused_attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
+    """The attention weights, which the footprint lacks. torch holds them in float32 in any case."""
+    assert spec.footprint
+    shape = attention_shape(spec)
+    is_grouped = shape.num_key_value_heads < shape.num_heads
+    fused = traits.fuses_grouped_attention if is_grouped else traits.fuses_attention
+    if product_type(fit.precision, traits) in fused:
+        return 0
+    length = spec.footprint.example_tokens_max if spec.traits.has_sequences else shape.num_patches
+    num_held = (1 if fit.gradient_checkpointing else shape.num_layers) + ATTENTION_GRADIENTS
+    return 4 * fit.micro_batch_size * num_held * shape.num_heads * length**2

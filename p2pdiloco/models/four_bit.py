@@ -13,6 +13,8 @@ from torch import Tensor
 from transformers import BitsAndBytesConfig, PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
+from p2pdiloco.models.accelerators import float_type, traits_of
+
 _STATE = ".quant_state."
 
 
@@ -37,7 +39,7 @@ def nf4(exempt: Collection[str]) -> BitsAndBytesConfig:
 def prepare_for_training(model: PreTrainedModel, device: str) -> None:
     """Sets how the 4-bit layers compute by the device, and not by the checkpoint."""
     for layer in _packed_layers(model).values():
-        layer.compute_dtype = torch.bfloat16 if device.startswith("cuda") else torch.float32
+        layer.compute_dtype = float_type(traits_of(device).precision)
         layer.compute_type_is_set = True
         # In an evaluation, bitsandbytes would repack the layer for a kernel without gradients.
         layer.support_avx512bf16_for_cpu = False

@@ -186,7 +186,7 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("memory and speed (default: the fastest way that fits)")
     group.add_argument(
         "--precision",
-        choices=("auto", "float32", "bf16", "4bit"),
+        choices=("auto", "float32", "bf16", "fp16", "4bit"),
         default="auto",
         help="of the computation and of a frozen base; 4bit needs a run with an adapter, and "
         "bitsandbytes",

@@ -7,12 +7,25 @@ from dataclasses import replace
 import torch
 import torch.distributed as dist
 
-from p2pdiloco.learn.inner_loop import bf16_is_faster
-from p2pdiloco.models.fit import USABLE_SHARE, Device, Fit, Preferences, plan_fit, smallest_fit
+from p2pdiloco.learn.mixed_precision import fastest_precision
+from p2pdiloco.models.accelerators import traits_of
+from p2pdiloco.models.devices import TABLE
+from p2pdiloco.models.fit import (
+    USABLE_SHARE,
+    Device,
+    Fit,
+    Precision,
+    Preferences,
+    plan_fit,
+    smallest_fit,
+)
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding
 from p2pdiloco_daemon.system.memory import free_memory_bytes
+
+_PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
+"""A card that is fast in one of these can compute in those before it."""
 
 
 def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
@@ -20,17 +33,9 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
 
     The ranks of a group call it together, each with its own device, and get the same fit.
     """
-    assert spec.genesis
-    frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
-    on_cpu = torch.device(start.device).type == "cpu"
-    clock = time.process_time if on_cpu else time.perf_counter  # other programs must not decide
-    free_bytes = free_memory_bytes(start.device)
-    is_limited = start.budget_bytes < free_bytes and not start.device.startswith("cuda")
-    device = Device(
-        free_bytes=start.budget_bytes if is_limited else free_bytes,
-        bf16_is_faster=bf16_is_faster(spec.genesis.num_parameters + frozen, start.device, clock),
-        cpu_threads=start.threads if on_cpu else None,
-    )
+    device = measure_device(spec, start.device, start.threads)
+    if is_limited := device.traits.shares_host_memory and start.budget_bytes < device.free_bytes:
+        device = replace(device, free_bytes=start.budget_bytes)
     wanted = Preferences.model_validate_json(start.preferences)
     if start.more_devices:
         device = _weakest(device)
@@ -44,12 +49,27 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
     return fit, f"{device.free_bytes / 1e9:.1f} GB were free on {where}"
 
 
+def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
+    """Returns what a plan needs to know of a device."""
+    assert spec.genesis
+    size = spec.genesis.num_parameters
+    size += spec.footprint.num_frozen_parameters if spec.footprint else 0
+    return Device(
+        free_bytes=free_memory_bytes(name),
+        fastest=fastest_precision(size, name, time.process_time),  # other programs must not decide
+        cpu_threads=threads if name == "cpu" else None,
+        traits=traits_of(name),
+    )
+
+
 def _weakest(own: Device) -> Device:
-    """Returns the least memory and bf16 support of all ranks. Ranks on the CPU share one memory."""
-    num_sharing = 1 if own.cpu_threads is None else dist.get_world_size()
-    least = torch.tensor([own.free_bytes // num_sharing, own.bf16_is_faster])
+    """Returns the least memory and ability of all ranks. Ranks on the CPU share one memory."""
+    num_sharing = dist.get_world_size() if own.traits.shares_host_memory else 1
+    ranked = [_PRECISIONS.index(own.fastest), -TABLE.index(own.traits)]
+    least = torch.tensor([own.free_bytes // num_sharing, *ranked])
     dist.all_reduce(least, dist.ReduceOp.MIN)
-    return Device(int(least[0]), bool(least[1]), own.cpu_threads)
+    free_bytes, precision, row = least.tolist()
+    return Device(free_bytes, _PRECISIONS[precision], own.cpu_threads, TABLE[-row])
 
 
 def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:

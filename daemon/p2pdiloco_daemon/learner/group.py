@@ -52,15 +52,11 @@ def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
     os.environ.update(
         GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1", NCCL_RAS_ENABLE="0"
     )
-    backend = "gloo"
-    if torch.device(device).type == "cuda":
-        torch.cuda.set_device(device)
-        backend = "cpu:gloo,cuda:nccl"
+    backend = "gloo" if device == "cpu" else "cpu:gloo,cuda:nccl"
     store = dist.FileStore(f"/proc/self/fd/{store_fd}", size)  # type: ignore[attr-defined]
     dist.init_process_group(
         backend, store=store, rank=rank, world_size=size, timeout=COLLECTIVE_TIMEOUT
     )
-    torch.manual_seed((torch.initial_seed() + rank) % 2**63)  # forks would drop out the same units
 
 
 def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: bool) -> LocalModel:
@@ -71,6 +67,7 @@ def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: 
             if is_sharded:
                 shard_model(model, device)
         dist.all_reduce(torch.zeros(1))  # a barrier that keeps no GPU busy
+    torch.seed()  # or forks, and GPUs that building has seeded, would drop out the same units
     trainer = task.trainer(model, node_key, device, fit)
     if not isinstance(trainer, MicroBatchLoop):
         raise UserError(

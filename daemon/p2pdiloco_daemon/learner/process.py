@@ -16,6 +16,7 @@ import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
 from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.models.accelerators import activate
 from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
@@ -85,6 +86,7 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start)
     model = task.model(fit.precision, start.device)
+    torch.seed()  # building has left the run's seed on a GPU, so all would drop out the same units
     trainer = task.trainer(model, start.node_key, start.device, fit)
     local = _Rank(spec, task, trainer, why_fit, _restore(trainer, start))
     _lead(start, control, memory_fd, local, trainer, TaskEvaluator(task, model))
@@ -118,6 +120,7 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
     quiet_libraries()
     torch.set_num_threads(start.threads)
     spec = RunSpec.model_validate_json(start.spec)
+    activate(start.device, is_exact=spec.traits.rolls_out)
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
         unmap_large_blocks()  # or the heap keeps most of what checkpointing frees
     return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))

@@ -3,6 +3,8 @@
 from importlib.util import find_spec
 
 from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.models.attention_shape import attention_shape
+from p2pdiloco.models.devices import best_traits
 from p2pdiloco.spec import RunSpec
 
 TORCH = "torch"
@@ -21,8 +23,8 @@ _SPARE_TOKENS = 64
 
 
 def rollout_device(device: str) -> str:
-    """Returns the worker's device: the CPU in place of Apple's GPUs, which lack float64."""
-    return "cpu" if device.startswith("mps") else device
+    """Returns the worker's device: the CPU in place of a GPU that may lack float64."""
+    return device if best_traits(device).has_float64 else "cpu"
 
 
 def cache_bytes(spec: RunSpec) -> int:
@@ -32,19 +34,10 @@ def cache_bytes(spec: RunSpec) -> int:
 
 def trajectory_cache_bytes(spec: RunSpec) -> int:
     """Returns the cache that an rl run's trajectories need; 0 for a preset, where it is little."""
-    table = spec.architecture.config
-    if not (spec.rl and table):
+    if not spec.rl:
         return 0
-    inner = table.get("text_config")
-    sizes = inner if isinstance(inner, dict) else table
-
-    def size(*names: str) -> int:
-        return next((n for name in names if isinstance(n := sizes.get(name), int)), 0)
-
-    num_heads = max(1, size("num_attention_heads", "n_head", "attention_heads"))
-    head_size = size("head_dim") or size("hidden_size", "n_embd", "d_model") // num_heads
-    num_layers = size("num_hidden_layers", "n_layer", "num_layers")
-    token_bytes = 2 * 4 * num_layers * (size("num_key_value_heads") or num_heads) * head_size
+    shape = attention_shape(spec)
+    token_bytes = 2 * 4 * shape.num_layers * shape.num_key_value_heads * shape.head_size
     return CACHED_TRAJECTORIES * (spec.data.sequence_length + _SPARE_TOKENS) * token_bytes
 
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from p2pdiloco.compress.codec import expected_bytes
+from p2pdiloco.models.devices import best_traits
 from p2pdiloco.models.fit import (
     TRAINED_BYTES_PER_PARAMETER,
     USABLE_SHARE,
@@ -136,13 +137,14 @@ def estimate_memory(
     """Estimates a node with a rank on each of `devices`. Without any, it starts no learner."""
     if not devices:
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
-    fit = smallest_fit(spec, preferences)
-    rank = learner_bytes(spec, fit)
-    other = node_bytes(spec, fit) - rank + (len(devices) - 1) * LEARNER_FIXED_BYTES
+    traits = best_traits(devices[0])  # so that no node is refused that could train
+    fit = smallest_fit(spec, preferences, traits)
+    rank = learner_bytes(spec, fit, traits)
+    other = DAEMON_FIXED_BYTES + daemon_bytes(spec) + len(devices) * LEARNER_FIXED_BYTES
     if is_sharded:
         rank -= bytes_saved_by_sharding(spec, fit, len(devices))
         other += _gathered_on_host_bytes(spec, fit)
-    return MemoryEstimate(rank, other, sum(not each.startswith("cuda") for each in devices))
+    return MemoryEstimate(rank, other, len(devices) if traits.shares_host_memory else 0)
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:

@@ -13,6 +13,7 @@ from types import NoneType
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.devices import best_traits
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
     Device,
@@ -64,7 +65,7 @@ def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
 async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
     needs, advice = memory_to_join(spec, options), _advice(spec, options)
-    for gpu in (each for each in _devices(options) if each.startswith("cuda")):
+    for gpu in (each for each in _devices(options) if not best_traits(each).shares_host_memory):
         free = await _free_gpu_bytes(gpu)
         logger.info("%s", _require(f"memory on {gpu}", needs.gpu_bytes, free, advice))
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken

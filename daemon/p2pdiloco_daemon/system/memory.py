@@ -6,6 +6,8 @@ from pathlib import Path
 
 import psutil
 
+from p2pdiloco.models.devices import best_traits
+
 _ROOT = Path("/")
 _CGROUP_FILES = (
     ("memory.max", "memory.current", ""),
@@ -27,12 +29,16 @@ def free_host_bytes(root: Path = _ROOT) -> int:
 
 
 def free_memory_bytes(device: str) -> int:
-    """The bytes that a device can still allocate. For CUDA it creates a context in this process."""
-    if not device.startswith("cuda"):
+    """The bytes that a device can still allocate. On a card it creates a context for this process.
+    The host's figure stands in for that of a device that tells none."""
+    if best_traits(device).shares_host_memory:
         return free_host_bytes()
     import torch
 
-    return int(torch.cuda.mem_get_info(device)[0])
+    module = torch.get_device_module(device)
+    if not hasattr(module, "mem_get_info"):
+        return free_host_bytes()
+    return int(module.mem_get_info(device)[0])
 
 
 def container_limit_bytes(root: Path = _ROOT) -> int | None:

@@ -77,7 +77,8 @@ def test_too_little_memory_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_a_gpu_is_asked_by_a_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, words: str
 ) -> None:
-    (tmp_path / "torch.py").write_text(f"class cuda: mem_get_info = lambda device: {answer}")
+    card = f"class cuda: mem_get_info = lambda device: {answer}"
+    (tmp_path / "torch.py").write_text(f"{card}\nget_device_module = lambda device: cuda")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
     with pytest.raises(UserError, match=words):
         join(tmp_path, "cuda")

@@ -9,8 +9,9 @@ import torch
 from safetensors.torch import load_file
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.learn.inner_loop import InnerLoop, bf16_is_faster
+from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import learning_rate_at
+from p2pdiloco.learn.mixed_precision import bf16_is_faster
 from p2pdiloco.learn.text import ByteTokenizer, Text, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes

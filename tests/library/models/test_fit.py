@@ -1,6 +1,7 @@
 """A node fits a step to its machine, and the step stays the same."""
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
@@ -12,7 +13,9 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import target_loss
-from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
+from p2pdiloco.learn.mixed_precision import FIRST_LOSS_SCALE, GROWTH_STEPS, MixedPrecision
+from p2pdiloco.models.devices import AMPERE, VOLTA
+from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit, smallest_fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import fine_tuning
@@ -23,6 +26,7 @@ from p2pdiloco.spec import (
     GenesisSpec,
     InnerSpec,
     Manifest,
+    RunSpec,
     TensorLayout,
 )
 
@@ -137,3 +141,52 @@ def test_out_of_memory_repeats_the_same_step_in_smaller_parts() -> None:
 def test_what_never_fits_is_told() -> None:
     with pytest.raises(UserError, match="out of memory on cpu with one sequence"):
         loop_of(short_of_memory(0), Fit("float32", 4)).step()
+
+
+def test_a_step_in_fp16_has_the_gradient_of_float32() -> None:
+    exact, half = (loop_of(tiny_model(), Fit(each, 2)) for each in ("float32", "fp16"))
+    assert half.step().tokens == exact.step().tokens > 0
+    moments = [each._optimizer.state()["exp_avg/model.norm.weight"] for each in (half, exact)]
+    assert (moments[0] - moments[1]).norm() < 0.01 * moments[1].norm()
+
+
+def test_a_step_that_overflows_fp16_is_skipped_until_the_scale_fits() -> None:
+    loop = loop_of(tiny_model(), Fit("fp16", 4))
+    loop._precision.loss_scale = 2.0**30
+    before = loop.model.lm_head.weight.clone()
+    skipped = loop.step()
+    assert (skipped.tokens, loop.steps, loop._precision.loss_scale) == (0, [0], 2.0**29)
+    assert math.isfinite(skipped.loss)
+    assert torch.equal(loop.model.lm_head.weight, before)
+    assert any(loop.step().tokens for _ in range(16))
+
+
+def test_the_loss_scale_grows_again() -> None:
+    precision = MixedPrecision("fp16", torch.device("cpu"))
+    for is_finite in [False, *[True] * GROWTH_STEPS]:
+        assert precision.loss_scale <= FIRST_LOSS_SCALE
+        precision.update(is_finite)
+    assert precision.loss_scale == FIRST_LOSS_SCALE
+
+
+def steered(run: RunSpec) -> RunSpec:
+    return run.model_copy(update={"inner": run.inner.model_copy(update={"autoscale": True})})
+
+
+def test_a_card_takes_as_much_of_a_steered_batch_at_once_as_it_has_room_for() -> None:
+    run, card = steered(RUN), Device(90 * GB, traits=AMPERE)
+    assert plan_fit(run, card, Preferences()) == Fit("float32", 64)
+    assert plan_fit(run, replace(card, free_bytes=10**15), Preferences()).micro_batch_size == 1024
+    assert plan_fit(run, card, Preferences(), num_failures=1).micro_batch_size == 2
+    assert plan_fit(run, Device(90 * GB), Preferences()).micro_batch_size == 4
+
+
+@pytest.mark.parametrize(("wanted", "size"), [(3, 3), (24, 24), (512, 64)])
+def test_a_micro_batch_beyond_the_spec_s_batch_raises_no_estimate(wanted: int, size: int) -> None:
+    run, preferences = steered(RUN), Preferences(micro_batch_size=wanted)
+    assert plan_fit(run, Device(90 * GB, traits=AMPERE), preferences).micro_batch_size == size
+    assert smallest_fit(run, preferences, AMPERE).micro_batch_size == min(wanted, 4)
+
+
+def test_a_card_that_emulates_bf16_holds_the_base_in_fp16() -> None:
+    assert plan_fit(RUN, Device(GB, traits=VOLTA), Preferences()) == Fit("fp16", 1, True)

@@ -1,0 +1,92 @@
+"""Products in 16 bits under autocast, with a scaled loss for fp16 (arXiv 1710.03740)."""
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+
+import torch
+from torch import Tensor
+
+from p2pdiloco.models.accelerators import float_type, traits_of
+from p2pdiloco.models.fit import Precision, product_type
+from p2pdiloco.models.fragment_tensors import local_shard
+
+BF16_MIN_PARAMETERS = 5_000_000
+"""Below this many parameters bf16 autocast won nothing on any machine tried."""
+
+FIRST_LOSS_SCALE = 2.0**14
+"""A quarter of `torch.amp.GradScaler`'s, since each halving costs a step of every new learner."""
+GROWTH_STEPS = 2000
+"""The scale doubles after so many finite gradients in a row, as in `torch.amp.GradScaler`."""
+
+
+class MixedPrecision:
+    """The autocast and the loss scale of one learner.
+
+    `torch.amp.GradScaler` would scan the gradients and wait for the device once more, and decide
+    for each optimizer and rank apart. Here the norm that all ranks have for clipping decides.
+    """
+
+    def __init__(self, precision: Precision, device: torch.device) -> None:
+        self._kind = device.type
+        self._dtype = float_type(product_type(precision, traits_of(device)))
+        self._scales = self._dtype == torch.float16
+        self.loss_scale = FIRST_LOSS_SCALE if self._scales else 1.0
+        self._num_finite = 0
+
+    def autocast(self) -> AbstractContextManager[object]:
+        """The context of a forward pass."""
+        is_single = self._dtype == torch.float32
+        return nullcontext() if is_single else torch.autocast(self._kind, self._dtype)
+
+    def backward(self, loss: Tensor) -> None:
+        """Adds the gradient of the loss, times the scale."""
+        torch.autograd.backward(loss * self.loss_scale if self._scales else loss)
+
+    def unscale(self, parameters: Iterable[Tensor]) -> None:
+        """Divides the gradients by the scale, once all passes of a step are done."""
+        if self._scales:
+            gradients = [local_shard(each.grad) for each in parameters if each.grad is not None]
+            torch._foreach_mul_(gradients, 1 / self.loss_scale)
+
+    def update(self, is_finite: bool) -> None:
+        """Halves the scale after a gradient that is not finite, and raises it slowly otherwise."""
+        if self._scales:
+            self._num_finite = self._num_finite + 1 if is_finite else 0
+            if not is_finite:
+                self.loss_scale = max(1.0, self.loss_scale / 2)
+            elif self._num_finite % GROWTH_STEPS == 0:
+                self.loss_scale *= 2
+
+
+def fastest_precision(
+    num_parameters: int, device: torch.device | str, clock: Callable[[], float]
+) -> Precision:
+    """Returns the precision of the fastest steps; `clock` gives seconds."""
+    if traits_of(device).precision == "fp16" and num_parameters >= BF16_MIN_PARAMETERS:
+        return "fp16"
+    return "bf16" if bf16_is_faster(num_parameters, device, clock) else "float32"
+
+
+def bf16_is_faster(
+    num_parameters: int, device: torch.device | str, clock: Callable[[], float]
+) -> bool:
+    """Whether to train under bf16 autocast: by its row for an accelerator, and measured for a CPU.
+
+    Models below BF16_MIN_PARAMETERS stay in float32. A win must be clear (a fifth), since bf16
+    costs precision.
+    """
+    if num_parameters < BF16_MIN_PARAMETERS:
+        return False
+    if torch.device(device).type != "cpu":
+        return traits_of(device).precision == "bf16"
+    probe, inputs = torch.nn.Linear(1024, 1024), torch.ones(1024, 1024)
+
+    def seconds(enabled: bool) -> float:
+        with torch.autocast("cpu", torch.bfloat16, enabled=enabled):
+            probe(inputs).sum().item()
+            start = clock()
+            for _ in range(4):
+                probe(inputs).sum().item()
+            return clock() - start
+
+    return 1.2 * seconds(True) < seconds(False)

@@ -1,0 +1,51 @@
+"""Asks torch which row of `devices` a device has, and sets torch up for it."""
+
+import torch
+
+from p2pdiloco.models import devices
+from p2pdiloco.models.devices import DeviceTraits
+
+_HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
+_CDNA_ARCHITECTURES = ("gfx90a", "gfx94", "gfx95")
+_RDNA3_ARCHITECTURES = ("gfx11", "gfx12")
+
+
+def traits_of(device: torch.device | str) -> DeviceTraits:
+    """Returns the device's row. It makes no context on the device."""
+    device = torch.device(device)
+    if device.type == "xpu":
+        has_units = torch.xpu.get_device_properties(device).has_subgroup_matrix_multiply_accumulate
+        return devices.XPU if has_units else devices.OLDER_XPU
+    if device.type != "cuda":
+        return devices.best_traits(device.type)
+    card = torch.cuda.get_device_properties(device)
+    if not torch.version.hip:
+        older = devices.VOLTA if card.major == 7 else devices.PASCAL
+        return devices.AMPERE if card.major >= 8 else older
+    if card.gcnArchName.startswith(_CDNA_ARCHITECTURES):
+        return devices.CDNA
+    return devices.RDNA3 if card.gcnArchName.startswith(_RDNA3_ARCHITECTURES) else devices.OLDER_AMD
+
+
+def has_native_bf16(device: torch.device) -> bool:
+    """Whether the device is known to multiply bf16 matrices in hardware."""
+    if device.type != "cpu":
+        return traits_of(device).precision == "bf16"
+    capabilities: dict[str, object] = getattr(torch.cpu, "get_capabilities", dict)()
+    return bool(capabilities.get("avx512_bf16"))
+
+
+def float_type(precision: str) -> torch.dtype:
+    """Returns the type of the tensors that are not quantized, for a `fit.Precision`."""
+    return _HALF_TYPES.get(precision, torch.float32)
+
+
+def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
+    """Makes it this process's device, or libraries would ask the first card and take memory there.
+    Products in float32 may round their inputs to TF32, unless they must be exact."""
+    device = torch.device(device)
+    module = torch.get_device_module(device)
+    if device.index is not None and hasattr(module, "set_device"):
+        module.set_device(device)
+    if traits_of(device).has_tf32:
+        torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = not is_exact

@@ -1,0 +1,35 @@
+"""Reads the sizes of a model's attention from the config in a spec, without transformers."""
+
+from dataclasses import dataclass
+
+from p2pdiloco.spec import RunSpec
+
+
+@dataclass(frozen=True, slots=True)
+class AttentionShape:
+    """What the config does not name is 0, as for a preset, whose attention takes little."""
+
+    num_layers: int
+    num_heads: int
+    num_key_value_heads: int
+    head_size: int
+    num_patches: int
+    """The positions of an image in a vision transformer."""
+
+
+def attention_shape(spec: RunSpec) -> AttentionShape:
+    table = spec.architecture.config or {}
+    inner = table.get("text_config")
+    sizes = inner if isinstance(inner, dict) else table
+
+    def size(*names: str) -> int:
+        return next((n for name in names if isinstance(n := sizes.get(name), int)), 0)
+
+    num_heads = size("num_attention_heads", "n_head", "attention_heads")
+    return AttentionShape(
+        num_layers=size("num_hidden_layers", "n_layer", "num_layers"),
+        num_heads=num_heads,
+        num_key_value_heads=size("num_key_value_heads") or num_heads,
+        head_size=size("head_dim") or size("hidden_size", "n_embd", "d_model") // max(1, num_heads),
+        num_patches=(size("image_size") // max(1, size("patch_size"))) ** 2,
+    )

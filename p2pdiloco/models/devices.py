@@ -1,0 +1,90 @@
+"""The table of what each kind of device computes best with.
+
+It needs no torch, so that a node can plan before it has a learner; `accelerators` finds the row of
+a device. The rows follow from torch's source and the makers' documentation, not from measurements.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Literal
+
+FloatType = Literal["float32", "bf16", "fp16"]
+
+HALVES: tuple[FloatType, ...] = ("bf16", "fp16")
+_ALL: tuple[FloatType, ...] = ("float32", *HALVES)
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceTraits:
+    """One row. The defaults ask for nothing but torch's basic operations."""
+
+    kind: str
+    """The type of a `torch.device`."""
+    precision: FloatType = "float32"
+    """The type of its fastest products, in which a 4-bit base computes too."""
+    has_tf32: bool = False
+    has_float64: bool = False
+    fuses_adamw: bool = False
+    fuses_attention: tuple[FloatType, ...] = ()
+    """The types in which training keeps no matrix of attention weights."""
+    fuses_grouped_attention: tuple[FloatType, ...] = ()
+    """The same where heads share their keys and values."""
+    pins_memory: bool = False
+    """Whether it copies faster to and from page-locked memory."""
+    shares_host_memory: bool = False
+    compiles: bool = False
+    """Whether `torch.compile` can make kernels for training on it."""
+
+    @property
+    def half(self) -> FloatType:
+        """The 16-bit type in which it holds a frozen base."""
+        return "fp16" if self.precision == "fp16" else "bf16"
+
+
+CPU = DeviceTraits(
+    "cpu",
+    has_float64=True,
+    fuses_adamw=True,
+    fuses_attention=_ALL,
+    fuses_grouped_attention=_ALL,
+    shares_host_memory=True,
+    compiles=True,
+)
+"""Whether bf16 is faster on a CPU depends on more than its flags, so a learner measures that."""
+
+_CUDA = DeviceTraits("cuda", has_float64=True, fuses_adamw=True, pins_memory=True)
+
+AMPERE = replace(
+    _CUDA,
+    precision="bf16",
+    has_tf32=True,
+    fuses_attention=_ALL,
+    fuses_grouped_attention=HALVES,
+    compiles=True,
+)
+"""Compute capability 8.0 or more. Only FlashAttention takes grouped heads, and only in 16 bits."""
+VOLTA = replace(_CUDA, precision="fp16", fuses_attention=("float32", "fp16"), compiles=True)
+"""7.0 and 7.5, which emulate bf16."""
+PASCAL = replace(_CUDA, fuses_attention=("float32", "fp16"))
+"""Below 7.0, where Triton ends."""
+
+CDNA = replace(AMPERE, has_tf32=False)
+"""AMD's Instinct cards from the MI200 on. ROCm calls its devices `cuda`."""
+RDNA3 = replace(_CUDA, precision="bf16", compiles=True)
+"""Radeon RX 7000 and later. On many of them, torch leaves fused attention off as experimental."""
+OLDER_AMD = replace(_CUDA, precision="fp16")
+
+XPU = DeviceTraits("xpu", "bf16", fuses_adamw=True, pins_memory=True, compiles=True)
+"""Intel's GPUs with matrix units, such as Arc. Some of them lack float64."""
+OLDER_XPU = replace(XPU, precision="float32")
+
+MPS = DeviceTraits("mps", fuses_adamw=True, shares_host_memory=True)
+"""Apple silicon, where bf16 saves memory but hardly time."""
+
+TABLE = (CPU, AMPERE, VOLTA, PASCAL, CDNA, RDNA3, OLDER_AMD, XPU, OLDER_XPU, MPS)
+"""Each maker's rows are in the order of falling ability."""
+
+
+def best_traits(device: str) -> DeviceTraits:
+    """Returns the first row for a name such as `cuda:1`, or the defaults for an unknown kind."""
+    kind = device.partition(":")[0]
+    return next((row for row in TABLE if row.kind == kind), DeviceTraits(kind))
