@@ -3,7 +3,7 @@
 Shapes: B sequences, S tokens.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Generic, Protocol, TypeVar
@@ -24,9 +24,6 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
-
-BF16_MIN_PARAMETERS = 5_000_000
-"""Below this many parameters bf16 autocast won nothing on any machine tried."""
 
 DRAWS_MAX = 8
 """The most tries to draw the same batch on all ranks. They differ only if a shard arrives or goes
@@ -65,7 +62,7 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         device: torch.device | str,
         fit: Fit,
     ) -> None:
-        super().__init__(model, spec, fragments, device)
+        super().__init__(model, spec, fragments, device, fit.precision)
         self._adopt(fit)
         self.remarks: set[str] = set()
         """Sentences for the log on what makes the steps slower or larger than usual."""
@@ -116,20 +113,15 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         size, num_targets, losses = self.fit.micro_batch_size, self._num_targets(examples), []
         try:
             for part, factor in self.parallelism.micro_batches(examples, size):
-                with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocasts):
+                with self._precision.autocast():
                     loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
-                loss.backward()  # type: ignore[no-untyped-call]
+                self._precision.backward(loss)
                 losses.append(loss.detach())
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error):
                 raise
             return None
         return sum(torch.stack(losses).tolist()) if losses else 0.0
-
-    @property
-    def _autocasts(self) -> bool:
-        precision = self.fit.precision
-        return precision == "bf16" or (precision == "4bit" and self._device.type == "cuda")
 
     def _shrink(self, num_examples: int) -> None:
         self._optimizer.zero_grad()
@@ -243,27 +235,3 @@ def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor
     """Mean cross-entropy in nats per token; batch: int64 [B, S + 1]. In training mode a mixture of
     experts adds its balancing loss."""
     return batch_loss(model, Batch(batch[:, :-1], batch[:, 1:].flatten()))
-
-
-def bf16_is_faster(
-    num_parameters: int, device: torch.device | str, clock: Callable[[], float]
-) -> bool:
-    """Whether to train under bf16 autocast, measured on this device; `clock` gives seconds.
-
-    Models below BF16_MIN_PARAMETERS stay in float32. A win must be clear (a fifth), since bf16
-    costs precision.
-    """
-    if num_parameters < BF16_MIN_PARAMETERS or torch.device(device).type == "mps":
-        return False
-    probe = torch.nn.Linear(1024, 1024, device=device)
-    inputs = torch.ones(1024, 1024, device=device)
-
-    def seconds(enabled: bool) -> float:
-        with torch.autocast(inputs.device.type, torch.bfloat16, enabled=enabled):
-            probe(inputs).sum().item()
-            start = clock()
-            for _ in range(4):
-                probe(inputs).sum().item()
-            return clock() - start
-
-    return 1.2 * seconds(True) < seconds(False)
