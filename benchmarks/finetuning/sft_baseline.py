@@ -17,6 +17,9 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, training_shards
 
+PACKED_EXAMPLES = 1000
+"""TRL packs so many at a time."""
+
 
 def sft_trainer(
     spec: RunSpec,
@@ -27,12 +30,11 @@ def sft_trainer(
     schedule: str = "constant_with_warmup",
 ) -> SFTTrainer:
     """It gets the batches that this node would; `first` is the first peer's directory."""
-    assert spec.adapter
-    files, inner = RunFiles.in_directory(first), spec.inner
-    stream = ShardStream(files.data, len(training_shards(spec)), spec.seed, node_key)
-    set_seed(spec.seed)
-    settings = SFTConfig(
-        output_dir=str(first.parent / "sft"),
+    inner = spec.inner
+    return _trainer(
+        spec,
+        first,
+        _stream(spec, first, node_key).next_batch(steps * inner.batch_size),
         max_steps=steps,
         per_device_train_batch_size=fit.micro_batch_size,
         gradient_accumulation_steps=inner.batch_size // fit.micro_batch_size,
@@ -46,16 +48,41 @@ def sft_trainer(
         max_grad_norm=inner.clip_norm,
         max_length=spec.data.sequence_length,
         train_sampling_strategy="sequential",
-        use_cpu=True,
         bf16=False,
+    )
+
+
+def packing_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, rows: int) -> SFTTrainer:
+    """It packs this node's examples into `rows` rows a step, and has TRL's defaults otherwise: rows
+    of 1,024 tokens, float32 weights, bf16 autocast and gradient checkpointing."""
+    examples = _stream(spec, first, node_key).next_batch(PACKED_EXAMPLES)
+    options = {"max_steps": steps, "per_device_train_batch_size": rows}
+    return _trainer(spec, first, examples, packing=True, **options)
+
+
+def _stream(spec: RunSpec, first: Path, node_key: str) -> ShardStream:
+    folder = RunFiles.in_directory(first).data
+    return ShardStream(folder, len(training_shards(spec)), spec.seed, node_key)
+
+
+def _trainer(
+    spec: RunSpec, first: Path, examples: Iterable[Example], **options: object
+) -> SFTTrainer:
+    assert spec.adapter
+    files = RunFiles.in_directory(first)
+    set_seed(spec.seed)
+    settings = SFTConfig(
+        output_dir=str(first.parent / "sft"),
+        use_cpu=True,
         save_strategy="no",
         report_to="none",
         disable_tqdm=True,
+        **options,
     )
     return SFTTrainer(
         AutoModelForCausalLM.from_pretrained(files.base, dtype=torch.float32),
         settings,
-        train_dataset=Dataset.from_list(_rows(stream.next_batch(steps * inner.batch_size))),
+        train_dataset=Dataset.from_list(_rows(examples)),
         processing_class=AutoTokenizer.from_pretrained(files.tokenizer),
         peft_config=LoraConfig(
             task_type="CAUSAL_LM",

@@ -19,7 +19,7 @@ from two_ranks import on_two_ranks
 
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn import muon
+from p2pdiloco.learn import cross_entropy, muon
 from p2pdiloco.learn.evaluate import total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.parallel import Replicas, Shards
@@ -198,6 +198,9 @@ def _compare_all(folder: str) -> None:
     _compare(_llama(), "muon", 1, Fit("float32", 1), Path(folder))
     _compare(_experts(), "muon", 3, Fit("float32", 1, gradient_checkpointing=True), Path(folder))
     _compare(_lora(), "muon", 4, Fit("float32", 2), Path(folder))
+    with pytest.MonkeyPatch.context() as patch:  # some passes have more targets, and some fewer
+        patch.setattr(cross_entropy, "LOGIT_CHUNK_VALUES", 9 * LLAMA["vocab_size"])
+        _compare(_llama(), "adamw", 10, Fit("float32", 1), Path(folder))
     model, spec, fit = _lora(torch.bfloat16), InnerSpec(batch_size=2), Fit("bf16", 1)
     alone, loop = _loop(model, spec, fit), _loop(model, spec, fit, True)
     assert loop.step().loss == pytest.approx(alone.step().loss)
@@ -226,6 +229,7 @@ def _meet_mishaps() -> None:
     spec, fit = InnerSpec(optimizer="adamw", batch_size=10), Fit("float32", 1)
     for is_sharded in (False, True):
         alone, loop = (_loop(_with_rare_parameter(), spec, fit, how) for how in (None, is_sharded))
+        alone._packs = loop._packs = False  # or other rows would be as long as the rare one
         loop._stream.skip = dist.get_rank()  # as if a shard of the data had just arrived
         assert loop.step().loss == pytest.approx(alone.step().loss)
         before = _weights(loop)

@@ -11,9 +11,11 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
+from p2pdiloco.learn import inner_loop
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.mixed_precision import FIRST_LOSS_SCALE, GROWTH_STEPS, MixedPrecision
+from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.devices import AMPERE, VOLTA
 from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit, smallest_fit
 from p2pdiloco.models.presets import parameter_shapes
@@ -190,3 +192,36 @@ def test_a_micro_batch_beyond_the_spec_s_batch_raises_no_estimate(wanted: int, s
 
 def test_a_card_that_emulates_bf16_holds_the_base_in_fp16() -> None:
     assert plan_fit(RUN, Device(GB, traits=VOLTA), Preferences()) == Fit("fp16", 1, True)
+
+
+def test_a_fit_grows_again_and_tries_ever_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    def allocate(_layer: object, _inputs: object) -> None:
+        if is_short and model.training and not model.is_activation_checkpointing:
+            failed_at.append(loop.num_steps)
+            torch.empty(1 << 60)
+
+    monkeypatch.setattr(inner_loop, "REGROWTH_STEPS_MIN", 2)
+    model, is_short, failed_at = tiny_model(), True, []
+    model.model.norm.register_forward_pre_hook(allocate)
+    loop = loop_of(model, Fit("float32", 2))
+    for _ in range(8):
+        loop.step()
+    assert (failed_at, loop.fit) == ([1, 1, 3, 7], Fit("float32", 1, True))
+    is_short = False
+    for _ in range(16):
+        loop.step()
+    assert loop.fit == Fit("float32", 2) and not model.is_activation_checkpointing
+
+
+def test_under_autocast_an_adapter_keeps_no_copy_of_its_input() -> None:
+    model = tiny_model().bfloat16()
+    add_adapter(model, AdapterSpec(rank=2), 0)
+    layer, kept = model.model.layers[0].mlp.up_proj, []
+    inputs = torch.ones(5, 64, dtype=torch.bfloat16, requires_grad=True)
+    with (
+        torch.autograd.graph.saved_tensors_hooks(lambda t: kept.append(t) or t, lambda t: t),
+        torch.autocast("cpu", torch.bfloat16),
+    ):
+        lowered = layer(inputs)
+    assert {t.data_ptr() for t in kept if t.shape == inputs.shape} == {inputs.data_ptr()}
+    torch.testing.assert_close(layer(inputs), lowered)
