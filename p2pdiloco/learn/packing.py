@@ -135,9 +135,11 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
                 apart, _ = forward(model, Batch(tokens.view(4, -1), tokens))
             with model.get_input_embeddings().register_forward_hook(nudge):
                 together, _ = forward(model, packed)
-            (influence_bsh,) = torch.autograd.grad(together[:, half:, 0].sum(), nudges[0])
+            (influence_bsh,) = torch.autograd.grad(together[:, half:].amax(-1).sum(), nudges[0])
     except (MemoryError, RuntimeError, TypeError, ValueError, IndexError) as error:
         return f"a trial with packed rows failed ({one_line(error)})"
+    if not influence_bsh.count_nonzero():
+        return "a trial with packed rows showed nothing"
     if influence_bsh[:, :half].count_nonzero():
         return "in this architecture an example would see the one before it"
     if (together.reshape_as(apart) - apart).abs().max() > _ROUNDING_SHARE * apart.abs().max():

@@ -36,6 +36,7 @@ MIXED: dict[str, dict[str, Any]] = {
     "mamba": {"state_size": 4},
     "lfm2": {"full_attn_idxs": [1], "block_multiple_of": 8},  # a convolution
     "bloom": {},  # ALiBi
+    "xglm": {"pad_token_id": 0, "ffn_dim": 8, "dropout": 0.0, "attention_dropout": 0.0},
 }
 
 
@@ -92,7 +93,7 @@ def test_the_trial_is_exact_in_16_bits(dtype: torch.dtype) -> None:
 
 def test_positions_that_do_not_start_at_zero_are_noticed() -> None:
     model = tiny_model("roberta", is_decoder=True, pad_token_id=1)
-    assert objection_to_packing(model)
+    assert objection_to_packing(model) == "this architecture numbers the positions in its own way"
 
 
 def test_routers_count_no_padding() -> None:
