@@ -20,13 +20,17 @@ from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
 from p2pdiloco_daemon.doctor.checks import JoinChoices, examine
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
-from p2pdiloco_daemon.doctor.finding import conclusion, document, is_fine
+from p2pdiloco_daemon.doctor.device_check import examine_device
+from p2pdiloco_daemon.doctor.device_report import TITLE, report_text
+from p2pdiloco_daemon.doctor.finding import Finding, conclusion, document, is_fine
 from p2pdiloco_daemon.doctor.target import Target, read_target
 from p2pdiloco_daemon.doctor.torch_check import TorchRequest
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
 from p2pdiloco_daemon.system.signals import interruptible
+
+REPORT = Path("p2pdiloco-device.txt")
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -41,7 +45,20 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "invite", nargs="?", metavar="INVITE", help="a run to test (default: the one joined last)"
     )
     parser.add_argument("--dir", type=directory_path, help="directory of the node, as for `join`")
-    parser.add_argument("--device", help="device to test (default: as in the last `join`, or auto)")
+    parser.add_argument(
+        "--device",
+        nargs="?",
+        const=True,
+        help="device to test (default: as in the last `join`, or auto); without a name, the same "
+        f"as --report {REPORT}",
+    )
+    parser.add_argument(
+        "--report",
+        type=Path,
+        metavar="FILE",
+        help="in place of the other checks, compare every task on the device with the CPU for up "
+        "to two minutes, and write a report without personal details",
+    )
     parser.add_argument(
         "--listen",
         type=host_and_port,
@@ -54,7 +71,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     invite = None if arguments.invite is None else read_invite(arguments.invite)
+    if arguments.device is True:
+        arguments.device, arguments.report = None, arguments.report or REPORT
     findings = []
+
+    def tell(finding: Finding) -> None:
+        findings.append(finding)
+        if not arguments.json:
+            print("\n".join(finding.lines()), flush=True)
+
     with interruptible():
         try:
             target, choices = within(DISK_S, lambda: _read(arguments, invite))
@@ -62,12 +87,30 @@ def run(arguments: argparse.Namespace) -> int:
             raise UserError(
                 f"the node's directory is silent for {DISK_S:.0f} s; see to its drive"
             ) from None
-        for finding in examine(target, choices):
-            findings.append(finding)
-            if not arguments.json:
-                print("\n".join(finding.lines()), flush=True)
+        if arguments.report:
+            if target.is_running and not target.is_paused:
+                raise UserError("the trial could take the node's memory; `p2pdiloco pause` first")
+            _write(arguments.report, "")  # fails now rather than in two minutes
+            examine_device(choices.torch, tell)
+            _write(arguments.report, report_text(findings))
+        else:
+            for finding in examine(target, choices):
+                tell(finding)
     print(json.dumps(document(findings)) if arguments.json else f"\n{conclusion(findings)}")
+    if arguments.report and not arguments.json:
+        print(f"The report is in {arguments.report}. Please send it, also if all is well.")
     return 0 if is_fine(findings) else 1
+
+
+def _write(report: Path, text: str) -> None:
+    try:
+        if report.is_file() and report.read_bytes()[: len(TITLE)] not in (b"", TITLE.encode()):
+            raise UserError(f"{report} exists and is no report; name another file with --report")
+        report.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise UserError(
+            f"{report} cannot be written ({error.strerror}); name another file with --report"
+        ) from error
 
 
 def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinChoices]:

@@ -1,0 +1,163 @@
+"""Compares what a device computes with what the CPU does, and measures its speed."""
+
+import resource
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+
+from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.models.accelerators import activate, traits_of
+from p2pdiloco.models.fit import Fit, Precision, learner_bytes
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.tasks.rl.checks import RolloutConfig
+from p2pdiloco.tasks.rl.episodes import Episode
+from p2pdiloco.tasks.rl.local_rollout import play_step
+from p2pdiloco.tasks.rl.loop import RlLoop
+from p2pdiloco.tasks.rl.replay import replay
+from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco_daemon.doctor.sample_runs import SampleRun
+
+NUM_STEPS = 2
+"""The second step has the optimizer's state, and a gradient for both halves of an adapter."""
+
+LIMITS = {
+    "loss": 0.05,
+    "update": 0.5,
+    "merge": 1e-6,
+    "evaluation": 0.05,
+    "other episodes": 0,
+    "refused replays": 0,
+}
+"""Losses differ in nats. An update's error is relative to its length, and is large in 16 bits:
+AdamW's first steps follow the gradient's signs, and rounding turns those near zero."""
+
+Deviations = dict[str, float]
+"""Differences from the CPU, by the names of `LIMITS`."""
+
+BATCH_FACTORS = (1, 4, 16)
+SHORT_STEP_S = 1.0
+"""After a step that is shorter, a larger batch is tried."""
+
+
+@dataclass(frozen=True, slots=True)
+class Speed:
+    batch_size: int
+    fit: Fit
+    tokens_per_s: float
+    """Of the answers, which are what a run counts."""
+    peak_bytes: int
+    """Since the first step. On the CPU it is that of the whole process."""
+    planned_bytes: int
+
+
+def compare_training(run: SampleRun, device: str, precision: Precision) -> Deviations:
+    """Takes the same steps on both. Then the device gets the CPU's weights, as by a merge, and both
+    are evaluated. The CPU computes in float32, on the same base."""
+    episodes = rewarded_episodes(run) if run.spec.rl else []
+    reference = run.trainer("cpu", "4bit" if precision == "4bit" else "float32")
+    trainer = run.trainer(device, precision)
+    losses = take_steps(trainer, episodes) - take_steps(reference, episodes)
+    first, wanted = np.concatenate(run.first_weights()), weights_of(reference)
+    update = np.concatenate(wanted) - first
+    error = np.concatenate(weights_of(trainer)) - first - update
+    found = {
+        "loss": float(np.abs(losses).max()),
+        "update": float(np.linalg.norm(error) / np.linalg.norm(update)),
+        "merge": _merge_error(trainer, wanted),
+    }
+    task = run.task()
+    if (score := task.score(trainer.model)) and (right := task.score(reference.model)):
+        found["evaluation"] = abs(score.nats_per_token - right.nats_per_token)
+    return found
+
+
+def compare_rollouts(run: SampleRun, device: str) -> Deviations:
+    """Rolls out a step on both, and lets each verify the other's episodes."""
+    rules, engines = _rules(run), [_engine(run, device), _engine(run, "cpu")]
+    own, wanted = (play_step(engine, rules) for engine in engines)
+    refusals = [
+        replay(episode, rules, {0: engine.model}, engine.referee.margin)
+        for engine, episodes in zip(engines, (wanted, own), strict=True)
+        for episode in episodes
+    ]
+    return {
+        "other episodes": sum(a.tokens != b.tokens for a, b in zip(own, wanted, strict=True)),
+        "refused replays": sum(each is not None for each in refusals),
+    }
+
+
+def measure_speed(run: SampleRun, device: str) -> list[Speed]:
+    """Times a step with the spec's batch, and on a fast device with larger ones too."""
+    trainer, found = run.trainer(device), []
+    if reset := getattr(torch.get_device_module(device), "reset_peak_memory_stats", None):
+        reset()
+    for factor in BATCH_FACTORS:
+        trainer.steer(1.0, factor)
+        trainer.step()  # loads kernels and allocates
+        started = time.perf_counter()
+        num_tokens = trainer.step().tokens
+        step_s, fit = time.perf_counter() - started, trainer.fit
+        assert fit
+        planned = learner_bytes(run.spec, fit, traits_of(device))
+        size = factor * run.spec.inner.batch_size
+        found.append(Speed(size, fit, num_tokens / step_s, _peak_bytes(device), planned))
+        if step_s > SHORT_STEP_S:
+            break
+    return found
+
+
+def rewarded_episodes(run: SampleRun) -> list[Episode]:
+    """Returns the CPU's rollouts, with rewards that differ: a random model would earn none."""
+    episodes = play_step(_engine(run, "cpu"), _rules(run))
+    return [replace(each, reward=float(each.trajectory % 2)) for each in episodes]
+
+
+def take_steps(trainer: LocalModel, episodes: Sequence[Episode] = ()) -> Vector:
+    """Returns the losses."""
+    if isinstance(trainer, RlLoop):
+        trainer.shares.set_version(0)
+        trainer.shares.add(0, episodes)
+    return np.array([trainer.step().loss for _ in range(NUM_STEPS)], np.float32)
+
+
+def weights_of(trainer: LocalModel) -> list[Vector]:
+    vectors = [np.empty(each.size, np.float32) for each in trainer.fragments]
+    for p, vector in enumerate(vectors):
+        trainer.read_fragment(p, vector)
+    return vectors
+
+
+def _merge_error(trainer: LocalModel, wanted: Sequence[Vector]) -> float:
+    """Writes the fragments in both ways in which a merge arrives, and reads them back."""
+    for p, values in enumerate(wanted):
+        trainer.overwrite_fragment(p, 4 * values)
+        trainer.rebase_fragment(p, -values, 0.5, steps=0, tokens=0)
+    return float(np.abs(np.concatenate(weights_of(trainer)) - np.concatenate(wanted)).max())
+
+
+def _rules(run: SampleRun) -> RolloutConfig:
+    return rulebook_of(run.task().spec, "doctor", step=0)
+
+
+def _engine(run: SampleRun, device: str) -> Engine:
+    activate(device, is_exact=True)
+    model = run.task().model(device=device)
+    set_weights(model, run.spec, run.first_weights())
+    return Engine(model, Limits(), time.perf_counter, drafter=SuffixDrafter())
+
+
+def _peak_bytes(device: str) -> int:
+    """Apple's allocator keeps no peak, but it keeps what it has taken."""
+    module = torch.get_device_module(device)
+    for name in ("max_memory_allocated", "driver_allocated_memory"):
+        if hasattr(module, name):
+            return int(getattr(module, name)())
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else 1024 * peak

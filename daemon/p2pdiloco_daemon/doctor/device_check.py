@@ -1,0 +1,79 @@
+"""Tries every task on a device, in children that may crash or hang."""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import NoneType
+
+from pydantic import BaseModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.doctor.torch_check import TorchRequest, torch_finding, try_torch
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+)
+
+PARTS = ("text", "chat", "experts", "vit", "resnet", "rl", "rollout", "4bit", "speed")
+"""The slowest is last, so that the others have their time."""
+
+TOTAL_S = 120.0
+"""It counts from the check of torch, whose first import alone can take longer."""
+PART_S = 75.0
+"""One part that hangs leaves time for the others. `speed` takes about half of this on a CPU."""
+
+TRACEBACK_LINES = 30
+ADVICE = "attach the report to a bug; another --precision or --device cpu may work meanwhile"
+
+
+class DeviceRequest(BaseModel, frozen=True):
+    device: str
+    parts: tuple[str, ...]
+    scratch: Path
+    """The caller removes it, since the child may be killed."""
+
+
+TRY_DEVICE = ChildFunction(
+    "p2pdiloco_daemon.doctor.device_process", DeviceRequest, Finding, NoneType
+)
+
+
+def examine_device(request: TorchRequest, tell: Callable[[Finding], None]) -> None:
+    """Checks torch, and then each part on the device that `join` would use."""
+    report = try_torch(request)
+    tell(torch_finding(report))
+    if report.is_right:
+        try_device(report.devices[0], tell)
+
+
+def try_device(device: str, tell: Callable[[Finding], None], parts: Sequence[str] = PARTS) -> None:
+    """Tells one finding for each part, in order. After a failure, a new child takes the rest."""
+    left, deadline = list(parts), time.monotonic() + TOTAL_S
+
+    async def take(finding: Finding) -> None:
+        left.remove(finding.check)
+        tell(finding)
+
+    with TemporaryDirectory(prefix="p2pdiloco-doctor-") as scratch:
+        while left and (left_s := deadline - time.monotonic()) > 0:
+            request = DeviceRequest(device=device, parts=tuple(left), scratch=Path(scratch))
+            timeouts = Timeouts(total_s=left_s, first_progress_s=PART_S, next_progress_s=PART_S)
+            try:
+                asyncio.run(call_in_child(TRY_DEVICE, request, timeouts, on_progress=take))
+            except (ChildFailed, UserError) as error:
+                if left and time.monotonic() < deadline:
+                    tell(_failure(left.pop(0), error))
+    for part in left:
+        advice = "close other programs, and try again"
+        tell(Finding(part, Level.WARNING, f"not done within {TOTAL_S:.0f} s in all", advice))
+
+
+def _failure(part: str, error: ChildFailed | UserError) -> Finding:
+    stderr = error.stderr_tail if isinstance(error, ChildFailed) else ""
+    lines = [line for line in stderr.splitlines() if line.strip(" ^~")]
+    return Finding(part, Level.PROBLEM, str(error), ADVICE, tuple(lines[-TRACEBACK_LINES:]))

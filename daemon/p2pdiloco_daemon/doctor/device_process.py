@@ -1,0 +1,92 @@
+"""The child that tries the parts of `doctor --device`.
+
+It catches no error: after one, a GPU's context is often unusable, so a new child goes on.
+"""
+
+import time
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from p2pdiloco.learn.mixed_precision import BF16_MIN_PARAMETERS, fastest_precision
+from p2pdiloco.models.fit import Precision
+from p2pdiloco_daemon.doctor import sample_runs
+from p2pdiloco_daemon.doctor.comparisons import (
+    LIMITS,
+    Deviations,
+    Speed,
+    compare_rollouts,
+    compare_training,
+    measure_speed,
+)
+from p2pdiloco_daemon.doctor.device_check import ADVICE, TRY_DEVICE, DeviceRequest
+from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.limits.backends import rollout_device
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.call import serve
+
+RUNS = {
+    "text": sample_runs.text,
+    "chat": sample_runs.chat,
+    "speed": lambda folder: sample_runs.chat(folder, sample_runs.LARGE),
+    "experts": sample_runs.experts,
+    "vit": sample_runs.vit,
+    "resnet": sample_runs.resnet,
+    "rl": sample_runs.rl,
+    "rollout": sample_runs.rl,
+    "4bit": sample_runs.chat,
+}
+
+
+def try_part(part: str, device: str, folder: Path) -> Finding:
+    """Builds the part's run in an empty folder, and tries it."""
+    if part == "4bit" and find_spec("bitsandbytes") is None:
+        return Finding(part, Level.SKIPPED, "bitsandbytes is not installed")
+    if part == "rollout" and rollout_device(device) != device:
+        return Finding(part, Level.SKIPPED, "a node rolls out on the CPU, which has float64")
+    run = sample_runs.build(RUNS[part], folder)
+    if part == "speed":
+        return _speed_finding(measure_speed(run, device))
+    if part == "rollout":
+        return _finding(part, "float32", compare_rollouts(run, device))
+    precision = _precision(part, device)
+    return _finding(part, precision, compare_training(run, device, precision))
+
+
+def _precision(part: str, device: str) -> Precision:
+    """Returns a node's choice for a model of real size."""
+    fixed: dict[str, Precision] = {"4bit": "4bit", "rl": "float32"}
+    return fixed.get(part) or fastest_precision(BF16_MIN_PARAMETERS, device, time.process_time)
+
+
+def _finding(part: str, precision: Precision, found: Deviations) -> Finding:
+    text = f"{precision}: " + ", ".join(f"{name} {value:.2g}" for name, value in found.items())
+    if beyond := [name for name, value in found.items() if not value <= LIMITS[name]]:
+        details = tuple(f"{name} may be at most {LIMITS[name]:g}" for name in beyond)
+        return Finding(part, Level.PROBLEM, text, ADVICE, details)
+    return Finding(part, Level.OK, text)
+
+
+def _speed_finding(speeds: list[Speed]) -> Finding:
+    text = f"{speeds[0].fit.precision}: LoRA on 135 M parameters, with short chats"
+    details = tuple(
+        f"batch {each.batch_size}, micro-batch {each.fit.micro_batch_size}: "
+        f"{each.tokens_per_s:,.0f} answer tokens/s, peak {each.peak_bytes / 1e9:.2f} GB, "
+        f"planned {each.planned_bytes / 1e9:.2f} GB"
+        for each in speeds
+    )
+    if not all(each.tokens_per_s for each in speeds):
+        return Finding("speed", Level.PROBLEM, f"{text}: a gradient is not finite", ADVICE, details)
+    return Finding("speed", Level.OK, text, details=details)
+
+
+def _try(request: DeviceRequest, report: Callable[[Finding], None]) -> None:
+    for part in request.parts:
+        with TemporaryDirectory(dir=request.scratch) as folder:
+            report(try_part(part, request.device, Path(folder)))
+
+
+if __name__ == "__main__":
+    quiet_libraries()
+    serve(TRY_DEVICE, _try)

@@ -1,0 +1,175 @@
+"""A run of each task, with random weights and made-up data, built and trained as a real one is."""
+
+import json
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+from PIL import Image
+from pydantic import JsonValue
+
+from p2pdiloco.data.tokenizer import byte_tokenizer
+from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.models.accelerators import activate
+from p2pdiloco.models.fit import Precision, Preferences
+from p2pdiloco.models.presets import build_model
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.recipes import fine_tuning, for_rl, with_defaults
+from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, InnerSpec, ModelSpec, Preset, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.learner.fitting import choose_fit
+from p2pdiloco_daemon.learner.messages import Start
+from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+
+Config = Mapping[str, JsonValue]
+
+TINY: Config = {
+    "model_type": "llama",
+    "vocab_size": 320,
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "tie_word_embeddings": True,
+    "initializer_range": 0.1,  # from the usual 0.02, the layers would hardly affect the loss
+}
+LARGE: Config = {
+    **TINY,
+    "vocab_size": 49152,
+    "hidden_size": 576,
+    "intermediate_size": 1536,
+    "num_hidden_layers": 30,
+    "num_attention_heads": 9,
+    "num_key_value_heads": 3,
+    "initializer_range": 0.02,
+}
+"""The shape of SmolLM2-135M."""
+
+_EXPERTS: Config = {
+    **TINY,
+    "model_type": "qwen3_moe",
+    "num_experts": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 32,
+}
+_TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant: {% endif %}"
+)
+_NUM_CHATS = 200
+
+
+@dataclass(frozen=True, slots=True)
+class SampleRun:
+    spec: RunSpec
+    directory: Path
+
+    def task(self) -> Task:
+        return open_task(self.spec, RunFiles.in_directory(self.directory))
+
+    def first_weights(self) -> list[Vector]:
+        return list(genesis_anchors(self.directory, self.spec))
+
+    def trainer(self, device: str, precision: Precision | None = None) -> LocalModel:
+        """Returns a node's trainer with the first weights. It chooses its fit as a node does."""
+        activate(device, is_exact=self.spec.traits.rolls_out)
+        start = Start(
+            spec=self.spec.model_dump_json(),
+            directory=str(self.directory),
+            node_key="doctor",
+            device=device,
+            threads=1,  # on the CPU, more would only enlarge the micro-batch
+            eval_every_steps=0,
+            preferences=Preferences(precision=precision).model_dump_json(),
+        )
+        task, (fit, _) = self.task(), choose_fit(self.spec, start)
+        trainer = task.trainer(task.model(fit.precision, device), start.node_key, device, fit)
+        for p, values in enumerate(self.first_weights()):
+            trainer.overwrite_fragment(p, np.array(values))
+        return trainer
+
+
+def build(write_inputs: Callable[[Path], RunSpec], folder: Path) -> SampleRun:
+    """Builds a run in an empty folder. `write_inputs` is one of the functions below."""
+    draft, directory = with_defaults(write_inputs(folder)), folder / "run"
+    inner = draft.inner.model_copy(update={"warmup_steps": 0})
+    directory.mkdir()
+    inputs = Inputs(draft.model_copy(update={"inner": inner}), folder)
+    return SampleRun(build_run(inputs, directory, is_kept=False).spec, directory)
+
+
+def text(folder: Path, config: Config = TINY) -> RunSpec:
+    """A new language model, which trains with Muon."""
+    (folder / "text.txt").write_text("\n".join(" ".join(each) for each in _counting()))
+    data = DataSpec(source="files", paths=("text.txt",), sequence_length=64)
+    return RunSpec(name="text", defaults=DEFAULTS, model=ModelSpec(config=dict(config)), data=data)
+
+
+def experts(folder: Path) -> RunSpec:
+    return text(folder, _EXPERTS)
+
+
+def chat(folder: Path, config: Config = TINY) -> RunSpec:
+    """LoRA on chats of 50 to 200 tokens."""
+    rows = [json.dumps({"question": each[0], "answer": each[1]}) for each in _counting()]
+    (folder / "chats.jsonl").write_text("\n".join(rows))
+    data = DataSpec(source="files", paths=("chats.jsonl",))
+    return fine_tuning("chat", _write_checkpoint(folder, config), data, AdapterSpec(), 256)
+
+
+def rl(folder: Path) -> RunSpec:
+    """GRPO with LoRA and a KL penalty, on trajectories of two turns."""
+    draft = fine_tuning("rl", _write_checkpoint(folder, TINY), DataSpec(), AdapterSpec(), 256)
+    sizes = {"num_groups": 2, "group_size": 4, "turns_max": 2, "answer_tokens_max": 8}
+    return for_rl(draft, kl_weight=0.04, **sizes)
+
+
+def vit(folder: Path, preset: Preset = "tiny-vit") -> RunSpec:
+    """A new classifier of images whose class is their brightest channel."""
+    rng = np.random.default_rng(0)
+    for number in range(60):
+        pixels = rng.integers(0, 200, (16, 16, 3), np.uint8)
+        pixels[..., number % 3] += 20
+        (of_class := folder / "images" / str(number % 3)).mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).save(of_class / f"{number}.png")
+    return RunSpec(
+        name="vision",
+        defaults=DEFAULTS,
+        task="vision",
+        model=ModelSpec(preset=preset),
+        data=DataSpec(source="files", paths=("images",)),
+        inner=InnerSpec(batch_size=16),
+    )
+
+
+def resnet(folder: Path) -> RunSpec:
+    """The same with convolutions and batch normalization."""
+    return vit(folder, "tiny-resnet")
+
+
+def _counting() -> list[tuple[str, str]]:
+    rng = random.Random(0)
+    spans = [(rng.randrange(60), rng.randrange(2, 40)) for _ in range(_NUM_CHATS)]
+    return [
+        (f"Count {count} from {first}.", ", ".join(map(str, range(first, first + count))))
+        for first, count in spans
+    ]
+
+
+def _write_checkpoint(folder: Path, config: Config) -> str:
+    tokenizer, checkpoint = byte_tokenizer(), folder / "checkpoint"
+    tokenizer.add_special_tokens({"eos_token": "<|end|>"})
+    tokenizer.chat_template = _TEMPLATE
+    tokenizer.save_pretrained(checkpoint)
+    table = {**config, "eos_token_id": tokenizer.eos_token_id}
+    model = build_model(ModelSpec(config=table), seed=0, sequence_length=256)
+    model.to(torch.bfloat16).save_pretrained(checkpoint)  # type: ignore[operator]
+    return str(checkpoint)
