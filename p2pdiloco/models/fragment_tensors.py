@@ -5,13 +5,15 @@ Reading a sharded one is a collective operation, which every rank must take part
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.models import staging
+from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import Vector
 
 
@@ -44,34 +46,42 @@ class FragmentTensors:
 
     @torch.no_grad()
     def read(self, p: int, out: Vector) -> None:
-        for name, view in self._views(p, out):
-            tensor = self._tensors[name]
-            local = local_shard(tensor)
-            if name in self._residuals:
-                local = local + self._residuals[name].to(local.device)
-            view.copy_(_gathered(local, tensor))
+        for slots, values, is_staged in self._runs(p, out):
+            if is_staged:
+                staging.download([self._tensors[slot.name].detach() for slot in slots], values)
+            else:
+                self._read_one(slots[0].name, values.view(slots[0].shape))
 
     @torch.no_grad()
     def write(self, p: int, values: Vector, share: float = 0.0) -> None:
-        for name, view in self._views(p, values):
-            tensor = self._tensors[name]
-            local, new = local_shard(tensor), shard_like(view, tensor)
-            if local.element_size() < new.element_size():
-                self._write_rounded(name, local, new, share)
-            elif share:
-                local.mul_(share).add_(new.to(local.device))
+        for slots, new, is_staged in self._runs(p, values):
+            if is_staged:
+                staging.upload([self._tensors[slot.name].detach() for slot in slots], new, share)
             else:
-                local.copy_(new)  # zero times NaN would stay NaN
+                self._write_one(slots[0].name, new.view(slots[0].shape), share)
 
-    def _write_rounded(self, name: str, local: Tensor, new: Tensor, share: float) -> None:
-        new = new.to(local.device)
+    def _read_one(self, name: str, out: Tensor) -> None:
+        tensor = self._tensors[name]
+        local = local_shard(tensor)
+        if name in self._residuals:
+            local = local.cpu() + self._residuals[name]
+        out.copy_(_gathered(local, tensor))
+
+    def _write_one(self, name: str, values: Tensor, share: float) -> None:
+        tensor = self._tensors[name]
+        local, new = local_shard(tensor), shard_like(values, tensor)
+        if local.element_size() >= new.element_size():
+            staging.assign(local, new, share)
+            return
+        new = new.cpu()
         if share:
-            residual = self._residuals[name].to(local.device) if name in self._residuals else 0.0
-            new = new + share * (local.float() + residual)
-        local.copy_(new)
-        self._residuals[name] = (new - local).cpu()
+            new = new + share * (local.cpu().float() + self._residuals.get(name, 0.0))
+        rounded = new.to(local.dtype)
+        local.copy_(rounded)
+        self._residuals[name] = new - rounded
 
-    def _views(self, p: int, values: Vector) -> Iterator[tuple[str, Tensor]]:
+    def _runs(self, p: int, values: Vector) -> Iterator[tuple[list[TensorSlot], Tensor, bool]]:
+        """Yields neighbours that are staged together, or a single slot, with their values."""
         fragment = self.fragments[p]
         if values.shape != (fragment.size,) or values.dtype != np.float32:
             raise ValueError(
@@ -79,8 +89,14 @@ class FragmentTensors:
                 f" {list(values.shape)}"
             )
         flat = torch.from_numpy(values)
-        for slot in fragment.slots:
-            yield slot.name, flat[slot.span].view(slot.shape)
+        for device, together in groupby(fragment.slots, self._staging_device):
+            for slots in [list(together)] if device else ([slot] for slot in together):
+                yield slots, flat[slots[0].offset : slots[-1].span.stop], bool(device)
+
+    def _staging_device(self, slot: TensorSlot) -> torch.device | None:
+        tensor = self._tensors[slot.name]
+        is_plain = not is_sharded(tensor) and slot.name not in self._residuals
+        return tensor.device if is_plain and staging.can_stage(tensor) else None
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -116,6 +132,11 @@ def _gathered(local: Tensor, like: Tensor) -> Tensor:
     from torch.distributed.tensor import DTensor
 
     assert isinstance(like, DTensor)
+    local = local.to(like.device)
     return DTensor.from_local(
-        local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride()
+        local,
+        like.device_mesh,
+        like.placements,
+        shape=like.shape,
+        stride=like.stride(),
     ).full_tensor()

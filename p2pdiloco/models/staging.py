@@ -1,0 +1,94 @@
+"""Copies many tensors between an accelerator and one host vector in few transfers.
+
+Each transfer waits for the device, and an adapter has hundreds of small tensors. They pass through
+one bounded buffer on either side. Where the device has no room for its own, they go one by one,
+and the host does the arithmetic. So a merge needs no memory on the device.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+from p2pdiloco.models.accelerators import traits_of
+
+STAGE_VALUES_MAX = 1 << 23
+"""32 MiB, which take a bus far longer than starting the transfer does."""
+
+
+def can_stage(tensor: Tensor) -> bool:
+    return tensor.device.type != "cpu" and tensor.dtype == torch.float32 and tensor.is_contiguous()
+
+
+def download(tensors: Sequence[Tensor], out: Tensor) -> None:
+    """Copies tensors of one device that `can_stage` into `out`, f32 [n]."""
+    for pieces, span in _transfers(tensors):
+        _download(pieces, out[span])
+
+
+def upload(tensors: Sequence[Tensor], values: Tensor, share: float) -> None:
+    """Sets tensors of one device that `can_stage` to `values`, f32 [n], plus `share` times
+    themselves."""
+    for pieces, span in _transfers(tensors):
+        _upload(pieces, values[span], share)
+
+
+def assign(tensor: Tensor, values: Tensor, share: float) -> None:
+    """Sets a tensor to `values` plus `share` times itself, computed where `values` are."""
+    if share:  # zero times NaN would stay NaN
+        values = tensor.to(values.device).mul_(share).add_(values)
+    tensor.copy_(values)
+
+
+def _download(pieces: list[Tensor], out: Tensor) -> None:
+    stage, pinned = _buffers(len(out), pieces[0].device)
+    if stage is None:
+        for piece, part in zip(pieces, _split_like(out, pieces), strict=True):
+            part.copy_(piece)
+    else:
+        torch.cat(pieces, out=stage)
+        out.copy_(stage if pinned is None else pinned.copy_(stage))
+
+
+def _upload(pieces: list[Tensor], values: Tensor, share: float) -> None:
+    stage, pinned = _buffers(len(values), pieces[0].device)
+    if stage is None:
+        for piece, part in zip(pieces, _split_like(values, pieces), strict=True):
+            assign(piece, part, share)
+        return
+    parts = _split_like(stage.copy_(values if pinned is None else pinned.copy_(values)), pieces)
+    if share:
+        torch._foreach_mul_(pieces, share)
+        torch._foreach_add_(pieces, parts)
+    else:
+        torch._foreach_copy_(pieces, parts)
+
+
+def _split_like(vector: Tensor, pieces: Sequence[Tensor]) -> list[Tensor]:
+    return list(vector.split([len(each) for each in pieces]))
+
+
+def _transfers(tensors: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], slice]]:
+    """Yields flat views that fit a buffer together, and their place in the vector."""
+    pieces: list[Tensor] = []
+    start = stop = 0
+    for tensor in tensors:
+        for piece in tensor.view(-1).split(STAGE_VALUES_MAX):
+            if stop - start + len(piece) > STAGE_VALUES_MAX:
+                yield pieces, slice(start, stop)
+                pieces, start = [], stop
+            pieces.append(piece)
+            stop += len(piece)
+    yield pieces, slice(start, stop)
+
+
+def _buffers(size: int, device: torch.device) -> tuple[Tensor | None, Tensor | None]:
+    """Returns a buffer on the device if it has room, and a pinned one if that helps and the host
+    has room. torch's allocators cache both."""
+    stage = pinned = None
+    with suppress(RuntimeError):  # only some allocators have a type for it
+        stage = torch.empty(size, dtype=torch.float32, device=device)
+        if traits_of(device).pins_memory:
+            pinned = torch.empty(size, dtype=torch.float32, device="cpu", pin_memory=True)
+    return stage, pinned
