@@ -1,5 +1,6 @@
 """The inner loop and the evaluation of a local model.
 
+compiled         Compiles a model's layers for training, and goes on without if that fails.
 disagreement     Measures the drift between workers, in predictions and in parameters.
 evaluate         Held-out loss and sampling.
 expert_load      Counts the tokens that the routers send to each expert in training.

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.fit import Precision, product_type
 from p2pdiloco.models.fragment_tensors import local_shard
@@ -17,6 +18,9 @@ FIRST_LOSS_SCALE = 2.0**14
 """A quarter of `torch.amp.GradScaler`'s, since each halving costs a step of every new learner."""
 GROWTH_STEPS = 2000
 """The scale doubles after so many finite gradients in a row, as in `torch.amp.GradScaler`."""
+SKIPPED_STEPS_MAX = 64
+"""After so many in a row the scale has long been 1, so the activations overflow. Some models that
+were trained in bf16 do that."""
 
 
 class MixedPrecision:
@@ -31,7 +35,7 @@ class MixedPrecision:
         self._dtype = float_type(product_type(precision, traits_of(device)))
         self._scales = self._dtype == torch.float16
         self.loss_scale = FIRST_LOSS_SCALE if self._scales else 1.0
-        self._num_finite = 0
+        self._num_finite = self._num_skipped = 0
 
     def autocast(self) -> AbstractContextManager[object]:
         """The context of a forward pass."""
@@ -52,6 +56,12 @@ class MixedPrecision:
         """Halves the scale after a gradient that is not finite, and raises it slowly otherwise."""
         if self._scales:
             self._num_finite = self._num_finite + 1 if is_finite else 0
+            self._num_skipped = 0 if is_finite else self._num_skipped + 1
+            if self._num_skipped > SKIPPED_STEPS_MAX:
+                raise UserError(
+                    "this model overflows fp16 at any loss scale; join with --precision bf16 or "
+                    "float32, which are slower on this device"
+                )
             if not is_finite:
                 self.loss_scale = max(1.0, self.loss_scale / 2)
             elif self._num_finite % GROWTH_STEPS == 0:

@@ -6,6 +6,7 @@ from p2pdiloco.models import devices
 from p2pdiloco.models.devices import DeviceTraits
 
 _HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
+_MPS_FRACTION_MAX = 2.0
 _CDNA_ARCHITECTURES = ("gfx90a", "gfx94", "gfx95")
 _RDNA3_ARCHITECTURES = ("gfx11", "gfx12")
 
@@ -49,3 +50,11 @@ def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
         module.set_device(device)
     if traits_of(device).has_tf32:
         torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = not is_exact
+
+
+def limit_memory(device: torch.device | str, num_bytes: int) -> None:
+    """Makes Apple's GPU run out of memory beyond `num_bytes`. Its own limit lies above the RAM, so
+    the Mac would swap before a step is repeated in smaller parts. A card has a limit by nature."""
+    if torch.device(device).type == "mps":
+        fraction = max(1, num_bytes) / torch.mps.recommended_max_memory()  # 0 would lift the limit
+        torch.mps.set_per_process_memory_fraction(min(fraction, _MPS_FRACTION_MAX))

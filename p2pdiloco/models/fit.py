@@ -54,6 +54,7 @@ class Preferences(BaseModel):
     precision: Precision | None = None
     micro_batch_size: int | None = None
     gradient_checkpointing: bool | None = None
+    compiles: bool = False
 
 
 @dataclass(frozen=True, slots=True)

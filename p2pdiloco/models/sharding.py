@@ -20,7 +20,7 @@ def shard_model(model: torch.nn.Module, device: str) -> None:
     assert dist.group.WORLD
     mesh = DeviceMesh.from_group(dist.group.WORLD, torch.device(device).type)
     uses = _uses(model)
-    for block in list(_blocks(model)):
+    for block in list(blocks_of(model)):
         if all(uses[key] == count for key, count in _uses(block).items()):  # else it is tied
             fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
@@ -36,14 +36,14 @@ def reshard(model: torch.nn.Module) -> None:
             module.reshard()
 
 
-def _blocks(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
+def blocks_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
     """The members of the outermost lists, such as a transformer's layers."""
     for child in module.children():
         is_container = isinstance(child, torch.nn.ModuleList | torch.nn.ModuleDict)
         if isinstance(module, torch.nn.ModuleList) and not is_container:
             yield child
         else:
-            yield from _blocks(child)
+            yield from blocks_of(child)
 
 
 def _uses(module: torch.nn.Module) -> Counter[int]:

@@ -124,6 +124,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="for --task chat (default: generated word problems) or vision (default: digits)",
     )
     parser.add_argument(
+        "--device",
+        default="auto",
+        help="where all nodes train, as for `join` (default: auto, a GPU if there is one)",
+    )
+    parser.add_argument(
         "--json", action="store_true", help="print the outcome as one JSON object on the last line"
     )
     parser.set_defaults(run=run)
@@ -144,6 +149,7 @@ def run(arguments: argparse.Namespace) -> int:
                 num_nodes=arguments.nodes,
                 first_port=arguments.port,
                 minutes=arguments.minutes,
+                device=arguments.device,
                 home=Home(forkserver=forkserver),
             )
             outcome = asyncio.run(run_demo(options, display))

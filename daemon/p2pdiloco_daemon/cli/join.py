@@ -141,7 +141,8 @@ def _add_device_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--device",
         default="auto",
-        help="where to train: auto, cpu, cuda, cuda:1, mps (default: auto, the fastest there is)",
+        help="where to train: auto, cpu, cuda, cuda:1, xpu, mps (default: auto, the GPU with the "
+        "most free memory, if there is one)",
     )
     # These abbreviated --device before there was --devices.
     group.add_argument(
@@ -202,6 +203,12 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
         choices=("auto", "on", "off"),
         default="auto",
         help="compute activations again instead of keeping them: less memory, slower steps",
+    )
+    group.add_argument(
+        "--compile",
+        action="store_true",
+        help="compile the model's layers with torch.compile: the first step takes up to minutes, "
+        "and later ones may be faster; needs a C++ compiler",
     )
 
 

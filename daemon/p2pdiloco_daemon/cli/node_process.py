@@ -183,7 +183,10 @@ def _run_node(
 
 
 def _options(arguments: argparse.Namespace, forkserver: Forkserver | None) -> NodeOptions:
+    from p2pdiloco_daemon.learner.device import idle_gpus
+
     device, *more_devices = _devices(arguments)
+    is_chosen = arguments.device != "auto" or arguments.devices or arguments.attach
     return NodeOptions(
         directory=arguments.dir,
         via=tuple(arguments.via),
@@ -191,6 +194,7 @@ def _options(arguments: argparse.Namespace, forkserver: Forkserver | None) -> No
         announced=announced_addresses(arguments.announce),
         device=device,
         more_devices=tuple(more_devices),
+        idle_gpus=idle_gpus() if device == "cpu" and not is_chosen else (),
         is_sharded=arguments.shard,
         attaches=arguments.attach,
         rollouts=arguments.rollouts,
@@ -247,6 +251,7 @@ def _preferences(arguments: argparse.Namespace) -> Preferences:
         precision=None if arguments.precision == "auto" else arguments.precision,
         micro_batch_size=arguments.micro_batch,
         gradient_checkpointing={"on": True, "off": False}.get(arguments.gradient_checkpointing),
+        compiles=arguments.compile,
     )
 
 

@@ -39,6 +39,7 @@ class DemoOptions:
     first_port: int
     minutes: float | None
     home: Home
+    device: str = "auto"
 
 
 class StopRequests:
@@ -146,7 +147,8 @@ async def _nodes(options: DemoOptions, invite: str) -> AsyncIterator[list[NodePr
         for index in range(options.num_nodes):
             directory = options.directory / f"node-{index + 1}"
             port = options.first_port + index
-            nodes.append(await start_node(directory, port, invite, options.home, _STAY + consent))
+            flags = (*_STAY, *consent, f"--device={options.device}")
+            nodes.append(await start_node(directory, port, invite, options.home, flags))
         yield nodes
     finally:
         await end(nodes)

@@ -1,17 +1,14 @@
 """The child that takes a training step on the device that `join` would use."""
 
-import os
 from collections.abc import Callable
 
 import torch
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.doctor.torch_check import TRY_TORCH, TorchReport, TorchRequest
-from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus, unusable_gpus
+from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus, idle_gpus
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import serve
-
-_NVIDIA_DRIVER_FILES = ("/dev/nvidia0", "/usr/lib/wsl/lib/nvidia-smi")
 
 
 def _try(request: TorchRequest, report_progress: Callable[[TorchReport], None]) -> TorchReport:
@@ -29,20 +26,11 @@ def _try(request: TorchRequest, report_progress: Callable[[TorchReport], None]) 
             devices = choose_devices(request.devices, count_gpus())
     except UserError as error:
         return extend(report, refusal=str(error))
-    report = extend(report, devices=devices, idle_gpus=_idle_gpus())
+    report = extend(report, devices=devices, idle_gpus=idle_gpus())
     if devices[0].startswith("cuda"):
         name, free = torch.cuda.get_device_name(devices[0]), min(map(free_memory_bytes, devices))
         report = extend(report, device_name=name, free_device_bytes=free)
     return extend(report, is_right=_computes_right(devices[0]))
-
-
-def _idle_gpus() -> tuple[str, ...]:
-    if not torch.cuda.is_available() and any(map(os.path.exists, _NVIDIA_DRIVER_FILES)):
-        if torch.version.cuda is None:
-            return ("there is an NVIDIA GPU, but this torch is built for the CPU",)
-        why = f"its driver is too old for CUDA {torch.version.cuda}, or it is hidden"
-        return (f"torch does not see the NVIDIA GPU: {why} by CUDA_VISIBLE_DEVICES",)
-    return tuple(unusable_gpus().values())
 
 
 def _computes_right(device: str) -> bool:

@@ -1,5 +1,6 @@
 """Selects the devices that a learner trains on."""
 
+import asyncio
 import logging
 import re
 import sys
@@ -10,6 +11,8 @@ from collections.abc import Sequence
 import torch
 
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco_daemon.limits.resources import free_gpu_bytes
+from p2pdiloco_daemon.system.graphics_cards import Maker, card_makers
 
 RANKS_MAX = 64
 """More than any machine has GPUs. Each rank is a process with its own copy of torch's state."""
@@ -20,25 +23,73 @@ logger = logging.getLogger(__name__)
 
 
 def choose_device(wanted: str) -> str:
-    """A torch device name; `auto` is the fastest that works. Raises UserError if this machine lacks
-    it."""
+    """A torch device name; `auto` is a GPU that works, if any. Raises UserError if this machine
+    lacks it."""
     available, unusable = available_devices(), unusable_gpus()
     if wanted == "auto":
-        usable = [name for name in available if _indexed(name) not in unusable]
-        chosen = next((name for name in usable if name.startswith("cuda")), usable[-1])
-        if chosen != "cuda" and unusable:
-            why = "; ".join(unusable.values())
+        gpus = [name for name in available if name != "cpu" and _indexed(name) not in unusable]
+        chosen = _roomiest(gpus) if gpus else "cpu"
+        if reasons := unusable.values() if gpus else idle_gpus():
+            why = "; ".join(reasons)
             logger.warning("training on %s, because %s; %s", chosen, why, OTHER_BUILD)
         return chosen
     if wanted not in available:
-        raise UserError(
-            f"--device {wanted} cannot be used; this machine has: {', '.join(available)}"
-        )
+        has = f"this machine has: {', '.join(available)}"
+        raise UserError("; ".join([f"--device {wanted} cannot be used", has, *idle_gpus()]))
     if why_not := unusable.get(_indexed(wanted)):
         raise UserError(
             f"--device {wanted} cannot be used: {why_not}; {OTHER_BUILD}, or take --device cpu"
         )
     return wanted
+
+
+def _roomiest(gpus: Sequence[str]) -> str:
+    """Returns the card with the most free memory. Graphics in the processor come last, since they
+    count the host's memory."""
+    cards = [name for name in gpus if ":" in name]
+    cards = [name for name in cards if not _is_integrated(name)] or cards
+    if len(cards) > 1:
+        free = asyncio.run(_free_bytes(cards))
+        cards = [cards[free.index(max(free))]]
+    return cards[0].removesuffix(":0") if cards else gpus[-1]
+
+
+def _is_integrated(card: str) -> bool:
+    kind, _, index = card.partition(":")
+    describe = getattr(torch.get_device_module(kind), "get_device_properties", lambda _: None)
+    properties = describe(int(index))
+    return any(getattr(properties, name, False) for name in ("is_integrated", "is_integrated_gpu"))
+
+
+async def _free_bytes(cards: Sequence[str]) -> list[int]:
+    async def ask(card: str) -> int:
+        try:
+            return await free_gpu_bytes(card)
+        except UserError as error:  # as when it has no room even for a context
+            logger.warning("%s", error)
+            return 0
+
+    async with asyncio.TaskGroup() as tasks:
+        answers = [tasks.create_task(ask(card), name=f"memory of {card}") for card in cards]
+    return [each.result() for each in answers]
+
+
+def idle_gpus() -> tuple[str, ...]:
+    """Returns why torch cannot use the machine's GPUs; nothing if it can, or if there are none."""
+    if available_devices() != ["cpu"]:
+        return tuple(unusable_gpus().values())
+    return tuple(map(_why_unseen, card_makers()))
+
+
+def _why_unseen(maker: Maker) -> str:
+    versions = {"NVIDIA": "cuda", "AMD": "hip", "Intel": "xpu"}
+    if getattr(torch.version, versions[maker], None) is None:
+        builds = {"NVIDIA": "CUDA", "AMD": "ROCm", "Intel": "XPU"}
+        return f"there is an {maker} GPU, but this torch is not built for {builds[maker]}"
+    why = "its driver is missing, or this user may not open /dev/dri and /dev/kfd"
+    if maker == "NVIDIA":
+        why = f"its driver is missing or too old for CUDA {torch.version.cuda}"
+    return f"torch does not see the {maker} GPU: {why}, or a container or a variable hides it"
 
 
 def unusable_gpus() -> dict[str, str]:
@@ -146,10 +197,15 @@ def count_gpus() -> int:
 
 
 def available_devices() -> list[str]:
-    """Lists the devices, slowest first; `cuda` is the first of several GPUs."""
+    """Lists the CPU and the accelerators; a name without an index is the first of its kind."""
+    kinds = ["mps", "xpu", "cuda"]
     devices = ["cpu"]
-    if torch.backends.mps.is_available():
-        devices.append("mps")
-    if torch.cuda.is_available():
-        devices += ["cuda", *(f"cuda:{index}" for index in range(torch.cuda.device_count()))]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # of a driver that is too old, which `idle_gpus` tells
+        if torch.accelerator.is_available() and (own := torch.accelerator.current_accelerator()):
+            kinds.append(own.type)
+        for kind in dict.fromkeys(kinds):
+            if (module := torch.get_device_module(kind)).is_available():
+                count = 0 if kind == "mps" else module.device_count()
+                devices += [kind, *(f"{kind}:{index}" for index in range(count))]
     return devices

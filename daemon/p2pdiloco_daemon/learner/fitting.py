@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from p2pdiloco.learn.mixed_precision import fastest_precision
-from p2pdiloco.models.accelerators import traits_of
+from p2pdiloco.models.accelerators import limit_memory, traits_of
 from p2pdiloco.models.devices import TABLE
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
@@ -16,13 +16,17 @@ from p2pdiloco.models.fit import (
     Fit,
     Precision,
     Preferences,
+    learner_bytes,
     plan_fit,
     smallest_fit,
 )
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding
-from p2pdiloco_daemon.system.memory import free_memory_bytes
+from p2pdiloco_daemon.system.memory import free_memory_bytes, total_host_bytes
+
+KERNEL_BYTES = 500_000_000
+"""The room beyond its plan that a learner on a Mac gets in any case, for Metal's own buffers."""
 
 _PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
 """A card that is fast in one of these can compute in those before it."""
@@ -42,6 +46,8 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
         fit, where = _plan_rank(spec, device, wanted, start), "each device"
     else:
         fit, where = plan_fit(spec, device, wanted, start.num_oom_kills), start.device
+    planned = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
+    limit_memory(start.device, min(max(device.free_bytes, int(planned)), total_host_bytes()))
     if start.num_oom_kills:
         return fit, "the system ended the last learner for lack of memory"
     if is_limited:

@@ -67,7 +67,6 @@ def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: 
             if is_sharded:
                 shard_model(model, device)
         dist.all_reduce(torch.zeros(1))  # a barrier that keeps no GPU busy
-    torch.seed()  # or forks, and GPUs that building has seeded, would drop out the same units
     trainer = task.trainer(model, node_key, device, fit)
     if not isinstance(trainer, MicroBatchLoop):
         raise UserError(

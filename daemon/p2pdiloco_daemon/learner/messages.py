@@ -337,6 +337,8 @@ class Fitted:
     micro_batch_size: int
     gradient_checkpointing: bool
     reason: str
+    compilation: str = ""
+    """What became of `--compile`, in words."""
 
 
 @dataclass(frozen=True, slots=True)

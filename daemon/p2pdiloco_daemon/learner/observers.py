@@ -4,6 +4,7 @@ from dataclasses import asdict, dataclass
 
 import torch
 
+from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
@@ -38,6 +39,8 @@ class ChangeReporter:
     _task: Task
     _trainer: LocalModel
     _why_fit: str
+    _compiled: CompiledLayers | None = None
+    _compilation: str = ""
     _fit: Fit | None = None
     _shard: int | None = None
 
@@ -48,12 +51,22 @@ class ChangeReporter:
     def report(self) -> None:
         self._report_routing()
         fit, shard = self._trainer.fit, self._task.shard
-        if fit and fit != self._fit:
-            reason = "a step ran out of memory" if self._fit else self._why_fit
-            self._control.post(messages.Fitted(**asdict(fit), reason=reason))
+        if self._fit and fit != self._fit:
+            self._why_fit = "a step ran out of memory"
+        compilation = self._describe_compilation()
+        if fit and (fit, compilation) != (self._fit, self._compilation):
+            self._control.post(
+                messages.Fitted(**asdict(fit), reason=self._why_fit, compilation=compilation)
+            )
         if shard is not None and shard != self._shard:
             self._control.post(messages.ShardOpened(shard))
-        self._fit, self._shard = fit, shard
+        self._fit, self._shard, self._compilation = fit, shard, compilation
+
+    def _describe_compilation(self) -> str:
+        if self._compiled is None:
+            return ""
+        problem = self._compiled.problem
+        return "compiled" if problem is None else f"without --compile, which failed: {problem}"
 
     def _report_routing(self) -> None:
         step = self._trainer.num_steps

@@ -15,9 +15,10 @@ from pathlib import Path
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate
-from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX
+from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX, Preferences
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
@@ -45,6 +46,10 @@ CHECKPOINT_NAME = "inner.safetensors"
 """The inner checkpoint in the node's directory: Adam's moments, cursor and step count, but no
 weights."""
 
+KERNELS_NAME = "kernels"
+"""The cache of `--compile` in the node's directory, unless the user has named another."""
+_KERNELS_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
+
 
 @dataclass(frozen=True, slots=True)
 class _Rank:
@@ -55,6 +60,7 @@ class _Rank:
     trainer: LocalModel
     why_fit: str
     checkpoint_problem: str | None
+    compiled: CompiledLayers | None
 
 
 def main(control_fd: int, memory_fd: int) -> None:
@@ -86,9 +92,8 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start)
     model = task.model(fit.precision, start.device)
-    torch.seed()  # building has left the run's seed on a GPU, so all would drop out the same units
     trainer = task.trainer(model, start.node_key, start.device, fit)
-    local = _Rank(spec, task, trainer, why_fit, _restore(trainer, start))
+    local = _prepare(start, spec, task, trainer, why_fit)
     _lead(start, control, memory_fd, local, trainer, TaskEvaluator(task, model))
 
 
@@ -103,7 +108,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         join_group(rank, len(devices), own.device, store_fd)
         fit, why_fit = choose_fit(spec, own)
         trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
-        local = _Rank(spec, task, trainer, why_fit, _restore(trainer, own))
+        local = _prepare(own, spec, task, trainer, why_fit)
         return local, Group(trainer, TaskEvaluator(task, trainer.model))
 
     def serve(rank: int) -> None:
@@ -124,6 +129,16 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
         unmap_large_blocks()  # or the heap keeps most of what checkpointing frees
     return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))
+
+
+def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_fit: str) -> _Rank:
+    torch.seed()  # forks, and GPUs that building has seeded, would drop out the same units
+    compiled = None
+    if Preferences.model_validate_json(start.preferences).compiles:
+        if os.environ.get(_KERNELS_VARIABLE, os.sep) == os.sep:  # the command's stand-in for none
+            os.environ[_KERNELS_VARIABLE] = str(Path(start.directory) / KERNELS_NAME)
+        compiled = CompiledLayers(trainer.model, start.device)
+    return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled)
 
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:
@@ -150,7 +165,7 @@ def _lead(
         control.post(messages.CheckpointFailed(local.checkpoint_problem))
     size = num_parameters(local.trainer.model)
     control.post(messages.Ready(size, _describe_devices(start), trainer.num_steps))
-    changes = ChangeReporter(control, local.task, local.trainer, local.why_fit)
+    changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
     changes.report()
     process = LearnerProcess(
         control,

@@ -162,4 +162,6 @@ def _fit(event: learners.Fitted) -> view.Fit:
         f"{event.precision}, micro-batches of {event.micro_batch_size}, "
         f"gradient checkpointing {'on' if event.gradient_checkpointing else 'off'}"
     )
-    return view.Fit(**asdict(event), words=words)
+    facts = asdict(event)
+    compilation = facts.pop("compilation")
+    return view.Fit(**facts, words=f"{words}, {compilation}" if compilation else words)

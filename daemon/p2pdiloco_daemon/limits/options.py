@@ -22,6 +22,8 @@ class NodeOptions:
     device: str
     more_devices: tuple[str, ...] = ()
     """The devices of further ranks, which train with `device` as one learner."""
+    idle_gpus: tuple[str, ...] = ()
+    """Why the node has taken the CPU although the machine has a GPU."""
     is_sharded: bool = False
     """Whether the ranks share out the model between them."""
     attaches: bool = False
@@ -61,6 +63,11 @@ class NodeOptions:
                 "leave out --devices, and start a node on each with its own --device, --dir and "
                 "--port"
             )
+        if self.preferences.compiles and (self.attaches or spec.traits.rolls_out):
+            why = "a script compiles its own model"
+            if not self.attaches:
+                why = f"the run {spec.name} learns from rollouts, whose steps it cannot compile"
+            raise UserError(f"--compile is for the node's own learner, but {why}; leave it out")
         if self.rollouts and not spec.traits.generates_text:
             raise UserError(
                 f"--rollouts generates text, which a node cannot do with the model of the run "

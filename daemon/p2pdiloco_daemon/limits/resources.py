@@ -66,7 +66,7 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
     needs, advice = memory_to_join(spec, options), _advice(spec, options)
     for gpu in (each for each in _devices(options) if not best_traits(each).shares_host_memory):
-        free = await _free_gpu_bytes(gpu)
+        free = await free_gpu_bytes(gpu)
         logger.info("%s", _require(f"memory on {gpu}", needs.gpu_bytes, free, advice))
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
     logger.info("%s", _require("memory", needs.host_bytes, free, advice))
@@ -160,7 +160,7 @@ def _advice(spec: RunSpec, options: NodeOptions) -> str:
     return f"{', '.join(ways)}, or join from a larger machine"
 
 
-async def _free_gpu_bytes(device: str) -> int:
+async def free_gpu_bytes(device: str) -> int:
     try:
         return await call_in_child(FREE_GPU_BYTES, device, GPU_TIMEOUTS)
     except ChildFailed as error:

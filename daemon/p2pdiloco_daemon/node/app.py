@@ -143,6 +143,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     generates = bool(context.options.rollouts or signed.spec.traits.rolls_out)
     context.control.num_workers = 1 + len(context.options.more_devices) + generates
     control, options = context.control, context.options
+    context.status.idle_gpus = options.idle_gpus
     limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
     relief = await asyncio.to_thread(relief_to_join, signed.spec, options, limit, control.threads)
     async with AsyncExitStack() as stack:

@@ -92,6 +92,7 @@ class StatusBuilder:
     provision: ProvisionReport = field(default_factory=ProvisionReport)
     isolation: Isolation = field(default_factory=Isolation)
     has_network: bool = True
+    idle_gpus: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         self._started = self.now()
@@ -169,6 +170,7 @@ class StatusBuilder:
             refusal=network.refusal() if network else None,
             isolation_reason=network.isolation_reason() if network else None,
             has_network=self.has_network,
+            idle_gpus=self.idle_gpus,
             stops_in_s=self.isolation.stops_in_s,
         )
         return self._core.add_facts(facts) if self._core else facts

@@ -62,6 +62,8 @@ class Facts:
     why_detached: str | None = None
     rollouts_death: str | None = None
     disk_error: str | None = None
+    idle_gpus: Sequence[str] = ()
+    """Why it trains on the CPU although a GPU is there."""
 
     network_problem: str | None = None
     refusal: str | None = None
@@ -140,6 +142,18 @@ def _leaving(facts: Facts) -> Finding | None:
 
 
 # ---------------------------------------------------------------- problems of this machine
+
+
+def _gpu_unused(facts: Facts) -> Finding | None:
+    if not facts.idle_gpus or facts.condition not in (Condition.TRAINING, Condition.ISOLATED):
+        return None
+    return Finding.of(
+        Cause.GPU_UNUSED,
+        "This node trains on the CPU, although the machine has a GPU.",
+        _as_sentence("; ".join(facts.idle_gpus)),
+        "Install a torch that fits the GPU and its driver (docs/how-to/install.md#which-torch), "
+        "or join with `--device cpu` to leave it so.",
+    )
 
 
 def _disk(facts: Facts) -> Finding | None:
@@ -373,6 +387,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _waiting_for_learner,
     _isolated,
     _training,
+    _gpu_unused,
     _little_gain,
 )
 

@@ -47,6 +47,7 @@ class Cause(Enum):
     ISOLATED = "isolated", "Isolated", "warn", NodeState.ISOLATED
     ALONE = "alone", "Training alone", "busy", NodeState.ISOLATED
     TRAINING = "training", "Training", "good", NodeState.TRAINING
+    GPU_UNUSED = "gpu_unused", "GPU unused", "warn", None
     LITTLE_GAIN = "little_gain", "Little gain", "warn", None
 
     def __new__(cls, value: str, label: str, tone: Tone, state: NodeState | None) -> Self:

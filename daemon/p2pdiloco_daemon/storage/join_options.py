@@ -17,7 +17,7 @@ OPTIONS_FILE = "join-options.json"
 KEPT = (
     *("port", "listen", "via", "stay", "attach", "rollouts", "rollout_backend", "pacing_target"),
     *("device", "devices", "shard", "base", "precision", "micro_batch", "gradient_checkpointing"),
-    *("credit", "announce"),
+    *("credit", "announce", "compile"),
 )
 """The options that are saved, by their names in the parsed arguments of `join`."""
 

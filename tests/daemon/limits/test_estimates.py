@@ -148,7 +148,7 @@ def test_sharding_fits_a_model_that_no_single_gpu_holds(
     async def free_gpu_bytes(device: str) -> int:
         return {"cuda:0": 20 * NUM, "cuda:1": 12 * NUM}[device]
 
-    monkeypatch.setattr(resources, "_free_gpu_bytes", free_gpu_bytes)
+    monkeypatch.setattr(resources, "free_gpu_bytes", free_gpu_bytes)
     with pytest.raises(UserError, match=r"9\.6 GB of memory on cuda:1.* add --shard"):
         join(tmp_path, "cuda:0", more_devices=("cuda:1",))
     join(tmp_path, "cuda:0", more_devices=("cuda:1",), is_sharded=True)

@@ -56,6 +56,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "offline": {
         "isolation_reason": f"cannot reach bootstrap peer 12D3KooW{'a' * 36}b4pwy3Zz; trying again"
     },
+    "old_driver": {"idle_gpus": ["the driver is too old"]},
     "unplugged": {"has_network": False},
     "warned": {"stops_in_s": 61.0},
     "waits": {"stops_in_s": 0.0},
@@ -101,6 +102,8 @@ swarm full dead            | error     | disk_full learner_dead        | No spac
 swarm no_p2pd              | training  | network_down training         | p2pd ended
 swarm no_file              | training  | file_unavailable training     | Cannot get base/w
 swarm faulty               | training  | faulty training               | leave this node's work out
+swarm old_driver           | training  | training gpu_unused           | driver is too old
+start old_driver           | starting  | starting                      | Starting
 swarm short                | training  | training little_gain          | 12 merges and 60 bits
 first short                | following | following little_gain         | unlikely to beat
 alone short                | isolated  | alone                         | No other node trains

@@ -22,6 +22,7 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.models.accelerators import activate
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
@@ -356,6 +357,7 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     task = open_task(RunSpec.model_validate_json(start.spec), files)
     spec = task.spec
     fragments = fragments_of(spec)
+    activate(start.device, is_exact=True)
     model = task.model(device=start.device)
     limits = Limits(
         cache_bytes=start.cache_bytes,

@@ -1,0 +1,38 @@
+"""Finds a Linux machine's graphics cards, whether or not torch can use them. All calls block."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+Maker = Literal["NVIDIA", "AMD", "Intel"]
+
+AMD_MEMORY_BYTES_MIN = 3 << 30
+"""The graphics in a processor reserve less than this, and a card worth training on has more."""
+
+_MAKERS: dict[str, Maker] = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
+_DISPLAY_CLASS = "0x03"
+_INTEL_BUILT_IN = "0000:00:02."
+"""The PCI address of the graphics in Intel's processors."""
+_NVIDIA_DRIVER_FILES = ("dev/nvidia0", "usr/lib/wsl/lib/nvidia-smi")
+
+
+def card_makers(root: Path = Path("/")) -> list[Maker]:
+    """The makers of the cards, without graphics that are part of the processor."""
+    makers = {_maker(each) for each in root.glob("sys/bus/pci/devices/*")}
+    if any((root / name).exists() for name in _NVIDIA_DRIVER_FILES):  # WSL shows no such bus
+        makers.add("NVIDIA")
+    return [each for each in _MAKERS.values() if each in makers]
+
+
+def _maker(device: Path) -> Maker | None:
+    with suppress(OSError, ValueError):
+        maker = _MAKERS.get((device / "vendor").read_text().strip())
+        if maker == "AMD":
+            is_card = int((device / "mem_info_vram_total").read_text()) >= AMD_MEMORY_BYTES_MIN
+        else:
+            is_display = (device / "class").read_text().startswith(_DISPLAY_CLASS)
+            is_card = is_display and not (
+                maker == "Intel" and device.name.startswith(_INTEL_BUILT_IN)
+            )
+        return maker if is_card else None
+    return None
