@@ -27,6 +27,7 @@ from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.devices import AMPERE
 from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
@@ -45,7 +46,7 @@ from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 OUTPUT = RESULTS / "device_operations"
-CARD = Device(free_bytes=23 * 10**9, bf16_is_faster=True)
+CARD = Device(free_bytes=23 * 10**9, fastest="bf16", traits=AMPERE)
 UPLINK_MBIT = 20
 EXAMPLES_MIN = 32
 """So many are counted in each case, or one step if that has more."""

@@ -1,7 +1,10 @@
 """Models: presets, checkpoints, adapters, and how they fit a machine.
 
+accelerators      Asks torch which row of `devices` a device has, and sets torch up for it.
 adapters          LoRA by `peft`: only the adapter is trained, merged and sent.
+attention_shape   Reads the sizes of a model's attention from the config in a spec.
 checkpoint        Loads pretrained checkpoints from a folder or the Hugging Face hub.
+devices           The table of what each kind of device computes best with.
 experts           Finds the parts of a mixture of experts, by transformers 5's conventions.
 fit               Plans a learner's precision, micro-batch and gradient checkpointing.
 four_bit          A frozen base with 4-bit linear layers, by bitsandbytes.
@@ -15,6 +18,7 @@ probes            Short passes that check that a model trains, and measure its m
 refusals          Explains why a would-be checkpoint cannot be trained, and what to do.
 run_model         Rebuilds a run's model from the signed spec and the run's files.
 sharding          Shards a model by FSDP2 among the ranks of the default process group.
+staging           Copies many tensors between an accelerator and one host vector in few transfers.
 towers            Drops the towers of a multimodal model: the parts that text does not use.
 vision            Image classifiers: presets, any transformers configuration, any checkpoint.
 """

@@ -52,15 +52,11 @@ def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
     os.environ.update(
         GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1", NCCL_RAS_ENABLE="0"
     )
-    backend = "gloo"
-    if torch.device(device).type == "cuda":
-        torch.cuda.set_device(device)
-        backend = "cpu:gloo,cuda:nccl"
+    backend = "gloo" if device == "cpu" else "cpu:gloo,cuda:nccl"
     store = dist.FileStore(f"/proc/self/fd/{store_fd}", size)  # type: ignore[attr-defined]
     dist.init_process_group(
         backend, store=store, rank=rank, world_size=size, timeout=COLLECTIVE_TIMEOUT
     )
-    torch.manual_seed((torch.initial_seed() + rank) % 2**63)  # forks would drop out the same units
 
 
 def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: bool) -> LocalModel:

@@ -337,6 +337,15 @@ class Fitted:
     micro_batch_size: int
     gradient_checkpointing: bool
     reason: str
+    compilation: str = ""
+    """What became of `--compile`, in words."""
+
+
+@dataclass(frozen=True, slots=True)
+class Remarked:
+    """A sentence for the log: the learner goes on, but not in the usual way."""
+
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -422,6 +431,7 @@ Message = (
     | Evaluated
     | ShardOpened
     | Fitted
+    | Remarked
     | Routed
     | Idle
     | ShareProcessed

@@ -126,6 +126,8 @@ class LearnerReport(view.Learner):
             case learners.Fitted():
                 self.fit = _fit(event)
                 logger.info("the learner computes in %s (%s)", self.fit.words, event.reason)
+            case learners.Remarked():
+                logger.warning("%s", event.text)
             case learners.ShareProcessed():
                 self.shares.take(event)
             case _:
@@ -162,4 +164,6 @@ def _fit(event: learners.Fitted) -> view.Fit:
         f"{event.precision}, micro-batches of {event.micro_batch_size}, "
         f"gradient checkpointing {'on' if event.gradient_checkpointing else 'off'}"
     )
-    return view.Fit(**asdict(event), words=words)
+    facts = asdict(event)
+    compilation = facts.pop("compilation")
+    return view.Fit(**facts, words=f"{words}, {compilation}" if compilation else words)

@@ -77,7 +77,8 @@ def test_too_little_memory_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_a_gpu_is_asked_by_a_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, words: str
 ) -> None:
-    (tmp_path / "torch.py").write_text(f"class cuda: mem_get_info = lambda device: {answer}")
+    card = f"class cuda: mem_get_info = lambda device: {answer}"
+    (tmp_path / "torch.py").write_text(f"{card}\nget_device_module = lambda device: cuda")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
     with pytest.raises(UserError, match=words):
         join(tmp_path, "cuda")
@@ -147,7 +148,7 @@ def test_sharding_fits_a_model_that_no_single_gpu_holds(
     async def free_gpu_bytes(device: str) -> int:
         return {"cuda:0": 20 * NUM, "cuda:1": 12 * NUM}[device]
 
-    monkeypatch.setattr(resources, "_free_gpu_bytes", free_gpu_bytes)
+    monkeypatch.setattr(resources, "free_gpu_bytes", free_gpu_bytes)
     with pytest.raises(UserError, match=r"9\.6 GB of memory on cuda:1.* add --shard"):
         join(tmp_path, "cuda:0", more_devices=("cuda:1",))
     join(tmp_path, "cuda:0", more_devices=("cuda:1",), is_sharded=True)
