@@ -2,8 +2,8 @@
 
 accelerators      Asks torch which row of `devices` a device has, and sets torch up for it.
 adapters          LoRA by `peft`: only the adapter is trained, merged and sent.
-attention_shape   Reads the sizes of a model's attention from the config in a spec.
 checkpoint        Loads pretrained checkpoints from a folder or the Hugging Face hub.
+config_sizes      Reads a model's sizes from the config in a spec, without transformers.
 devices           The table of what each kind of device computes best with.
 experts           Finds the parts of a mixture of experts, by transformers 5's conventions.
 fit               Plans a learner's precision, micro-batch and gradient checkpointing.

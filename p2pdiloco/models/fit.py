@@ -10,7 +10,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict
 
-from p2pdiloco.models.attention_shape import attention_shape
+from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import CPU, HALVES, DeviceTraits, FloatType
 from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX
 from p2pdiloco.spec import Footprint, RunSpec
@@ -24,6 +24,14 @@ TRAINED_BYTES_PER_PARAMETER = 16
 
 NF4_BYTES_PER_PARAMETER = 0.57
 """Four bits, and a float32 scale for every 64."""
+
+HALF_BASE_SHARE = 0.6
+"""The activations of a base in 16 bits, as a share of those in float32. Norms keep float32."""
+AUTOCAST_SHARE = 0.75
+"""The same for float32 weights under autocast, where the residual stream keeps it too."""
+
+LOGIT_COPIES = 3
+"""The backward pass of the loss holds log-probabilities and two gradients of their size."""
 
 ATTENTION_GRADIENTS = 2
 """The backward pass of unfused attention adds so many matrices of the size of a layer's weights."""
@@ -124,12 +132,17 @@ def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU)
 def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     """The memory that a learner takes on its device. Activations count only where the run has a
     manifest, which says how large they are."""
+    state = state_bytes(spec, fit.precision)
+    if spec.footprint is None:
+        return state
+    return state + _activation_bytes(spec, fit) + _attention_bytes(spec, fit, traits)
+
+
+def state_bytes(spec: RunSpec, precision: Precision) -> int:
+    """The part of `learner_bytes` that outlasts a pass: weights, gradients and moments."""
     assert spec.genesis, "a draft has no size yet"
-    trained = spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER
-    if (footprint := spec.footprint) is None:
-        return trained
-    passing = _activation_bytes(footprint, fit) + _unfused_attention_bytes(spec, fit, traits)
-    return trained + _frozen_bytes(footprint, fit.precision) + passing
+    frozen = _frozen_bytes(spec.footprint, precision) if spec.footprint else 0
+    return spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER + frozen
 
 
 def product_type(precision: Precision, traits: DeviceTraits) -> FloatType:
@@ -183,21 +196,35 @@ def _frozen_bytes(footprint: Footprint, precision: Precision) -> int:
     return others + int(quantized * NF4_BYTES_PER_PARAMETER)
 
 
-def _activation_bytes(footprint: Footprint, fit: Fit) -> int:
-    num_tokens = fit.micro_batch_size * footprint.example_tokens_max
+def _activation_bytes(spec: RunSpec, fit: Fit) -> int:
+    """Corrects the footprint, which is in float32 and has all logits, as older nodes need it."""
+    footprint = spec.footprint
+    assert spec.genesis and footprint
+    num_tokens, sizes = fit.micro_batch_size * footprint.example_tokens_max, config_sizes(spec)
+    per_token = footprint.activation_bytes_per_token
     if fit.gradient_checkpointing:
-        return num_tokens * footprint.checkpointed_bytes_per_token
-    return num_tokens * footprint.activation_bytes_per_token
+        per_token = footprint.checkpointed_bytes_per_token
+    num_logits = 0 if spec.traits.rolls_out else num_tokens * sizes.vocabulary_size
+    layers = max(0, num_tokens * per_token - 4 * LOGIT_COPIES * num_logits)
+    if fit.precision in HALVES:
+        share = HALF_BASE_SHARE if spec.adapter else AUTOCAST_SHARE
+        layers = int(share * layers) + 2 * spec.genesis.num_parameters  # autocast's copies
+    head = 4 * LOGIT_COPIES * min(num_logits, LOGIT_CHUNK_VALUES)
+    if num_logits > LOGIT_CHUNK_VALUES and not spec.adapter:
+        head += 2 * 4 * sizes.vocabulary_size * sizes.width  # a chunk's gradient, and their sum
+    return layers + head
 
 
-def _unfused_attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
-    """The attention weights, which the footprint lacks. torch holds them in float32 in any case."""
+def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
+    """What grows with the square of the length, which the footprint lacks: the weights of unfused
+    attention, always in float32, or else the masks of packed rows."""
     assert spec.footprint
-    shape = attention_shape(spec)
-    is_grouped = shape.num_key_value_heads < shape.num_heads
-    fused = traits.fuses_grouped_attention if is_grouped else traits.fuses_attention
-    if product_type(fit.precision, traits) in fused:
-        return 0
-    length = spec.footprint.example_tokens_max if spec.traits.has_sequences else shape.num_patches
-    num_held = (1 if fit.gradient_checkpointing else shape.num_layers) + ATTENTION_GRADIENTS
-    return 4 * fit.micro_batch_size * num_held * shape.num_heads * length**2
+    sizes, product = config_sizes(spec), product_type(fit.precision, traits)
+    length = spec.footprint.example_tokens_max if spec.traits.has_sequences else sizes.num_patches
+    num_pairs = fit.micro_batch_size * length**2
+    num_layers = min(1, sizes.num_layers) if fit.gradient_checkpointing else sizes.num_layers
+    is_grouped = sizes.num_key_value_heads < sizes.num_heads
+    if product not in (traits.fuses_grouped_attention if is_grouped else traits.fuses_attention):
+        return 4 * num_pairs * sizes.num_heads * (num_layers + ATTENTION_GRADIENTS)
+    packs = spec.manifest and spec.manifest.task == "chat"
+    return (2 if product in HALVES else 4) * num_pairs * num_layers if packs else 0

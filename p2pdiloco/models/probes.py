@@ -14,6 +14,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import linear_layers
+from p2pdiloco.models.fit import LOGIT_COPIES
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.spec import Footprint
 
@@ -22,9 +23,6 @@ PROBE_TOKENS = 8
 
 PROBE_IMAGES = 2
 """Batch normalization needs more than one."""
-
-_LOGIT_COPIES = 3
-"""The backward pass of the loss holds log-probabilities and two gradients of their size."""
 
 
 @torch.no_grad()
@@ -102,12 +100,12 @@ def num_embeddings(model: PreTrainedModel) -> int:
 def measure_footprint(
     model: PreTrainedModel, example_tokens_max: int, *, keeps_logits: bool = True
 ) -> Footprint:
-    """Counts what autograd keeps for the backward pass. Attention that is not fused needs more
-    than this for long sequences."""
+    """Counts what autograd keeps for the backward pass. `fit.learner_bytes` corrects that for
+    the precision, the device's attention and the chunks of the loss."""
     with _counting_activations(model) as kept:
         logits = model(input_ids=_probe(model), use_cache=False).logits
     layers = sum(kept.values()) // PROBE_TOKENS
-    head = _LOGIT_COPIES * logits.shape[-1] if keeps_logits else 0
+    head = LOGIT_COPIES * logits.shape[-1] if keeps_logits else 0
     depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
     checkpointed = layers
     if model.supports_gradient_checkpointing:

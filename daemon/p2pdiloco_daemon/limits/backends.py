@@ -3,7 +3,7 @@
 from importlib.util import find_spec
 
 from p2pdiloco.errors import UserError, install_command
-from p2pdiloco.models.attention_shape import attention_shape
+from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import best_traits
 from p2pdiloco.spec import RunSpec
 
@@ -36,7 +36,7 @@ def trajectory_cache_bytes(spec: RunSpec) -> int:
     """Returns the cache that an rl run's trajectories need; 0 for a preset, where it is little."""
     if not spec.rl:
         return 0
-    shape = attention_shape(spec)
+    shape = config_sizes(spec)
     token_bytes = 2 * 4 * shape.num_layers * shape.num_key_value_heads * shape.head_size
     return CACHED_TRAJECTORIES * (spec.data.sequence_length + _SPARE_TOKENS) * token_bytes
 

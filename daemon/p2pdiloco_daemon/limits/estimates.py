@@ -6,7 +6,7 @@ The estimates follow from the spec alone, so a node knows before it downloads an
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.models.devices import best_traits
@@ -17,6 +17,7 @@ from p2pdiloco.models.fit import (
     Preferences,
     learner_bytes,
     smallest_fit,
+    state_bytes,
 )
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
@@ -154,18 +155,14 @@ def node_bytes(spec: RunSpec, fit: Fit) -> int:
 
 def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
     """The part of `learner_bytes` that each rank is spared. Activations are not sharded."""
-    return int(_state_bytes(spec, fit) * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
-
-
-def _state_bytes(spec: RunSpec, fit: Fit) -> int:
-    return learner_bytes(spec, replace(fit, micro_batch_size=0))
+    return int(state_bytes(spec, fit.precision) * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
 
 
 def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
     """The weights before they are sharded, or the moments while they are saved."""
     assert spec.genesis
     trained = spec.genesis.num_parameters
-    frozen = _state_bytes(spec, fit) - trained * TRAINED_BYTES_PER_PARAMETER
+    frozen = state_bytes(spec, fit.precision) - trained * TRAINED_BYTES_PER_PARAMETER
     return max(frozen + trained * VECTOR_BYTES_PER_PARAMETER, trained * MOMENTS_BYTES_PER_PARAMETER)
 
 

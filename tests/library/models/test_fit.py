@@ -58,7 +58,7 @@ EXAMPLES = [
         (10, Fit("float32", 4)),
         (8, Fit("float32", 2)),
         (5, Fit("float32", 1, True)),
-        (4, Fit("bf16", 1)),
+        (4, Fit("bf16", 2)),
         (1, Fit("bf16", 1, True)),
     ],
 )

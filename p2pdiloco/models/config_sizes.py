@@ -1,4 +1,4 @@
-"""Reads the sizes of a model's attention from the config in a spec, without transformers."""
+"""Reads a model's sizes from the config in a spec, without transformers."""
 
 from dataclasses import dataclass
 
@@ -6,9 +6,11 @@ from p2pdiloco.spec import RunSpec
 
 
 @dataclass(frozen=True, slots=True)
-class AttentionShape:
-    """What the config does not name is 0, as for a preset, whose attention takes little."""
+class ConfigSizes:
+    """What the config does not name is 0, as for a preset, which is small."""
 
+    vocabulary_size: int
+    width: int
     num_layers: int
     num_heads: int
     num_key_value_heads: int
@@ -17,7 +19,7 @@ class AttentionShape:
     """The positions of an image in a vision transformer."""
 
 
-def attention_shape(spec: RunSpec) -> AttentionShape:
+def config_sizes(spec: RunSpec) -> ConfigSizes:
     table = spec.architecture.config or {}
     inner = table.get("text_config")
     sizes = inner if isinstance(inner, dict) else table
@@ -26,10 +28,13 @@ def attention_shape(spec: RunSpec) -> AttentionShape:
         return next((n for name in names if isinstance(n := sizes.get(name), int)), 0)
 
     num_heads = size("num_attention_heads", "n_head", "attention_heads")
-    return AttentionShape(
+    width = size("hidden_size", "n_embd", "d_model")
+    return ConfigSizes(
+        vocabulary_size=size("vocab_size"),
+        width=width,
         num_layers=size("num_hidden_layers", "n_layer", "num_layers"),
         num_heads=num_heads,
         num_key_value_heads=size("num_key_value_heads") or num_heads,
-        head_size=size("head_dim") or size("hidden_size", "n_embd", "d_model") // max(1, num_heads),
+        head_size=size("head_dim") or width // max(1, num_heads),
         num_patches=(size("image_size") // max(1, size("patch_size"))) ** 2,
     )
