@@ -1,5 +1,6 @@
 """The inner loop and the evaluation of a local model.
 
+compiled         Compiles a model's layers for training, and goes on without if that fails.
 cross_entropy    A model's head and cross-entropy in chunks, so that logits never exist whole.
 disagreement     Measures the drift between workers, in predictions and in parameters.
 eval_mode        Evaluation mode for the length of a block.

@@ -6,6 +6,7 @@ from typing import TypeVar
 
 import torch
 
+from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.evaluate import is_survivable
 from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
@@ -56,6 +57,8 @@ class ChangeReporter:
     _task: Task
     _trainer: LocalModel
     _why_fit: str
+    _compiled: CompiledLayers | None = None
+    _compilation: str = ""
     _fit: Fit | None = None
     _shard: int | None = None
 
@@ -69,10 +72,21 @@ class ChangeReporter:
         self._report_remarks()
         fit, shard = self._trainer.fit, self._task.shard
         if fit and fit != self._fit:
-            self._control.post(messages.Fitted(**asdict(fit), reason=self._reason_for(fit)))
+            self._why_fit = self._reason_for(fit)
+        compilation = self._describe_compilation()
+        if fit and (fit, compilation) != (self._fit, self._compilation):
+            self._control.post(
+                messages.Fitted(**asdict(fit), reason=self._why_fit, compilation=compilation)
+            )
         if shard is not None and shard != self._shard:
             self._control.post(messages.ShardOpened(shard))
-        self._fit, self._shard = fit, shard
+        self._fit, self._shard, self._compilation = fit, shard, compilation
+
+    def _describe_compilation(self) -> str:
+        if self._compiled is None:
+            return ""
+        problem = self._compiled.problem
+        return "compiled" if problem is None else f"without --compile, which failed: {problem}"
 
     def _reason_for(self, fit: Fit) -> str:
         if (last := self._fit) is None:
