@@ -130,7 +130,7 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
         return embedded_bsh + nudges[-1]
 
     try:
-        with eval_mode(model):
+        with eval_mode(model), torch.compiler.set_stance("force_eager"):
             with torch.no_grad():
                 apart, _ = forward(model, Batch(tokens.view(4, -1), tokens))
             with model.get_input_embeddings().register_forward_hook(nudge):

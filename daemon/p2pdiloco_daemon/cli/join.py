@@ -196,7 +196,7 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
         "--micro-batch",
         type=count_of("examples"),
         metavar="N",
-        help="examples to compute at once; fewer take less memory and give the same gradient",
+        help="images or rows of text at once; fewer take less memory and give the same gradient",
     )
     group.add_argument(
         "--gradient-checkpointing",

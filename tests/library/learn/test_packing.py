@@ -92,7 +92,12 @@ def test_the_trial_is_exact_in_16_bits(dtype: torch.dtype) -> None:
 
 
 def test_positions_that_do_not_start_at_zero_are_noticed() -> None:
-    model = tiny_model("roberta", is_decoder=True, pad_token_id=1)
+    def count_from_two(_model: object, inputs: object, options: dict) -> tuple[object, dict]:
+        own = 2 + torch.arange(options["input_ids"].shape[1])[None]
+        return inputs, {"position_ids": own} | options
+
+    model = tiny_model("gpt2")
+    model.register_forward_pre_hook(count_from_two, with_kwargs=True)
     assert objection_to_packing(model) == "this architecture numbers the positions in its own way"
 
 
