@@ -37,6 +37,8 @@ OUTPUT = RESULTS / "finetune_cost"
 STEPS = 16
 """The node's timed steps, and SFTTrainer's timed rows."""
 ROWS = (8, 1)
+STEP_TIMEOUT_S = 1800.0
+"""The first step follows the download of the base and an evaluation."""
 
 
 def node_cost(swarm: Swarm, steps: int) -> JsonObject:
@@ -55,7 +57,10 @@ def node_cost(swarm: Swarm, steps: int) -> JsonObject:
 
 
 def _after(node: NodeProcess, step: int) -> JsonObject:
-    return node.until(f"step {step}", lambda told: (told["learner"] or {}).get("step", 0) >= step)
+    def is_done(told: JsonObject) -> bool:
+        return bool((told["learner"] or {}).get("step", 0) >= step)
+
+    return node.until(f"step {step}", is_done, STEP_TIMEOUT_S)
 
 
 def baseline_cost(first: Path, node_key: str, steps: int, rows: int) -> JsonObject:
