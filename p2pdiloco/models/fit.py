@@ -133,9 +133,17 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     """The memory that a learner takes on its device. Activations count only where the run has a
     manifest, which says how large they are."""
     state = state_bytes(spec, fit.precision)
-    if spec.footprint is None:
+    if spec.genesis is None or spec.footprint is None:
         return state
-    return state + _activation_bytes(spec, fit) + _attention_bytes(spec, fit, traits)
+    if fit.precision in HALVES:
+        state += 2 * spec.genesis.num_parameters  # autocast's copies
+    sizes, num_tokens = config_sizes(spec), fit.micro_batch_size * spec.footprint.example_tokens_max
+    layers = _activation_bytes(spec, fit) + _attention_bytes(spec, fit, traits)
+    head = _head_bytes(spec, num_tokens)
+    if not fit.gradient_checkpointing:
+        return state + layers + head
+    inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
+    return state + max(layers, inputs + head)  # the logits are gone when a layer is repeated
 
 
 def state_bytes(spec: RunSpec, precision: Precision) -> int:
@@ -197,22 +205,31 @@ def _frozen_bytes(footprint: Footprint, precision: Precision) -> int:
 
 
 def _activation_bytes(spec: RunSpec, fit: Fit) -> int:
-    """Corrects the footprint, which is in float32 and has all logits, as older nodes need it."""
+    """The layers' part of the footprint. That is in float32 and has all logits, as older nodes need
+    it."""
     footprint = spec.footprint
-    assert spec.genesis and footprint
-    num_tokens, sizes = fit.micro_batch_size * footprint.example_tokens_max, config_sizes(spec)
+    assert footprint
     per_token = footprint.activation_bytes_per_token
     if fit.gradient_checkpointing:
         per_token = footprint.checkpointed_bytes_per_token
-    num_logits = 0 if spec.traits.rolls_out else num_tokens * sizes.vocabulary_size
-    layers = max(0, num_tokens * per_token - 4 * LOGIT_COPIES * num_logits)
+    per_token = max(0, per_token - 4 * LOGIT_COPIES * _logits_per_token(spec))
     if fit.precision in HALVES:
-        share = HALF_BASE_SHARE if spec.adapter else AUTOCAST_SHARE
-        layers = int(share * layers) + 2 * spec.genesis.num_parameters  # autocast's copies
-    head = 4 * LOGIT_COPIES * min(num_logits, LOGIT_CHUNK_VALUES)
-    if num_logits > LOGIT_CHUNK_VALUES and not spec.adapter:
-        head += 2 * 4 * sizes.vocabulary_size * sizes.width  # a chunk's gradient, and their sum
-    return layers + head
+        per_token = int(per_token * (HALF_BASE_SHARE if spec.adapter else AUTOCAST_SHARE))
+    return fit.micro_batch_size * footprint.example_tokens_max * per_token
+
+
+def _head_bytes(spec: RunSpec, num_tokens: int) -> int:
+    """A chunk of logits, and for a trained head that chunk's gradient and their sum."""
+    num_logits, sizes = num_tokens * _logits_per_token(spec), config_sizes(spec)
+    if num_logits <= LOGIT_CHUNK_VALUES:
+        return 4 * LOGIT_COPIES * num_logits
+    gradients = 0 if spec.adapter else 2 * sizes.vocabulary_size * sizes.width
+    return 4 * (LOGIT_COPIES * LOGIT_CHUNK_VALUES + gradients)
+
+
+def _logits_per_token(spec: RunSpec) -> int:
+    """An rl run has a loss of its own, whose logits its footprint leaves out."""
+    return 0 if spec.traits.rolls_out else config_sizes(spec).vocabulary_size
 
 
 def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:

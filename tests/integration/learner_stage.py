@@ -10,6 +10,7 @@ from typing import TypeVar
 import numpy as np
 
 from benchmarks.harness.launchers import shared_forkserver
+from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.learner import (
@@ -89,7 +90,7 @@ def initial_values(fragments: tuple[Fragment, ...]) -> list[np.ndarray]:
 
 @asynccontextmanager
 async def open_stage(
-    directory: Path, spec: RunSpec, *, is_forked: bool = True
+    directory: Path, spec: RunSpec, *, is_forked: bool = True, compiles: bool = False
 ) -> AsyncIterator[Stage]:
     """A learner that is not forked takes seconds to import, and has this process's environment."""
     stage = Stage(
@@ -100,6 +101,7 @@ async def open_stage(
             node_key="node",
             forkserver=shared_forkserver() if is_forked else None,
             eval_every_steps=1_000_000,
+            preferences=Preferences(compiles=compiles),
         )
     )
     with ThreadPoolExecutor(1) as executor:

@@ -5,6 +5,7 @@ One process serves most tests, since its imports take seconds. Each test pauses 
 
 import asyncio
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -27,6 +28,7 @@ from p2pdiloco_daemon.learner.learner import (
     CheckpointFailed,
     Died,
     Evaluated,
+    Fitted,
     Installed,
     LearnerEvent,
     Ready,
@@ -35,7 +37,7 @@ from p2pdiloco_daemon.learner.learner import (
     StepsDone,
     Weights,
 )
-from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
+from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME, KERNELS_NAME
 from p2pdiloco_daemon.system.processes.priority import NICENESS
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
@@ -414,3 +416,28 @@ async def _be_a_daemon(directory: Path) -> None:
 
 if __name__ == "__main__":
     asyncio.run(_be_a_daemon(Path(sys.argv[1])))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("compiler", ["c++", "no-such-compiler"])
+def test_a_learner_trains_compiled_or_says_why_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compiler: str
+) -> None:
+    monkeypatch.setenv("CXX", compiler)
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", os.sep)  # as the command sets it
+
+    async def scene() -> list[LearnerEvent]:
+        async with open_stage(tmp_path, SPEC, is_forked=False, compiles=True) as stage:
+            stage.install_all(version=0)
+            await stage.next((StepsDone, Died))
+            await stage.steps(20)
+            return stage.events
+
+    events = asyncio.run(scene())
+    said = [each.compilation for each in events if isinstance(each, Fitted)][-1]
+    losses = [each.loss for each in events if isinstance(each, StepsDone)]
+    assert losses[-1] < losses[0] and not any(isinstance(each, Died) for each in events)
+    if shutil.which(compiler):
+        assert said == "compiled" and any((tmp_path / KERNELS_NAME).rglob("*.so"))
+    else:
+        assert said.startswith("without --compile, which failed") and compiler in said

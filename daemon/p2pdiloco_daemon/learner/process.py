@@ -46,7 +46,7 @@ CHECKPOINT_NAME = "inner.safetensors"
 """The inner checkpoint in the node's directory: Adam's moments, cursor and step count, but no
 weights."""
 
-KERNELS_NAME = "kernels"
+KERNELS_NAME = "compiled-kernels"
 """The cache of `--compile` in the node's directory, unless the user has named another."""
 _KERNELS_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 

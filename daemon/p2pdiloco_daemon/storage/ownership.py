@@ -24,7 +24,7 @@ _FILES = (
     *("node-control.json", "node-traffic.json", "node-page.json"),
 )
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)
-_FOLDERS = ("fragments", "genesis", "run-files", "first-peer")
+_FOLDERS = ("fragments", "genesis", "run-files", "first-peer", "compiled-kernels")
 RESERVED_NAMES = ("lock", *_FOLDERS, *_FILES, *TEMPORARY_NAMES)
 """Key files are not listed: one that exists is read and never replaced."""
 

@@ -1,19 +1,23 @@
 """Which device is taken, and what is said about one that is not there."""
 
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli import node_process
+from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.learner import device
 from p2pdiloco_daemon.learner.device import available_devices, choose_device, choose_devices
+from p2pdiloco_daemon.system.graphics_cards import card_makers
 
 
 @pytest.mark.parametrize(
     ("available", "chosen"),
-    [(["cpu"], "cpu"), (["cpu", "mps"], "mps"), (["cpu", "cuda", "cuda:0", "cuda:1"], "cuda")],
+    [(["cpu"], "cpu"), (["cpu", "mps"], "mps"), (["cpu", "xpu"], "xpu"), (["cpu", "cuda"], "cuda")],
 )
 def test_auto_is_the_fastest(
     available: list[str], chosen: str, monkeypatch: pytest.MonkeyPatch
@@ -78,7 +82,7 @@ def plug_in(monkeypatch: pytest.MonkeyPatch, built_for: list[str], *capabilities
     """Makes torch describe a CUDA build and cards, such as 61 for compute capability 6.1."""
     cards = [SimpleNamespace(name="Card", major=c // 10, minor=c % 10) for c in capabilities]
     monkeypatch.setattr(torch.version, "cuda", "13.0")
-    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    monkeypatch.setattr(torch.mps, "is_available", lambda: False)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", cards.__len__)
     monkeypatch.setattr(torch.cuda, "get_device_properties", cards.__getitem__)
@@ -119,3 +123,74 @@ def test_a_named_gpu_that_is_too_old_is_refused(name: str, monkeypatch: pytest.M
     with pytest.raises(UserError, match=r"cuda:0 \(Card\) has compute capability 6\.1"):
         choose_devices(name, 2)
     assert choose_devices("cuda:1", 2) == ("cuda:1",)
+
+
+@pytest.mark.parametrize(
+    ("free", "chosen"),
+    [([8, 8], "cuda"), ([2, 9, 8], "cuda:1"), ([None, 1], "cuda:1"), ([8, 1, 1, 64], "cuda")],
+)
+def test_auto_takes_the_card_with_room(
+    free: list[int | None], chosen: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def free_bytes(card: str) -> int:
+        if (answer := free[int(card[-1])]) is None:
+            raise UserError("out of memory")
+        return answer
+
+    plug_in(monkeypatch, CUDA_13, *[86] * len(free))
+    for index, each in enumerate(free):
+        torch.cuda.get_device_properties(index).is_integrated = each == 64
+    monkeypatch.setattr(device, "free_gpu_bytes", free_bytes)
+    assert choose_device("auto") == chosen
+
+
+@pytest.mark.parametrize(
+    ("maker", "built_for", "words"),
+    [
+        ("NVIDIA", {}, "an NVIDIA GPU, but this torch is not built for CUDA"),
+        ("NVIDIA", {"cuda": "13.0"}, "too old for CUDA 13.0"),
+        ("AMD", {"cuda": "13.0"}, "an AMD GPU, but this torch is not built for ROCm"),
+        ("AMD", {"hip": "7.2"}, "/dev/kfd"),
+        ("Intel", {"cuda": "13.0"}, "an Intel GPU, but this torch is not built for XPU"),
+    ],
+)
+def test_a_node_that_takes_the_cpu_beside_a_gpu_says_why(
+    maker: str,
+    built_for: dict[str, str],
+    words: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def for_the_page(*flags: str) -> tuple[str, ...]:
+        return node_process._options(build_parser().parse_args(["join", *flags]), None).idle_gpus
+
+    for name in ("cuda", "hip", "xpu"):
+        monkeypatch.setattr(torch.version, name, built_for.get(name), raising=False)
+    monkeypatch.setattr(device, "available_devices", lambda: ["cpu"])
+    monkeypatch.setattr(device, "card_makers", lambda: [maker])
+    assert not for_the_page("--device=cpu") and not caplog.text
+    assert words in for_the_page()[0] and words in caplog.text
+    with pytest.raises(UserError, match=words):
+        choose_device("cuda")
+
+
+@pytest.mark.parametrize(
+    ("address", "vendor", "kind", "memory", "makers"),
+    [
+        ("0000:01:00.0", "0x10de", "0x030200", None, ["NVIDIA"]),
+        ("0000:01:00.1", "0x10de", "0x040300", None, []),
+        ("0000:03:00.0", "0x1002", "0x030000", 16 << 30, ["AMD"]),
+        ("0000:03:00.0", "0x1002", "0x030000", 512 << 20, []),
+        ("0000:03:00.0", "0x8086", "0x030000", None, ["Intel"]),
+        ("0000:00:02.0", "0x8086", "0x030000", None, []),
+        ("0000:00:02.0", "0x1234", "0x030000", None, []),
+    ],
+)
+def test_cards_are_found_but_not_the_graphics_in_a_processor(
+    tmp_path: Path, address: str, vendor: str, kind: str, memory: int | None, makers: list[str]
+) -> None:
+    (folder := tmp_path / "sys/bus/pci/devices" / address).mkdir(parents=True)
+    for name, value in {"vendor": vendor, "class": kind, "mem_info_vram_total": memory}.items():
+        if value:
+            (folder / name).write_text(f"{value}\n")
+    assert card_makers(tmp_path) == makers

@@ -10,6 +10,7 @@ from typing import get_args
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco_daemon.learner.attached import require_attachable
 from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
@@ -63,6 +64,8 @@ def test_a_script_waits_for_the_model_and_a_second_is_refused(name: str, tmp_pat
             "text",
         ),
         ('data.source = "own"', {"attaches": True, "data": ("a",)}, "leave out --data"),
+        ("", {"attaches": True, "preferences": Preferences(compiles=True)}, "its own model"),
+        ("rl = {}\nsync.num_fragments = 1", {"preferences": Preferences(compiles=True)}, "compile"),
         ("rl = {}\nsync.num_fragments = 1", {"attaches": True}, "rollouts"),
         ('sync.strategy = "factored"', {"attaches": True}, "makes learners wait"),
     ],

@@ -14,8 +14,17 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.mixed_precision import FIRST_LOSS_SCALE, GROWTH_STEPS, MixedPrecision
-from p2pdiloco.models.devices import AMPERE, VOLTA
-from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit, smallest_fit
+from p2pdiloco.models.devices import AMPERE, MPS, VOLTA, DeviceTraits
+from p2pdiloco.models.fit import (
+    LOGIT_CHUNK_VALUES,
+    Device,
+    Fit,
+    Precision,
+    Preferences,
+    learner_bytes,
+    plan_fit,
+    smallest_fit,
+)
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import fine_tuning
@@ -190,3 +199,41 @@ def test_a_micro_batch_beyond_the_spec_s_batch_raises_no_estimate(wanted: int, s
 
 def test_a_card_that_emulates_bf16_holds_the_base_in_fp16() -> None:
     assert plan_fit(RUN, Device(GB, traits=VOLTA), Preferences()) == Fit("fp16", 1, True)
+
+
+def test_a_model_that_always_overflows_fp16_is_told() -> None:
+    precision = MixedPrecision("fp16", torch.device("cpu"))
+    with pytest.raises(UserError, match="--precision bf16"):
+        for _ in range(100):
+            precision.update(is_finite=False)
+
+
+def with_config(**sizes: int) -> RunSpec:
+    assert RUN.genesis
+    config = {"model_type": "llama", **sizes}
+    return RUN.model_copy(update={"genesis": RUN.genesis.model_copy(update={"config": config})})
+
+
+@pytest.mark.parametrize(
+    ("traits", "precision", "is_fused"),
+    [
+        (AMPERE, "bf16", True),
+        (AMPERE, "4bit", True),
+        (AMPERE, "float32", False),
+        (VOLTA, "fp16", False),
+        (MPS, "bf16", False),
+    ],
+)
+def test_grouped_heads_count_their_weights_where_attention_is_unfused(
+    traits: DeviceTraits, precision: Precision, is_fused: bool
+) -> None:
+    """SmolLM2-135M keeps 1.2 GB more for 1,024 tokens."""
+    run = with_config(num_hidden_layers=30, num_attention_heads=9, num_key_value_heads=3)
+    more = learner_bytes(run, Fit(precision, 1), traits) - learner_bytes(RUN, Fit(precision, 1))
+    assert more < 0.1 * GB if is_fused else 1.1 * GB < more < 1.3 * GB
+
+
+def test_the_logits_of_a_signed_footprint_count_for_one_chunk_only() -> None:
+    run, fit = with_config(vocab_size=50_000), Fit("float32", 4)
+    spared = learner_bytes(RUN, fit) - learner_bytes(run, fit)
+    assert spared == 12 * (4000 * 50_000 - LOGIT_CHUNK_VALUES)
