@@ -14,12 +14,13 @@ export GOMP_SPINCOUNT ?= 0
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install demo test test-all check style types imports format docs clean
+.PHONY: help install demo test test-all test-gpu check style types imports format docs clean
 
 help:
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
 	@echo "make test     the tests, with a sample of the seeds (TESTS=tests/library for some)"
 	@echo "make test-all the tests with every seed and case"
+	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
 	@echo "make check    style, types, import rules"
 	@echo "make format   rewrite the sources as 'make style' wants them"
 	@echo "make docs     regenerate the references of commands, spec keys and status"
@@ -48,6 +49,9 @@ test: $(VENV)/installed-dev
 
 test-all: $(VENV)/installed-dev
 	$(BIN)/python -m pytest $(or $(TESTS),$(AT_ONCE))
+
+test-gpu: $(VENV)/installed-dev
+	$(BIN)/python -m pytest tests/devices --device=$(or $(DEVICE),auto)
 
 check: style types imports
 

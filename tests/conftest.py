@@ -9,6 +9,9 @@ from xdist.scheduler import LoadScopeScheduling
 # No node of a test asks the real logind to keep this machine awake.
 os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={os.devnull}"
 
+collect_ignore = ["devices"]
+"""`test_devices.py` runs them in a child."""
+
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]
     """The tests of a file stay with one worker, in their order; simulated ones share nothing."""

@@ -105,8 +105,9 @@ def measure_speed(run: SampleRun, device: str) -> list[Speed]:
         num_tokens = trainer.step().tokens
         step_s, fit = time.perf_counter() - started, trainer.fit
         assert fit
-        planned = learner_bytes(run.spec, fit, traits_of(device))
         size = factor * run.spec.inner.batch_size
+        fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, size))
+        planned = learner_bytes(run.spec, fit, traits_of(device))
         found.append(Speed(size, fit, num_tokens / step_s, _peak_bytes(device), planned))
         if step_s > SHORT_STEP_S:
             break

@@ -1,0 +1,80 @@
+"""A learner goes on when another program takes the device's memory."""
+
+import socket
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+
+from benchmarks.harness.stand_in_device import DEVICE, Ledger
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn import inner_loop
+from p2pdiloco_daemon.doctor.comparisons import weights_of
+from p2pdiloco_daemon.doctor.sample_runs import SampleRun
+from p2pdiloco_daemon.learner.control import LearnerSocket
+from p2pdiloco_daemon.learner.observers import TaskEvaluator
+
+Sample = Callable[[str], SampleRun]
+
+
+def bytes_taken(ledger: Ledger, work: Callable[[], object]) -> int:
+    ledger.peak_bytes = before = ledger.used_bytes
+    work()
+    return ledger.peak_bytes - before
+
+
+@pytest.mark.parametrize("part", ["chat", "vit"])
+def test_a_step_shrinks_with_the_same_loss_and_grows_again(
+    part: str, sample: Sample, ledger: Ledger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inner_loop, "REGROWTH_STEPS_MIN", 2)
+    roomy, cramped = sample(part).trainer(DEVICE), sample(part).trainer(DEVICE)
+    assert roomy.step().loss == cramped.step().loss
+    results = []
+    needed = bytes_taken(ledger, lambda: results.append(roomy.step()))
+    usual, ledger.memory_bytes = ledger.memory_bytes, ledger.used_bytes + needed * 3 // 4
+    result = cramped.step()
+    assert cramped.fit != roomy.fit
+    assert result.tokens == results[0].tokens
+    assert result.loss == pytest.approx(results[0].loss, abs=1e-4)
+    ledger.memory_bytes = usual
+    for _ in range(4):
+        cramped.step()
+    assert cramped.fit == roomy.fit
+
+
+def test_a_step_without_any_room_says_what_to_do(sample: Sample, ledger: Ledger) -> None:
+    trainer = sample("chat").trainer(DEVICE)
+    ledger.memory_bytes = ledger.used_bytes
+    with pytest.raises(UserError, match="with one sequence at a time; close other programs"):
+        trainer.step()
+
+
+def test_an_evaluation_takes_smaller_pieces(sample: Sample, ledger: Ledger) -> None:
+    task, model = sample("vit").task(), sample("vit").trainer(DEVICE).model
+    scores = []
+    needed = bytes_taken(ledger, lambda: scores.append(task.score(model)))
+    ledger.memory_bytes = ledger.used_bytes + needed * 3 // 4
+    assert task.score(model).nats_per_token == pytest.approx(scores[0].nats_per_token)
+
+
+def test_an_evaluation_without_any_room_is_skipped(sample: Sample, ledger: Ledger) -> None:
+    task, model = sample("chat").task(), sample("chat").trainer(DEVICE).model
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        evaluator = TaskEvaluator(LearnerSocket(ours), task, model)
+        usual, ledger.memory_bytes = ledger.memory_bytes, ledger.used_bytes
+        assert evaluator.score() is None
+        assert b"ran out of memory" in theirs.recv(1 << 16)
+        ledger.memory_bytes = usual
+        assert evaluator.score()
+    assert model.training
+
+
+def test_a_merge_needs_no_room(sample: Sample, ledger: Ledger) -> None:
+    trainer = sample("text").trainer(DEVICE)
+    ledger.memory_bytes = ledger.used_bytes
+    for p, values in enumerate(weights_of(trainer)):
+        trainer.rebase_fragment(p, values, 1.0, steps=0, tokens=0)
+    first = np.concatenate(sample("text").first_weights())
+    np.testing.assert_array_equal(np.concatenate(weights_of(trainer)), 2 * first)

@@ -1,0 +1,95 @@
+"""Each task trains, merges, evaluates and rolls out on the device as it does on the CPU."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
+from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
+from p2pdiloco_daemon.doctor import comparisons, device_process, sample_runs
+from p2pdiloco_daemon.doctor.comparisons import compare_training, take_steps, weights_of
+from p2pdiloco_daemon.doctor.device_check import PARTS
+from p2pdiloco_daemon.doctor.device_process import try_part
+from p2pdiloco_daemon.doctor.finding import Level
+from p2pdiloco_daemon.doctor.sample_runs import SampleRun
+
+Sample = Callable[[str], SampleRun]
+
+
+@pytest.mark.parametrize("part", [each for each in PARTS if each != "speed"])
+def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> None:
+    finding = try_part(part, device, tmp_path)
+    print(finding)
+    if finding.level is Level.SKIPPED:
+        pytest.skip(finding.text)
+    assert finding.level is Level.OK, "\n".join(finding.lines())
+
+
+@pytest.mark.parametrize(
+    ("part", "row", "precision"),
+    [
+        ("text", AMPERE, "bf16"),
+        ("experts", AMPERE, "bf16"),
+        ("resnet", AMPERE, "bf16"),
+        ("rollout", AMPERE, "float32"),
+        ("chat", VOLTA, "fp16"),
+        ("vit", VOLTA, "fp16"),
+        ("4bit", VOLTA, "4bit"),
+    ],
+)
+@pytest.mark.usefixtures("ledger")
+def test_a_part_agrees_in_a_card_s_precision(
+    part: str, row: DeviceTraits, precision: str, tmp_path: Path
+) -> None:
+    with imitating(row):
+        finding = try_part(part, DEVICE, tmp_path)
+    print(finding)
+    if part == "4bit" and finding.level is Level.SKIPPED:
+        pytest.skip(finding.text)
+    assert finding.level is Level.OK, "\n".join(finding.lines())
+    assert finding.text.startswith(precision)
+
+
+@pytest.mark.usefixtures("ledger")
+def test_in_float32_the_stand_in_differs_by_rounding_only(sample: Sample) -> None:
+    assert max(compare_training(sample("chat"), DEVICE, "float32").values()) < 1e-3
+
+
+@pytest.mark.filterwarnings("ignore:.*overrid")
+@pytest.mark.usefixtures("ledger")
+def test_a_wrong_kernel_is_a_problem(tmp_path: Path) -> None:
+    with torch.library._scoped_library("aten", "IMPL") as library:
+        library.impl("silu_backward", lambda gradient, _: -gradient, "PrivateUse1")
+        finding = try_part("text", DEVICE, tmp_path)
+    assert finding.level is Level.PROBLEM
+    assert "update may be at most 0.5" in finding.details
+
+
+@pytest.mark.parametrize("part", ["text", "chat"])
+def test_training_goes_on_from_a_checkpoint(
+    part: str, device: str, sample: Sample, tmp_path: Path
+) -> None:
+    first, second = (sample(part).trainer(device, "float32") for _ in range(2))
+    first.step()
+    first.save(tmp_path / "inner")
+    second.load(tmp_path / "inner")
+    for p, values in enumerate(weights_of(first)):
+        second.overwrite_fragment(p, values)
+    np.testing.assert_allclose(take_steps(second), take_steps(first), atol=1e-3)
+
+
+def test_speed_and_memory_are_measured(
+    ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sample_runs, "LARGE", sample_runs.TINY)
+    monkeypatch.setattr(comparisons, "BATCH_FACTORS", (1, 2))
+    monkeypatch.setattr(comparisons, "SHORT_STEP_S", float("inf"))
+    run = sample_runs.build(device_process.RUNS["speed"], tmp_path)
+    small, large = comparisons.measure_speed(run, DEVICE)
+    assert (small.batch_size, large.batch_size) == (4, 8)
+    assert small.tokens_per_s > 0
+    assert small.peak_bytes < large.peak_bytes == ledger.peak_bytes
+    assert small.peak_bytes <= small.planned_bytes < large.planned_bytes

@@ -1,0 +1,20 @@
+"""Runs the folder `devices` in a child, because the stand-in cannot be removed from a process."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[1]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_every_device_path_works_on_the_stand_in(tmp_path: Path) -> None:
+    options = ["-q", "--tb=short", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
+    command = [sys.executable, "-m", "pytest", *options, "tests/devices"]
+    child = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if child.returncode:
+        again = "To repeat it: make test TESTS=tests/devices"
+        pytest.fail(f"{child.stdout}{child.stderr}\n{again}", pytrace=False)
