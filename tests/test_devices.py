@@ -11,9 +11,12 @@ ROOT = Path(__file__).parents[1]
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_every_device_path_works_on_the_stand_in(tmp_path: Path) -> None:
+def test_every_device_path_works_on_the_stand_in(
+    pytestconfig: pytest.Config, tmp_path: Path
+) -> None:
+    markers = pytestconfig.getoption("markexpr")
     options = ["-q", "--tb=short", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
-    command = [sys.executable, "-m", "pytest", *options, "tests/devices"]
+    command = [sys.executable, "-m", "pytest", *options, "-m", markers, "tests/devices"]
     child = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if child.returncode:
         again = "To repeat it: make test TESTS=tests/devices"

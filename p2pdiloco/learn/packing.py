@@ -119,10 +119,6 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     weights are. All ranks of a sharded model must call it together.
     """
     half, size = PROBE_TOKENS // 2, num_embeddings(model)
-    tokens = torch.linspace(size // 8, size // 2, 4 * half).long().to(model.device)
-    positions_bs = torch.arange(half, device=model.device).repeat(2, 2)
-    real_bs = torch.ones_like(positions_bs) if expert_modules(model) else None
-    packed = Batch(tokens.view(2, -1), tokens, None, positions_bs, real_bs)
     nudges: list[Tensor] = []
 
     def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
@@ -130,6 +126,10 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
         return embedded_bsh + nudges[-1]
 
     try:
+        tokens = torch.linspace(size // 8, size // 2, 4 * half).long().to(model.device)
+        positions_bs = torch.arange(half, device=model.device).repeat(2, 2)
+        real_bs = torch.ones_like(positions_bs) if expert_modules(model) else None
+        packed = Batch(tokens.view(2, -1), tokens, None, positions_bs, real_bs)
         with eval_mode(model):
             with torch.no_grad():
                 apart, _ = forward(model, Batch(tokens.view(4, -1), tokens))

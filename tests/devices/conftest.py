@@ -18,6 +18,7 @@ from p2pdiloco.models.devices import MPS
 from p2pdiloco_daemon.doctor.device_process import RUNS
 from p2pdiloco_daemon.doctor.sample_runs import SampleRun, build
 from p2pdiloco_daemon.learner.device import choose_device
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 MEMORY_BYTES = 256 << 20
 
@@ -29,11 +30,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def device(pytestconfig: pytest.Config) -> Iterator[str]:
     """The stand-in has a Mac's row by default, which lacks float64 and fused attention."""
+    quiet_libraries()
     if (wanted := pytestconfig.getoption("--device")) != DEVICE:
         if (chosen := choose_device(wanted)) == "cpu":
             pytest.exit("torch finds no GPU; `p2pdiloco doctor` says why", returncode=1)
         yield chosen
         return
+    gc.freeze()  # so that collecting after each test is quick
     stand_in_device.install(memory_bytes=MEMORY_BYTES)
     with imitating(MPS):
         yield DEVICE

@@ -23,7 +23,7 @@ def bytes_taken(ledger: Ledger, work: Callable[[], object]) -> int:
     return ledger.peak_bytes - before
 
 
-@pytest.mark.parametrize("part", ["chat", "vit"])
+@pytest.mark.parametrize("part", ["chat", pytest.param("vit", marks=pytest.mark.exhaustive)])
 def test_a_step_shrinks_with_the_same_loss_and_grows_again(
     part: str, sample: Sample, ledger: Ledger, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,12 +32,18 @@ def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> N
     ("part", "row", "precision"),
     [
         ("text", AMPERE, "bf16"),
-        ("experts", AMPERE, "bf16"),
-        ("resnet", AMPERE, "bf16"),
         ("rollout", AMPERE, "float32"),
         ("chat", VOLTA, "fp16"),
-        ("vit", VOLTA, "fp16"),
-        ("4bit", VOLTA, "4bit"),
+        *(
+            pytest.param(*case, marks=pytest.mark.exhaustive)
+            for case in [
+                ("chat", AMPERE, "bf16"),
+                ("experts", AMPERE, "bf16"),
+                ("resnet", AMPERE, "bf16"),
+                ("vit", VOLTA, "fp16"),
+                ("4bit", VOLTA, "4bit"),
+            ]
+        ),
     ],
 )
 @pytest.mark.usefixtures("ledger")
@@ -68,11 +74,10 @@ def test_a_wrong_kernel_is_a_problem(tmp_path: Path) -> None:
     assert "update may be at most 0.5" in finding.details
 
 
-@pytest.mark.parametrize("part", ["text", "chat"])
-def test_training_goes_on_from_a_checkpoint(
-    part: str, device: str, sample: Sample, tmp_path: Path
+def test_adamw_and_muon_go_on_from_a_checkpoint(
+    device: str, sample: Sample, tmp_path: Path
 ) -> None:
-    first, second = (sample(part).trainer(device, "float32") for _ in range(2))
+    first, second = (sample("text").trainer(device, "float32") for _ in range(2))
     first.step()
     first.save(tmp_path / "inner")
     second.load(tmp_path / "inner")

@@ -25,18 +25,18 @@ def card(ledger: Ledger) -> Iterator[None]:
 
 def require_at_most(events: Events, reads: int, uploads: int) -> None:
     of_reads = events.sites("sync"), events.sites("to_host")
-    print(of_reads, events.sites("to_device"))
     assert 0 < events.total("sync") + events.total("to_host") <= reads, of_reads
     assert 0 < events.total("to_device") <= uploads, events.sites("to_device")
 
 
 @pytest.mark.parametrize(
     ("part", "reads", "uploads"),
-    [("text", 3, 1), ("chat", 3, 1), ("experts", 11, 1), ("vit", 2, 4), ("rl", 15, 12)],
+    [("text", 3, 1), ("chat", 3, 1), ("experts", 19, 1), ("vit", 2, 4), ("rl", 15, 12)],
 )
 def test_a_step_seldom_waits(
     part: str, reads: int, uploads: int, sample: Sample, ledger: Ledger
 ) -> None:
+    """The 2 layers of experts make 12 reads in transformers' generic products, and 4 in Muon."""
     trainer = sample(part).trainer(DEVICE)
     episodes = rewarded_episodes(sample(part)) if part == "rl" else []
     if not episodes:

@@ -35,8 +35,8 @@ LIMITS = {
     "other episodes": 0,
     "refused replays": 0,
 }
-"""Losses differ in nats. An update's error is relative to its length, and is large in 16 bits:
-AdamW's first steps follow the gradient's signs, and rounding turns those near zero."""
+"""Losses differ in nats. An update's error is relative to its length, in the worst fragment.
+It is large in 16 bits: AdamW's first steps follow the gradient's signs, which rounding may turn."""
 
 Deviations = dict[str, float]
 """Differences from the CPU, by the names of `LIMITS`."""
@@ -64,12 +64,14 @@ def compare_training(run: SampleRun, device: str, precision: Precision) -> Devia
     reference = run.trainer("cpu", "4bit" if precision == "4bit" else "float32")
     trainer = run.trainer(device, precision)
     losses = take_steps(trainer, episodes) - take_steps(reference, episodes)
-    first, wanted = np.concatenate(run.first_weights()), weights_of(reference)
-    update = np.concatenate(wanted) - first
-    error = np.concatenate(weights_of(trainer)) - first - update
+    wanted = weights_of(reference)
+    errors = [
+        np.linalg.norm(own - right) / np.linalg.norm(right - first)
+        for first, own, right in zip(run.first_weights(), weights_of(trainer), wanted, strict=True)
+    ]
     found = {
         "loss": float(np.abs(losses).max()),
-        "update": float(np.linalg.norm(error) / np.linalg.norm(update)),
+        "update": float(np.max(errors)),
         "merge": _merge_error(trainer, wanted),
     }
     task = run.task()

@@ -18,7 +18,8 @@ from p2pdiloco_daemon.system.memory import total_host_bytes
 TITLE = "p2pdiloco doctor --device"
 
 _PACKAGES = ("p2pdiloco", "transformers", "peft", "bitsandbytes", "triton", "liger-kernel")
-_PATH = re.compile(r"(?<![\w>.])~?(?:/[^\s/\"',:;()]+)+")
+_PATH = re.compile(r"""(?<=["'])~?/[^"'\n]*(?=["'])|(?<![\w>.])~?/(?:[^/"':,\n]*/)*[^\s/"':,)]*""")
+"""A quoted path, or one whose folders may have spaces. It rather takes too much."""
 _SOURCE = re.compile(r"\.(py|so|dylib|cpp|cu|cuh|h|mm)[.\d]*$")
 _IDENTIFIERS = re.compile(
     r"[\w.+-]+@[\w-]+(\.[\w-]+)+"  # a mail address
@@ -34,11 +35,11 @@ _MAYBE_ADDRESS = re.compile(
 
 def report_text(findings: Sequence[Finding]) -> str:
     system = f"{platform.system()} {platform.mac_ver()[0]}".strip()
+    machine = f"{platform.machine()}, {os.cpu_count()} cores, {total_host_bytes() / 1e9:.0f} GB"
     head = [
         TITLE,
         ", ".join(f"{name} {_version(name)}" for name in _PACKAGES),
-        f"Python {platform.python_version()} on {system}, {platform.machine()}, "
-        f"{os.cpu_count()} cores, {total_host_bytes() / 1e9:.0f} GB",
+        f"Python {platform.python_version()} on {system}, {machine}",
     ]
     body = anonymous("\n".join(line for each in findings for line in each.lines()))
     return "\n".join([*head, "", body, "", conclusion(findings), ""])
