@@ -130,7 +130,7 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
         positions_bs = torch.arange(half, device=model.device).repeat(2, 2)
         real_bs = torch.ones_like(positions_bs) if expert_modules(model) else None
         packed = Batch(tokens.view(2, -1), tokens, None, positions_bs, real_bs)
-        with eval_mode(model):
+        with eval_mode(model), torch.compiler.set_stance("force_eager"):
             with torch.no_grad():
                 apart, _ = forward(model, Batch(tokens.view(4, -1), tokens))
             with model.get_input_embeddings().register_forward_hook(nudge):
