@@ -82,7 +82,7 @@ def _trainer(
     return SFTTrainer(
         AutoModelForCausalLM.from_pretrained(files.base, dtype=torch.float32),
         settings,
-        train_dataset=Dataset.from_list(_rows(examples)),
+        train_dataset=Dataset.from_list(labelled_rows(examples)),
         processing_class=AutoTokenizer.from_pretrained(files.tokenizer),
         peft_config=LoraConfig(
             task_type="CAUSAL_LM",
@@ -99,12 +99,12 @@ def held_out_loss(model: PreTrainedModel, first: Path) -> float:
     examples = Shard(RunFiles.in_directory(first).data / HELD_OUT_SHARD)
     losses = [
         model(**{key: torch.tensor([ids]) for key, ids in row.items()}).loss.item()
-        for row in _rows(examples)
+        for row in labelled_rows(examples)
     ]
     return float(np.average(losses, weights=[example.num_targets for example in examples]))
 
 
-def _rows(examples: Iterable[Example]) -> list[dict[str, list[int]]]:
+def labelled_rows(examples: Iterable[Example]) -> list[dict[str, list[int]]]:
     return [
         {"input_ids": e.tokens.tolist(), "labels": np.where(e.is_target, e.tokens, -100).tolist()}
         for e in examples
