@@ -201,13 +201,15 @@ class SnapshotInfo:
 @dataclass(frozen=True, slots=True)
 class RecordsFetched:
     """Answers FetchRecords with the donor's newest records, ascending and contiguous, and the
-    snapshots that it serves. `begun` is a snapshot that we have partly downloaded."""
+    snapshots that it serves. `begun` is a snapshot that we have partly downloaded, and `held` are
+    our own."""
 
     peer: PeerId
     fragment: int
     records: tuple[Record, ...]
     snapshots: tuple[SnapshotInfo, ...]
     begun: SnapshotInfo | None = None
+    held: tuple[SnapshotInfo, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

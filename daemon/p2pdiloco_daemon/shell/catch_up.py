@@ -34,12 +34,13 @@ class CatchUpHandlers:
         try:
             records, snapshots = await self._records_of(peer, fragment, after_version)
             begun = await self._storage.disk.run(self._storage.arrivals.begun, fragment)
+            held = await self._storage.disk.run(self._storage.snapshots, fragment)
             if records and (built := await self._built(fragment)):
                 snapshots, begun = (*snapshots, built), built  # preferred, if the records reach it
         except Expected as error:
             self._shell.post(events.RecordsFailed(peer, fragment, reason_of(error)))
         else:
-            self._shell.post(events.RecordsFetched(peer, fragment, records, snapshots, begun))
+            self._shell.post(events.RecordsFetched(peer, fragment, records, snapshots, begun, held))
 
     async def catch_up(self, action: actions.CatchUp) -> None:
         try:

@@ -160,6 +160,7 @@ class Follower(StateFetcher):
                 replay=self.may_replay(register),
                 distrusted=register.distrusted,
                 begun=event.begun,
+                held=event.held,
             )
         except PeerError as error:
             self.back_off(register, event.peer, str(error))

@@ -20,16 +20,17 @@ def plan_catch_up(
     replay: bool = True,
     distrusted: bool = False,
     begun: SnapshotInfo | None = None,
+    held: Sequence[SnapshotInfo] = (),
 ) -> Plan | None:
     """Returns the plan, or None if the donor has nothing newer. `records` are checked, contiguous
     and ascending.
 
-    A node that stands on the donor's lineage replays merges, which are a tenth of a state. One that
-    does not, or holds nothing, or found that the payloads are gone (`replay` is False), or that its
-    own state is `distrusted`, loads the newest snapshot whose digest a record of that lineage (or
-    the run spec, for version 0) vouches for; or rather the one that was `begun`, as long as it is
-    on offer: over a slow link a newer one would be begun for ever. Raises PeerError if there is
-    none.
+    A node that stands on the donor's lineage replays merges, which are a tenth of a state. One on
+    another branch replays them from a snapshot that it has `held` since before the fork. One that
+    has none, or found that the payloads are gone (`replay` is False), or that its own state is
+    `distrusted`, loads the newest snapshot whose digest a record of that lineage (or the run spec,
+    for version 0) vouches for; or rather the one that was `begun`, as long as it is on offer: over
+    a slow link a newer one would be begun for ever. Raises PeerError if there is none.
     """
     weight = records[-1].weight if records else (0, 0)
     if chain and (weight < chain.weight or (weight == chain.weight and not distrusted)):
@@ -42,6 +43,8 @@ def plan_catch_up(
             raise PeerError(f"tokens_total of {describe(newer[0])} does not add up")
         if replay or not vouched:
             return None, newer
+    elif chain and replay and not distrusted:
+        vouched = [s for s in held if _vouched(s, records, genesis_digest)] or vouched
     if not vouched:
         raise PeerError(
             f"fragment {fragment}: the donor offers no snapshot that its {len(records)} records "

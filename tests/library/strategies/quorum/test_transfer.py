@@ -21,6 +21,7 @@ def plan(
     replay: bool = True,
     distrusted: bool = False,
     begun: SnapshotInfo | None = None,
+    held: tuple[SnapshotInfo, ...] = (),
 ) -> Plan | None:
     return plan_catch_up(
         chain,
@@ -31,6 +32,7 @@ def plan(
         replay=replay,
         distrusted=distrusted,
         begun=begun,
+        held=held,
     )
 
 
@@ -81,6 +83,17 @@ def test_a_node_on_another_lineage_loads_a_snapshot() -> None:
         snapshot(RECORDS[3]),
         tuple(RECORDS[4:]),
     )
+
+
+def test_a_fork_is_left_by_an_own_snapshot_from_before_it() -> None:
+    branch = make_records(3, branch="ours")
+    ours, theirs, held = make_chain(branch), snapshot(RECORDS[3]), (snapshot(branch[1]), ZERO)
+    assert plan(ours, RECORDS, theirs, held=held) == (ZERO, tuple(RECORDS))
+    downloaded = (theirs, tuple(RECORDS[4:]))
+    assert plan(ours, RECORDS, theirs, held=held[:1]) == downloaded
+    assert plan(ours, RECORDS[1:], theirs, held=held) == downloaded
+    assert plan(ours, RECORDS, theirs, held=held, replay=False) == downloaded
+    assert plan(ours, RECORDS, theirs, held=held, distrusted=True) == downloaded
 
 
 @pytest.mark.parametrize(

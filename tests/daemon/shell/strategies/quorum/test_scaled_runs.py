@@ -168,3 +168,24 @@ def test_rounds_use_much_of_a_slow_link_and_leave_nobody_out(
         assert {record.num_members for record in records(swarm) if record.version > 3} == {4}
 
     swarm.play(scenario)
+
+
+def test_members_that_start_at_once_settle_their_forks_without_downloading_a_state(
+    tmp_path: Path,
+) -> None:
+    swarm = scaled(tmp_path, None)
+    learners = [replace(member(swarm, f"m{i}", step_s=0.1), uplink_mbit_s=0.2) for i in range(10)]
+
+    async def scenario() -> set[str]:
+        swarm.start(*learners)
+        firsts = set()
+        for _ in range(50):
+            await swarm.train(0.1)
+            chains = (shell.node.state.registers[0].chain for shell in swarm.shells.values())
+            firsts |= {chain.records[0].digest for chain in chains if chain and chain.records}
+        await swarm.settle(20)
+        assert len({swarm.digests(each.name) for each in learners}) == 1
+        return firsts
+
+    assert len(swarm.play(scenario)) > 1, "no fork arose"
+    assert not swarm.network.state_chunks
