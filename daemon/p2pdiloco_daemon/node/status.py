@@ -169,6 +169,7 @@ class StatusBuilder:
             refusal=network.refusal() if network else None,
             isolation_reason=network.isolation_reason() if network else None,
             has_network=self.has_network,
+            num_dependents=network.num_dependents() if network else 0,
             stops_in_s=self.isolation.stops_in_s,
         )
         return self._core.add_facts(facts) if self._core else facts

@@ -10,7 +10,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pdiloco.pacing.gain import GainEstimate, remedies
 from p2pdiloco.protocol.state import Condition
@@ -68,6 +68,8 @@ class Facts:
     isolation_reason: str | None = None
     """Why no first peer is connected."""
     has_network: bool = True
+    num_dependents: int = 0
+    """The members that reach the others only through this peer."""
     stops_in_s: float | None = None
     """When a member that has lost all others stops training; 0 once it has."""
     hears_anybody: bool = False
@@ -102,6 +104,8 @@ def diagnose(facts: Facts) -> Diagnosis:
         shown = [each for each in found if each is foremost or each.cause.is_problem]
     if foremost.cause is Cause.STARTING and len(shown) > 1:
         shown.remove(foremost)
+    if facts.num_dependents and foremost.cause in _SERVING and foremost in shown:
+        shown[shown.index(foremost)] = replace(foremost, advice=_on_dependents(facts))
     return Diagnosis(foremost.cause.state, shown)
 
 
@@ -112,6 +116,16 @@ def is_disk_full(error: str | None) -> bool:
 
 _ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR)
 """The problems that still matter to a node that has stopped working."""
+_SERVING = (Cause.STARTING, Cause.FOLLOWING, Cause.TRAINING)
+"""The states, without advice of their own, in which a peer may be relaying."""
+
+
+def _on_dependents(facts: Facts) -> str:
+    depend = "depends" if facts.num_dependents == 1 else "depend"
+    return (
+        f"{plural(facts.num_dependents, 'member')} {depend} on this peer to reach the others. "
+        "Before you stop it, run `p2pdiloco relay INVITE` on a machine that can be dialed."
+    )
 
 
 # ---------------------------------------------------------------- the node has stopped working

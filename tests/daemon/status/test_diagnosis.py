@@ -200,3 +200,10 @@ def test_of_a_traceback_the_exception_is_told_and_last_words_are_bounded() -> No
     )
     wordy = replace(facts_of("alone"), learner_death="it ended; " + "x" * 5000)
     assert len(diagnose(wordy).findings[0].detail) == REASON_CHARACTERS_MAX + 1
+
+
+@pytest.mark.parametrize("phase", ["start", "first", "swarm"])
+def test_a_peer_that_others_depend_on_says_so_at_the_top(phase: str) -> None:
+    facts = Facts(**PHASES[phase], num_dependents=3)
+    assert diagnose(facts).findings[0].advice.startswith("3 members depend on this peer")
+    assert not diagnose(replace(facts, num_dependents=0)).findings[0].advice
