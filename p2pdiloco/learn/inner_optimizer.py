@@ -108,7 +108,7 @@ def _placed_like(values: Tensor, parameter: Tensor) -> Tensor:
 
 
 def _make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
-    make = muon.ShardedMuon if is_sharded(matrices[0]) else muon.make_muon
+    make = muon.ShardedMuon if is_sharded(matrices[0]) else muon.Muon
     return make(matrices, spec.muon_learning_rate, spec.weight_decay, spec.muon_momentum)
 
 

@@ -1,8 +1,8 @@
 """Muon: Nesterov momentum, orthogonalized by Newton-Schulz iterations.
 
-`torch.optim.Muon` iterates in bf16, which is slow where the hardware has to emulate it.
-`Float32Muon` is the same algorithm with the same state, so a checkpoint fits either. It also
-takes stacks of experts, [N, R, C], and treats each expert's matrix by itself.
+It is the algorithm of `torch.optim.Muon` with the same state, but steps matrices of equal shape
+together, and iterates in float32 where bf16 is emulated. It also takes stacks of experts,
+[N, R, C], and treats each expert's matrix by itself.
 
 Shapes: N matrices, R rows, C columns.
 """
@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
+from p2pdiloco.models.accelerators import has_native_bf16
 from p2pdiloco.models.fragment_tensors import local_shard, shard_like, whole
 
 MOMENTUM = 0.8
@@ -26,41 +27,18 @@ _NORM_MIN = 1e-7
 """These three are the defaults of `torch.optim.Muon`."""
 
 _BF16_VALUES_MIN = 1 << 15
-"""On a CPU, smaller matrices are faster stacked in float32 than one by one in bf16."""
+"""On a CPU, smaller matrices are faster in float32."""
 _BATCH_VALUES_MAX = 1 << 17
-"""Small matrices are stacked up to this size, at which the iteration still fits the cache."""
+"""On a CPU, matrices are stacked up to this size, at which the iteration still fits the cache."""
+_GPU_BATCH_VALUES_MAX = 1 << 24
+"""The temporaries of such a batch take up to 0.3 GB."""
 
 
-def make_muon(
-    matrices: Sequence[Tensor],
-    learning_rate: float,
-    weight_decay: float,
-    momentum: float = MOMENTUM,
-) -> torch.optim.Optimizer:
-    """Returns the faster implementation for the matrices' device. Older torch has no Muon, and
-    none takes stacks."""
-    torch_can = hasattr(torch.optim, "Muon") and all(each.ndim == 2 for each in matrices)
-    is_small = matrices[0].device.type == "cpu" and all(
-        m.numel() < _BF16_VALUES_MIN for m in matrices
-    )
-    if torch_can and not is_small and has_native_bf16(matrices[0].device):
-        return torch.optim.Muon(matrices, learning_rate, weight_decay, momentum)
-    return Float32Muon(matrices, learning_rate, weight_decay, momentum)
-
-
-def has_native_bf16(device: torch.device) -> bool:
-    """Whether the device is known to multiply bf16 matrices in hardware."""
-    if device.type == "cuda":
-        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
-    capabilities: dict[str, object] = getattr(torch.cpu, "get_capabilities", dict)()
-    return device.type == "cpu" and bool(capabilities.get("avx512_bf16"))
-
-
-class Float32Muon(torch.optim.Optimizer):
-    """`torch.optim.Muon` in float32, batched over matrices of equal shape."""
+class Muon(torch.optim.Optimizer):
+    """Muon in batches. A step reads nothing back from the device."""
 
     def __init__(
-        self, matrices: Iterable[Tensor], lr: float, weight_decay: float, momentum: float
+        self, matrices: Iterable[Tensor], lr: float, weight_decay: float, momentum: float = MOMENTUM
     ) -> None:
         super().__init__(matrices, {"lr": lr, "weight_decay": weight_decay, "momentum": momentum})
 
@@ -68,23 +46,25 @@ class Float32Muon(torch.optim.Optimizer):
     def step(self) -> None:  # type: ignore[override]
         """Updates the matrices that have a gradient."""
         for group in self.param_groups:
+            lr, decay = group["lr"], group["weight_decay"]
             for batch in _batches(group["params"]):
-                rate = group["lr"] * _shape_factor(batch[0])
-                directions = torch.stack([self._advance(each, group["momentum"]) for each in batch])
-                for matrix, update in zip(batch, orthogonalize(directions), strict=True):
-                    matrix.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=rate)
-            for stack in group["params"]:
-                if stack.ndim == 3 and stack.grad is not None:
-                    directions = self._advance(stack, group["momentum"])
-                    _step_experts(stack, directions, group["lr"], group["weight_decay"])
+                directions = self._advance(batch, group["momentum"])
+                if batch[0].ndim == 3:
+                    _step_experts(batch[0], directions[0], lr, decay)
+                    continue
+                updates = _updates(torch.stack(directions)).unbind()
+                torch._foreach_mul_(batch, 1 - lr * decay)
+                torch._foreach_sub_(batch, updates, alpha=lr * _shape_factor(batch[0]))
 
-    def _advance(self, matrix: Tensor, momentum: float) -> Tensor:
-        """Adds the gradient to the moving average, and returns Nesterov's direction."""
-        assert matrix.grad is not None
-        state = self.state[matrix]
-        if STATE_KEY not in state:
-            state[STATE_KEY] = torch.zeros_like(matrix)
-        return matrix.grad.lerp(state[STATE_KEY].lerp_(matrix.grad, 1 - momentum), momentum)
+    def _advance(self, matrices: list[Tensor], momentum: float) -> list[Tensor]:
+        """Adds the gradients to their moving averages, and returns Nesterov's directions."""
+        for matrix in matrices:
+            if STATE_KEY not in self.state[matrix]:
+                self.state[matrix][STATE_KEY] = torch.zeros_like(matrix)
+        averages = [self.state[matrix][STATE_KEY] for matrix in matrices]
+        gradients = [matrix.grad for matrix in matrices if matrix.grad is not None]
+        torch._foreach_lerp_(averages, gradients, 1 - momentum)
+        return list(torch._foreach_lerp(gradients, averages, momentum))
 
 
 class ShardedMuon(torch.optim.Optimizer):
@@ -123,9 +103,9 @@ class ShardedMuon(torch.optim.Optimizer):
 def _step_with_momentum(
     weights: Tensor, gradient: Tensor, momentum: Tensor, *settings: float
 ) -> None:
-    """Changes the weights and the momentum in place; `settings` are those of `make_muon`."""
+    """Changes the weights and the momentum in place; `settings` are those of `Muon`."""
     weights.grad = gradient
-    optimizer = make_muon([weights], *settings)
+    optimizer = Muon([weights], *settings)
     optimizer.state[weights][STATE_KEY] = momentum
     optimizer.step()
 
@@ -143,6 +123,14 @@ def orthogonalize(x_nrc: Tensor) -> Tensor:
     return x_nrc
 
 
+def _updates(directions_nrc: Tensor) -> Tensor:
+    """Orthogonalizes in the faster type, and returns the type given."""
+    device, size = directions_nrc.device, directions_nrc.shape[1:].numel()
+    is_small = device.type == "cpu" and size < _BF16_VALUES_MIN
+    dtype = torch.bfloat16 if not is_small and has_native_bf16(device) else torch.float32
+    return orthogonalize(directions_nrc.to(dtype)).to(directions_nrc.dtype)
+
+
 def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: float) -> None:
     """Steps a stack of experts. One that got no token stays as it is, while its momentum fades.
 
@@ -150,15 +138,11 @@ def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: f
     steps. Weight decay alone would shrink it to zero, where it gets no gradient ever again.
     """
     assert stack_nrc.grad is not None
-    used = stack_nrc.grad.flatten(1).any(dim=1).nonzero().flatten()
-    dtype = torch.bfloat16 if has_native_bf16(stack_nrc.device) else torch.float32
-    is_cpu = stack_nrc.device.type == "cpu"
-    size = max(1, _BATCH_VALUES_MAX // stack_nrc[0].numel()) if is_cpu else len(stack_nrc)
-    for first in range(0, len(used), size):
-        experts = used[first : first + size]
-        updates = orthogonalize(directions_nrc[experts].to(dtype))
-        decayed = stack_nrc[experts].mul_(1 - lr * decay)
-        stack_nrc[experts] = decayed.sub_(updates, alpha=lr * _shape_factor(stack_nrc))
+    rates_n11 = lr * stack_nrc.grad.flatten(1).any(dim=1)[:, None, None]
+    parts = (each.split(_batch_size(stack_nrc)) for each in (stack_nrc, directions_nrc, rates_n11))
+    for weights, directions, rates in zip(*parts, strict=True):
+        weights.mul_(1 - rates * decay)
+        weights.addcmul_(_updates(directions), rates, value=-_shape_factor(stack_nrc))
 
 
 def _shape_factor(matrix: Tensor) -> float:
@@ -166,12 +150,18 @@ def _shape_factor(matrix: Tensor) -> float:
     return math.sqrt(max(1, rows / columns))
 
 
-def _batches(matrices: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+def _batch_size(matrix: Tensor) -> int:
+    most = _BATCH_VALUES_MAX if matrix.device.type == "cpu" else _GPU_BATCH_VALUES_MAX
+    return max(1, most // matrix.shape[-2:].numel())
+
+
+def _batches(matrices: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Groups those that have a gradient by shape. A stack of experts is a batch by itself."""
     by_shape: defaultdict[torch.Size, list[Tensor]] = defaultdict(list)
     for matrix in matrices:
-        if matrix.ndim == 2 and matrix.grad is not None:
+        if matrix.grad is not None:
             by_shape[matrix.shape].append(matrix)
     for shape, equal in by_shape.items():
-        size = max(1, _BATCH_VALUES_MAX // shape.numel())
+        size = _batch_size(equal[0]) if len(shape) == 2 else 1
         for first in range(0, len(equal), size):
             yield equal[first : first + size]

@@ -121,13 +121,14 @@ def test_muon_moves_each_expert_as_it_would_a_matrix_of_its_own(
     is_native: bool, tolerance: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(muon, "has_native_bf16", lambda _: is_native)
+    monkeypatch.setattr(muon, "_BF16_VALUES_MIN", 0)
     monkeypatch.setattr(muon, "_BATCH_VALUES_MAX", 400)
     generator = torch.Generator().manual_seed(0)
     start = torch.randn(3, 24, 8, generator=generator)
     stack = torch.nn.Parameter(start.clone())
     matrices = [torch.nn.Parameter(each.clone()) for each in start]
-    together = muon.make_muon([stack], 0.02, 0.1)
-    apart = muon.Float32Muon(matrices, 0.02, 0.1, muon.MOMENTUM)
+    together = muon.Muon([stack], 0.02, 0.1)
+    apart = muon.Muon(matrices, 0.02, 0.1)
     for _ in range(3):
         scales = torch.tensor([1, 1e-2, 1e-4])[:, None, None]
         stack.grad = scales * torch.randn(start.shape, generator=generator)
