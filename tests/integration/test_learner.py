@@ -419,10 +419,12 @@ if __name__ == "__main__":
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("compiler", ["c++", "no-such-compiler"])
 def test_a_learner_trains_compiled_or_says_why_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compiler: str
 ) -> None:
+    monkeypatch.setattr("learner_stage.START_S", 3000.0)  # two minutes of a core, at low priority
     monkeypatch.setenv("CXX", compiler)
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", os.sep)  # as the command sets it
 
