@@ -11,20 +11,30 @@ takes the period. The batch also depends on the run's length, so there are two.
 
 The steps are counted on a model with the same layers and vocabulary, but a width of 16. That
 changes no count. The time of a GPU is not measured.
+
+`trl.SFTTrainer` has its default batch, precision and checkpointing. accelerate does not know the
+stand-in, so its batches and its loss are driven from here.
+
+The row "before" was stored with `--label before`, at the commit that its provenance names.
 """
 
 import argparse
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
+from datasets import Dataset
+from peft import LoraConfig
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
+from trl import SFTConfig, SFTTrainer
 
+from benchmarks.finetuning.sft_baseline import labelled_rows
 from benchmarks.harness import stand_in_device
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger
+from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger, imitating
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.devices import AMPERE
@@ -96,6 +106,43 @@ def count_ours(task: ChatTask, fit: Fit, batch_factor: int, ledger: Ledger) -> d
     return _figures(events, num_steps, num_tokens, batch_size) | {"fit": asdict(loop.fit)}
 
 
+def count_sft(task: ChatTask, work: Path, ledger: Ledger) -> dict[str, Any]:
+    assert task.spec.adapter
+    settings = SFTConfig(output_dir=str(work / "sft"), use_cpu=True, report_to="none")
+    size = settings.per_device_train_batch_size
+    examples = task.batches("node").next_batch(size + EXAMPLES_MIN)
+    assert isinstance(examples, Sequence)
+    trainer = SFTTrainer(
+        narrow_model(torch.float32),
+        settings,
+        train_dataset=Dataset.from_list(labelled_rows(examples)),
+        processing_class=task.tokenizer,
+        peft_config=LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"),
+    )
+    model = trainer.model.to(DEVICE).train()
+    if settings.gradient_checkpointing:
+        model.gradient_checkpointing_enable({"use_reentrant": False})
+    trained = [each for each in model.parameters() if each.requires_grad]
+    optimizer = torch.optim.AdamW(trained, fused=True)
+
+    def step(batch: dict[str, torch.Tensor]) -> int:
+        num_tokens = int((batch["labels"][:, 1:] != -100).sum())
+        with torch.autocast(DEVICE, torch.bfloat16):
+            inputs = {name: each.to(DEVICE) for name, each in batch.items()}
+            loss = trainer.compute_loss(model, inputs, num_items_in_batch=num_tokens)
+        loss.backward()
+        torch.nn.utils.clip_grad_norm_(trained, settings.max_grad_norm)
+        optimizer.step()
+        optimizer.zero_grad()
+        return num_tokens
+
+    first, *batches = trainer.get_train_dataloader()
+    step(first)
+    with ledger.recording() as events:
+        num_tokens = sum(map(step, batches))
+    return _figures(events, len(batches), num_tokens, size)
+
+
 def _figures(events: Events, num_steps: int, num_tokens: int, batch_size: int) -> dict[str, Any]:
     waits = events.total("sync") + events.total("to_host") + events.total("to_device")
     return {
@@ -128,18 +175,17 @@ def main() -> None:
     parser.add_argument("--label", default="now", help="the name under which it is stored")
     arguments = parser.parse_args()
     quiet_libraries()
-    ledger = stand_in_device.install(has_float64=False)
-    ledger.fuses_attention = True
+    ledger = stand_in_device.install()
     data = data_of([arguments.data], None)
     draft = with_defaults(pretrained_draft("operations", CHAT_MODEL, data, AdapterSpec(), None))
-    with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
+    with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work, imitating(AMPERE):
         built = build_run(Inputs(draft, Path(work)), Path(work), is_kept=False)
         assert built.data
         task = ChatTask(built.spec, RunFiles.in_directory(Path(work)))
         fit = plan_fit(built.spec, CARD, Preferences())
         factors = batch_factors(built.spec, built.data)
-        print(fit, factors, built.spec.footprint)
-        cases = {name: count_ours(task, fit, n, ledger) for name, n in list(factors.items())[:1]}
+        cases = {name: count_ours(task, fit, n, ledger) for name, n in factors.items()}
+        cases["SFTTrainer"] = count_sft(task, Path(work), ledger)
     found = read_json(OUTPUT) | {arguments.label: cases}
     settings = {"card": CARD, "uplink_mbit": UPLINK_MBIT, "narrow": NARROW, "inner": draft.inner}
     write(OUTPUT, found, report(found), settings, part=arguments.label)
