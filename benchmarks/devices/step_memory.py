@@ -56,9 +56,9 @@ class RandomTokens:
 def model_of(case: str) -> PreTrainedModel:
     torch.manual_seed(0)
     if case == "tiny":
-        config = build_model(ModelSpec(preset="tiny"), 0, LENGTH).config
-        config.vocab_size = VOCABULARY
-        return AutoModelForCausalLM.from_config(config)
+        tiny: PreTrainedModel = build_model(ModelSpec(preset="tiny"), 0, LENGTH)
+        tiny.config.vocab_size = VOCABULARY
+        return AutoModelForCausalLM.from_config(tiny.config)
     config = AutoConfig.from_pretrained(CHAT_MODEL, vocab_size=VOCABULARY)
     model = AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
     add_adapter(model, AdapterSpec(), 0)

@@ -6,6 +6,7 @@ product is computed twice.
 Shapes: N targets, H hidden, V vocabulary.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -103,7 +104,7 @@ def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
 
 
 def _differentiate(
-    loss: Tensor, hidden: Tensor, weights: list[Tensor], sums: list[Tensor]
+    loss: Tensor, hidden: Tensor, weights: Sequence[Tensor], sums: list[Tensor]
 ) -> Tensor:
     """Returns the gradient of `hidden`, and adds those of the weights to `sums`."""
     of_hidden, *of_weights = torch.autograd.grad(loss, [hidden, *weights])
