@@ -66,7 +66,7 @@ def _upload(pieces: list[Tensor], values: Tensor, share: float) -> None:
 
 
 def _split_like(vector: Tensor, pieces: Sequence[Tensor]) -> list[Tensor]:
-    return list(vector.split([len(each) for each in pieces]))
+    return list(vector.split_with_sizes([len(each) for each in pieces]))
 
 
 def _transfers(tensors: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], slice]]:
@@ -74,7 +74,7 @@ def _transfers(tensors: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], slice]
     pieces: list[Tensor] = []
     start = stop = 0
     for tensor in tensors:
-        for piece in tensor.view(-1).split(STAGE_VALUES_MAX):
+        for piece in torch.split(tensor.view(-1), STAGE_VALUES_MAX):
             if stop - start + len(piece) > STAGE_VALUES_MAX:
                 yield pieces, slice(start, stop)
                 pieces, start = [], stop

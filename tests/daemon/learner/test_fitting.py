@@ -1,9 +1,11 @@
-"""A learner on a Mac runs out of memory before the Mac swaps."""
+"""A learner plans for its device: a Mac below its memory, and ranks for the weakest card."""
 
 import pytest
 import torch
 
 from benchmarks.harness.unsigned_run import made_up_spec
+from p2pdiloco.models.devices import AMPERE, VOLTA
+from p2pdiloco.models.fit import Device
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner import fitting
 from p2pdiloco_daemon.learner.messages import UNLIMITED, Start
@@ -23,3 +25,16 @@ def test_a_mac_is_held_to_its_free_memory_and_the_limit_but_gets_its_plan(
     monkeypatch.setattr(fitting, "total_host_bytes", lambda: 16 * GB)
     fitting.choose_fit(SPEC, Start("", "", "node", "mps", 1, 1, budget_bytes=budget))
     assert fractions == [pytest.approx(limit_gb / 12, rel=0.01)]
+
+
+def test_ranks_on_different_cards_plan_for_the_weakest(monkeypatch: pytest.MonkeyPatch) -> None:
+    offers: list[torch.Tensor] = []
+
+    def reduce(own: torch.Tensor, _operation: object) -> None:
+        offers.append(own.clone())
+        own.copy_(torch.stack(offers).amin(0))
+
+    monkeypatch.setattr(torch.distributed, "all_reduce", reduce)
+    fitting._weakest(Device(16 * GB, "fp16", traits=VOLTA))
+    weakest = fitting._weakest(Device(8 * GB, "bf16", traits=AMPERE))
+    assert weakest == Device(8 * GB, "fp16", traits=VOLTA)
