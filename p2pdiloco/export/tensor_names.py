@@ -5,7 +5,9 @@ only a part of that, and less for a model that was built from its config, as a m
 """
 
 import copy
-from collections.abc import Collection
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
 
 from torch import Tensor
 from transformers import PreTrainedModel
@@ -32,20 +34,24 @@ class TensorNames:
         self.unused = [name for name in stored if not _is_part_of(name, loaded)]
         """The checkpoint's tensors that the model does not load."""
 
-    def values(self) -> dict[str, Tensor]:
-        """The model's tensors in the checkpoint's form. Those that it lacks are added."""
-        values = {name: self._state[own] for name, own in self._renamed.items()}
-        seen, rest = {id(tensor) for tensor in values.values()}, {}
+    def values(self, value_of: Callable[[Tensor], Tensor]) -> Iterator[tuple[str, Tensor]]:
+        """Yields the values of the model's tensors in the checkpoint's form, and those that it
+        lacks. Tensors that are fused or split are converted a layer at a time."""
+        for name, own in self._renamed.items():
+            yield name, value_of(self._state[own]).detach()
+        seen = {id(self._state[own]) for own in self._renamed.values()}
+        layers = defaultdict[str, list[str]](list)
         for name, tensor in self._state.items():
             if id(tensor) not in seen:
                 seen.add(id(tensor))
-                rest[name] = tensor.detach()
+                layers[layer[0] if (layer := re.match(r".*?\.\d+\.", name)) else ""].append(name)
         as_loaded = copy.copy(self._model)
         as_loaded._weight_conversions = [rule for rule in self._rules if rule.was_used()]
-        for name, tensor in revert_weight_conversion(as_loaded, rest).items():
-            bare = name.removeprefix(f"{self._model.base_model_prefix}.")
-            values[bare if bare in self._stored else name] = tensor
-        return {name: tensor.detach() for name, tensor in values.items()}
+        for names in layers.values():
+            rest = {name: value_of(self._state[name]).detach() for name in names}
+            for name, tensor in revert_weight_conversion(as_loaded, rest).items():
+                bare = name.removeprefix(f"{self._model.base_model_prefix}.")
+                yield bare if bare in self._stored else name, tensor.detach()
 
     def _follow(self, name: str) -> bool:
         """Returns whether the model loads this tensor."""

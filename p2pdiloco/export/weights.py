@@ -1,10 +1,13 @@
 """Writes a model with its original checkpoint's names, shards and settings."""
 
+import json
 from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import save
 from torch import Tensor
 from transformers import GenerationConfig, PreTrainedModel
 
@@ -24,14 +27,27 @@ def dtype_of(precision: Precision) -> torch.dtype:
     return torch.bfloat16 if precision == "bf16" else torch.float32
 
 
-def write_model(model: PreTrainedModel, origin: Origin, folder: Path, precision: Precision) -> None:
-    """Writes weights, config and the checkpoint's other files. The model has no adapter."""
+def base_precision(origin: Origin, precision: Precision) -> Precision:
+    """Returns the smallest precision in which a base loses nothing that the export keeps."""
+    is_bf16 = _FLOATS.keys() & {each.dtype for each in origin.tensors.values()} == {"BF16"}
+    return "bf16" if is_bf16 else precision
+
+
+def write_model(
+    model: PreTrainedModel,
+    origin: Origin,
+    folder: Path,
+    precision: Precision,
+    value_of: Callable[[Tensor], Tensor] = lambda tensor: tensor,
+) -> None:
+    """Writes weights, config and the checkpoint's other files. The model has no adapter, but
+    `value_of` may add one to its tensors."""
     dtype = dtype_of(precision)
     origin.write_files(folder)
     if not origin.tensors:
         _write_new(model.to(dtype), folder)
         return
-    _write_shards(model, origin, folder, dtype)
+    _write_shards(model, origin, folder, dtype, value_of)
     with editing(folder / "config.json") as config:
         config.pop("quantization_config", None)
         set_dtype(config, dtype)
@@ -68,29 +84,61 @@ def _write_new(model: PreTrainedModel, folder: Path) -> None:
         add_older_keys(config, model.config)
 
 
-def _write_shards(model: PreTrainedModel, origin: Origin, folder: Path, dtype: torch.dtype) -> None:
+def _write_shards(
+    model: PreTrainedModel,
+    origin: Origin,
+    folder: Path,
+    dtype: torch.dtype,
+    value_of: Callable[[Tensor], Tensor],
+) -> None:
+    """Holds one tensor at a time. Each is computed twice, since a file's header comes first and a
+    tensor's type depends on its values."""
     names, stored = TensorNames(model, origin.tensors), origin.tensors
-    values, last_file = names.values(), max(each.file for each in stored.values())
     carried = unpacked({name: _carried(origin, name) for name in names.unused})
-    places = {n: stored[n].file if n in stored else last_file for n in [*values, *carried]}
     floats = Counter(_FLOATS[each.dtype] for each in stored.values() if each.dtype in _FLOATS)
-    usual, num_bytes = max(floats, key=floats.__getitem__, default=dtype), 0
-    for file in sorted(set(places.values())):
-        shard = {}
-        for name in (name for name in places if places[name] == file):
+    usual = max(floats, key=floats.__getitem__, default=dtype)
+
+    def tensors() -> Iterator[tuple[str, Tensor]]:
+        own = (each for each in names.values(value_of) if each[0] not in carried)
+        newest = ((name, _newest(value, origin.tensor(name))) for name, value in own)
+        for name, value in chain(newest, carried.items()):
             came_as = _FLOATS.get(stored[name].dtype) if name in stored else None
             if came_as is usual and usual.itemsize > dtype.itemsize:
                 came_as = None  # the export is meant to be smaller
-            value = carried[name] if name in carried else _newest(values[name], origin.tensor(name))
-            shard[name] = _as_stored(value, came_as, dtype)
-        save_file(_unshared(shard), folder / file, {"format": "pt"})
-        num_bytes += sum(tensor.nbytes for tensor in shard.values())
+            yield name, _as_stored(value, came_as, dtype)
+
+    layout = {name: tensor.to("meta") for name, tensor in tensors()}
+    last_file = max(each.file for each in stored.values())
+    places = {name: stored[name].file if name in stored else last_file for name in layout}
+    offsets: dict[str, int] = {}
+    for file in set(places.values()):
+        offsets |= _write_header(folder / file, {n: layout[n] for n in layout if places[n] == file})
+    for name, tensor in tensors():
+        with (folder / places[name]).open("r+b") as shard:
+            shard.seek(offsets[name])
+            shard.write(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
     if set(places.values()) == {WEIGHTS_FILE}:
         (folder / INDEX_FILE).unlink(missing_ok=True)
         return
     with editing(folder / INDEX_FILE) as index:
-        index["metadata"] = index.get("metadata", {}) | {"total_size": num_bytes}
+        index["metadata"] = index.get("metadata", {}) | {
+            "total_size": sum(each.nbytes for each in layout.values())
+        }
         index["weight_map"] = places
+
+
+def _write_header(path: Path, layout: Mapping[str, Tensor]) -> dict[str, int]:
+    """Begins a safetensors file, and returns where each tensor belongs. The library, which writes
+    only whole files, supplies the names of the types and an order that keeps tensors aligned."""
+    empty = {name: torch.empty(0, dtype=each.dtype) for name, each in layout.items()}
+    header, starts, end = json.loads(save(empty, {"format": "pt"})[8:]), {}, 0
+    for name in (name for name in header if name in layout):
+        starts[name], end = end, end + layout[name].nbytes
+        header[name] |= {"shape": layout[name].shape, "data_offsets": (starts[name], end)}
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    path.write_bytes(len(text).to_bytes(8, "little") + text)
+    return {name: 8 + len(text) + start for name, start in starts.items()}
 
 
 def _carried(origin: Origin, name: str) -> Tensor:
@@ -113,15 +161,6 @@ def _as_stored(value: Tensor, came_as: torch.dtype | None, dtype: torch.dtype) -
     if came_as and torch.equal((same := value.to(came_as)).to(value.dtype), value):
         return same
     return value.to(dtype)
-
-
-def _unshared(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Copies views of one storage, such as tied tensors and experts, which safetensors refuses."""
-    users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors.values())
-    return {
-        name: (each.clone() if users[each.untyped_storage().data_ptr()] > 1 else each).contiguous()
-        for name, each in tensors.items()
-    }
 
 
 def _has_own_head(model: PreTrainedModel) -> bool:

@@ -18,6 +18,7 @@ probes            Short passes that check that a model trains, and measure its m
 refusals          Explains why a would-be checkpoint cannot be trained, and what to do.
 run_model         Rebuilds a run's model from the signed spec and the run's files.
 sharding          Shards a model by FSDP2 among the ranks of the default process group.
+skeleton          A checkpoint's model without its weights, from the headers of its files.
 staging           Copies many tensors between an accelerator and one host vector in few transfers.
 towers            Drops the towers of a multimodal model: the parts that text does not use.
 vision            Image classifiers: presets, any transformers configuration, any checkpoint.

@@ -5,7 +5,8 @@ members' changes, which is of second order at a short H; with A frozen there is 
 """
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -86,6 +87,20 @@ def add_adapter(
         matrix.requires_grad_(not spec.freeze_a)
     _leave_casts_to_autocast(model)
     return adapted
+
+
+@contextmanager
+def without_adapter(model: PreTrainedModel) -> Iterator[None]:
+    """Puts the base's own layers back for the block."""
+    modules = ((name, each) for name, each in model.named_modules() if "base_layer" not in name)
+    adapted = {name: each for name, each in modules if hasattr(each, "get_base_layer")}
+    for name, layer in adapted.items():
+        model.set_submodule(name, layer.get_base_layer())
+    try:
+        yield
+    finally:
+        for name, layer in adapted.items():
+            model.set_submodule(name, layer)
 
 
 def a_matrices(model: PreTrainedModel) -> dict[str, torch.Tensor]:

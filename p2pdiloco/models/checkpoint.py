@@ -5,7 +5,7 @@ Only safetensors weights are read, and no code from a checkpoint is run.
 """
 
 import json
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from transformers import (
     PretrainedConfig,
     PreTrainedModel,
 )
-from transformers.utils import cached_file
+from transformers.utils import GENERATION_CONFIG_NAME, cached_file
 
 from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import four_bit, refusals
@@ -101,10 +101,15 @@ def load_checkpoint(
     model = load_weights(
         kind, source, config, precision, device, warn, trim=lambda m: drop_towers(m, trained)
     )
+    state_own_head(model)
+    return model
+
+
+def state_own_head(model: PreTrainedModel) -> None:
+    """Corrects the config: transformers keeps a head that differs, whatever that says."""
     head = model.get_output_embeddings()
     if head is not None and head.weight is not model.get_input_embeddings().weight:
-        untie(model)  # transformers keeps a head that differs, whatever the config says
-    return model
+        untie(model)
 
 
 def untie(model: PreTrainedModel) -> None:
@@ -146,6 +151,18 @@ def load_weights(
     if is_packed and not packs:
         four_bit.unpack(model, dtype)
     trim(model)
+    require_whole(model, source, found, warn, new_modules)
+    return model.train()
+
+
+def require_whole(
+    model: PreTrainedModel,
+    source: str,
+    found: Mapping[str, Any],
+    warn: Callable[[str], None],
+    new_modules: Collection[str] = (),
+) -> None:
+    """Raises UserError if transformers has `found` a tensor of the model missing or misshapen."""
     held = model.state_dict().keys()
 
     def needed(names: Iterable[str]) -> list[str]:
@@ -165,7 +182,22 @@ def load_weights(
         )
     if unused:
         warn(f"the model does not use {_some(unused)} of the checkpoint")
-    return model.train()
+
+
+def download(source: str) -> Path:
+    """Fetches what `load_checkpoint` would, and returns the checkpoint's folder."""
+    name = located(source)
+
+    def fetches(file: str) -> bool:
+        return bool(cached_file(name, file, _raise_exceptions_for_missing_entries=False))
+
+    with loading(source):
+        fetches(GENERATION_CONFIG_NAME)
+        is_sharded = not fetches(_WEIGHTS) and fetches(_INDEX)
+        folder = checkpoint_folder(source)
+        for file in weight_files(folder) if is_sharded else [_WEIGHTS]:
+            cached_file(name, file)
+    return folder
 
 
 def checkpoint_folder(source: str) -> Path:

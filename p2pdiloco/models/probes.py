@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import torch
 from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
@@ -126,18 +127,16 @@ def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Fo
 
 
 @contextmanager
-def _counting_activations(model: PreTrainedModel) -> Iterator[dict[int, int]]:
-    """Gives the number of values in each storage that autograd keeps, weights aside."""
-    weights = {value.untyped_storage().data_ptr() for value in model.parameters()}
-    kept: dict[int, int] = {}
+def _counting_activations(model: PreTrainedModel) -> Iterator[dict[StorageWeakRef, int]]:
+    """Gives the number of values in each storage that autograd would keep, weights aside."""
+    weights = {StorageWeakRef(value.untyped_storage()) for value in model.parameters()}
+    kept: dict[StorageWeakRef, int] = {}
 
-    def keep(tensor: Tensor) -> Tensor:
-        storage = tensor.untyped_storage()
-        if storage.data_ptr() not in weights:
-            kept[storage.data_ptr()] = storage.nbytes() // tensor.element_size()
-        return tensor.detach()
+    def count(tensor: Tensor) -> None:
+        if (key := StorageWeakRef(tensor.untyped_storage())) not in weights:
+            kept[key] = tensor.untyped_storage().nbytes() // tensor.element_size()
 
-    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+    with torch.autograd.graph.saved_tensors_hooks(count, lambda _: torch.empty(0)):
         yield kept
 
 
@@ -166,12 +165,12 @@ def _require_finite(logits: Tensor) -> None:
 
 def _probe_images(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
     pixels = torch.randn(PROBE_IMAGES, 3, *size, generator=torch.Generator().manual_seed(0))
-    return pixels.to(model.dtype)
+    return pixels.to(model.device, model.dtype)
 
 
 def _probe(model: PreTrainedModel) -> Tensor:
     size = num_embeddings(model)
-    return torch.linspace(size // 8, size // 2, PROBE_TOKENS).long()[None]
+    return torch.linspace(size // 8, size // 2, PROBE_TOKENS).long()[None].to(model.device)
 
 
 def _close(one: Tensor, other: Tensor, model: PreTrainedModel) -> bool:

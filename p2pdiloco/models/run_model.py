@@ -4,7 +4,7 @@ A model is its trained tensors, which travel as fragments, and the rest: the fro
 adapter, *fixed* tensors (persistent buffers, frozen A matrices), and generation settings.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import torch
 from safetensors.torch import load_file, save_file
+from torch import Tensor
 from transformers import GenerationConfig, PreTrainedModel
 
 from p2pdiloco.errors import UserError
@@ -45,9 +46,27 @@ class RunModel:
         self.model.name_or_path = self.model.config.name_or_path = base
         self.adapter.save_pretrained(folder, save_embedding_layers=False)
 
-    def merged(self) -> PreTrainedModel:
-        """The plain model, with the adapter added to its weights."""
-        return self.model if self.adapter is None else self.adapter.merge_and_unload()
+    def merged(self, dtype: torch.dtype) -> tuple[PreTrainedModel, Callable[[Tensor], Tensor]]:
+        """Returns the plain model, and a function that gives a tensor of it with the adapter added.
+        The sum is taken in float32 and has at least `dtype`. The base is neither changed nor
+        copied."""
+        layers = {
+            each.get_param() if hasattr(each, "get_param") else each.get_base_layer().weight: each
+            for each in self.model.modules()
+            if hasattr(each, "get_delta_weight")
+        }
+
+        @torch.no_grad()
+        def merge(weight: Tensor) -> Tensor:
+            if self.adapter is None or weight not in layers:
+                return weight
+            stored = weight.data
+            weight.data = stored.to(torch.float32, copy=True)  # peft rounds to the weight's type
+            total = weight.data.add_(layers[weight].get_delta_weight(self.adapter.active_adapter))
+            weight.data = stored
+            return total.to(torch.promote_types(stored.dtype, dtype))
+
+        return self.adapter.unload() if self.adapter else self.model, merge
 
 
 def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:

@@ -11,8 +11,9 @@ The manifest lists each with its digest, and a file has its name only once it is
 With `data.source = "own"`, `data/` holds the member's own shards: not listed, and never served.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from hashlib import blake2b, file_digest
+from hashlib import blake2b, sha256
 from pathlib import Path
 
 from p2pdiloco.protocol.deck import Deck
@@ -75,10 +76,14 @@ def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
     return sorted((f for f in files if f.name.startswith(prefix)), key=lambda f: f.name)
 
 
-def sha256_of(path: Path) -> str:
-    """Returns the digest of a file, as a manifest states it."""
+def sha256_of(path: Path, on_read: Callable[[int], None] = lambda _: None) -> str:
+    """Returns the digest of a file, as a manifest states it. `on_read` hears the bytes read."""
+    digest = sha256()
     with path.open("rb") as file:
-        return file_digest(file, "sha256").hexdigest()
+        while piece := file.read(1 << 20):
+            digest.update(piece)
+            on_read(len(piece))
+    return digest.hexdigest()
 
 
 def training_shards(spec: RunSpec) -> list[RunFile]:

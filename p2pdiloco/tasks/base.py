@@ -16,7 +16,7 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.origin import Origin
-from p2pdiloco.export.weights import write_beside_adapter, write_model
+from p2pdiloco.export.weights import base_precision, dtype_of, write_beside_adapter, write_model
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.probes import probe_logits
@@ -88,13 +88,15 @@ class Task(ABC):
     ) -> list[str]:
         """Writes the run's checkpoint with these fragments as its weights. Returns warnings."""
         spec, origin = self.spec, Origin(self.spec, self.files)
-        built = rebuild_model(spec, self.files, "bf16" if adapter_only else precision)
+        held = base_precision(origin, "bf16" if adapter_only else precision)
+        built = rebuild_model(spec, self.files, held)
         set_weights(built.model, spec, anchors)
         if adapter_only:
             built.save_adapter(folder, base=str(spec.model.checkpoint))
             write_beside_adapter(origin, folder)
         else:
-            write_model(built.merged(), origin, folder, precision)
+            model, merge = built.merged(dtype_of(precision))
+            write_model(model, origin, folder, precision, merge)
         settings.add_end_tokens(folder, built.model.generation_config, self.end_tokens())
         if not settings.has_tokenizer(folder):
             if spec.model.checkpoint is None or spec.data.tokenizer == "bytes":

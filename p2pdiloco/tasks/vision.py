@@ -100,7 +100,8 @@ class VisionTask(Task):
             built.save_adapter(folder, base=str(self.spec.model.checkpoint))
             origin.write_files(folder, but=(INDEX_FILE,))  # the base's config has other classes
         else:
-            write_model(built.merged(), origin, folder, precision)
+            model, merge = built.merged(dtype_of(precision))
+            write_model(model, origin, folder, precision, merge)
         with editing(folder / "config.json") as config:
             set_classes(config, built.model)
             set_dtype(config, dtype_of("float32" if adapter_only else precision))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 import torch
 from peft import AutoPeftModelForCausalLM
@@ -15,10 +16,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, 
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.fit import USABLE_SHARE, Fit, Precision, learner_bytes
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.rollout.policy import overwrite
 from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, InnerSpec, ModelSpec, RunSpec
@@ -26,8 +28,9 @@ from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.preflight import room
 from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.preflight.report import Checked
+from p2pdiloco_daemon.preflight.report import Checked, StepFacts
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
@@ -179,13 +182,60 @@ DAMAGE: dict[str, Callable[[Tensors], Tensors]] = {
 }
 
 
+@pytest.mark.parametrize("draft", [FULL, LORA], ids=["full", "lora"])
 @pytest.mark.parametrize("cause", DAMAGE)
-def test_damaged_weights_are_refused_by_name(cause: str) -> None:
+def test_damaged_weights_are_refused_by_name(cause: str, draft: RunSpec) -> None:
     path = BASE / "model.safetensors"
     tensors = {name: value.clone() for name, value in load_file(path).items()}
     save_file(DAMAGE[cause](tensors), path, {"format": "pt"})
     with pytest.raises(UserError, match=cause):
-        check(FULL)
+        check(draft)
+
+
+def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    roomy = check(LORA)
+    in_bf16 = learner_bytes(LORA.with_genesis(roomy.genesis), Fit("bf16", 1, True))
+    monkeypatch.setattr(room, "free_memory_bytes", lambda _: in_bf16 / USABLE_SHARE + 1)
+    tight = check(LORA)
+    assert tight.report.step.loss == pytest.approx(roomy.report.step.loss, abs=0.01)
+    assert tight.report.step.loss != roomy.report.step.loss
+    monkeypatch.setattr(room, "free_memory_bytes", lambda _: 2)
+    unloaded = check(LORA)
+    assert roomy.genesis == tight.genesis == unloaded.genesis
+    text = "\n".join(unloaded.report.lines())
+    assert "(2 bytes are free)" in text and "it was not checked that" in text
+    assert "step     not tried" in text and "not rebuilt" in text and "4 gaming cards" in text
+
+
+def test_a_file_beyond_the_memory_has_a_skeleton() -> None:
+    config, header, end = tiny_model().config, {}, 0
+    config.intermediate_size = 1 << 18
+    config.num_hidden_layers = 2 + psutil.virtual_memory().total // (3 * 64 * 4 << 18)
+    for name, tensor in meta_model(config).state_dict().items():
+        start, end = end, end + tensor.nbytes
+        header[name] = {"dtype": "F32", "shape": tensor.shape, "data_offsets": (start, end)}
+    config.save_pretrained(BASE)
+    text = json.dumps(header).encode()
+    with (BASE / "model.safetensors").open("wb") as file:
+        file.write(len(text).to_bytes(8, "little") + text)
+        file.truncate(8 + len(text) + end)
+    assert 4 * load_skeleton(str(BASE), print).num_parameters() == end
+
+
+def test_a_node_that_would_compute_something_else_is_noticed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def shifted(directory: Path, spec: RunSpec) -> list[np.ndarray]:
+        return [anchor + 0.1 for anchor in genesis_anchors(directory, spec)]
+
+    monkeypatch.setattr("p2pdiloco_daemon.preflight.trial.genesis_anchors", shifted)
+    with pytest.raises(UserError, match="would not rebuild this model faithfully"):
+        check(LORA)
+
+
+def test_a_slow_step_is_told_in_minutes() -> None:
+    step = StepFacts(loss=1, step_s=123, device="cpu", precision="bf16")
+    assert step.line() == "loss 1.000; about 2 min on one CPU thread here, in bf16"
 
 
 @pytest.mark.parametrize(

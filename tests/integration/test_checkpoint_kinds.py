@@ -14,12 +14,14 @@ from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
 from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit
-from p2pdiloco.models.presets import config_table, parameter_shapes
-from p2pdiloco.models.probes import probe_logits
+from p2pdiloco.models.presets import config_table, parameter_shapes, trained_parameters
+from p2pdiloco.models.probes import measure_footprint, probe_logits
 from p2pdiloco.models.refusals import objection_to_files
-from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.models.run_model import rebuild_model, set_weights
+from p2pdiloco.models.skeleton import load_skeleton
 from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import replica_of
@@ -30,9 +32,11 @@ from p2pdiloco.spec.genesis import TensorLayout
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.export.generate import Sampler
+from p2pdiloco_daemon.limits.estimates import stored_precision
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight import trial
 from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.room import load_model, room_to_score
 from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.storage.genesis_states import built_path, genesis_anchors
@@ -211,16 +215,70 @@ def test_a_base_in_4_bits_is_the_same_model_in_every_precision(kind: str) -> Non
         sharded.require_suitable(task.spec)
 
 
-def test_an_owner_with_little_memory_tries_a_base_in_4_bits_as_it_is(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_footprint_of_a_base_in_4_bits_counts_its_values() -> None:
     write_in_4_bits(model := tiny_model())
-    roomy = start(LORA)[0].spec.footprint
-    free = 3 * model.num_parameters() // 2
-    monkeypatch.setattr("p2pdiloco_daemon.preflight.run_writing.free_memory_bytes", lambda _: free)
-    tight = start(LORA)[0].spec.footprint
-    assert tight.num_frozen_parameters == roomy.num_frozen_parameters == model.num_parameters()
-    assert tight.num_quantizable_parameters == roomy.num_quantizable_parameters
+    task = start(LORA)[0]
+    signed, packed = task.spec.footprint, measure_footprint(task.model("4bit"), 1)
+    assert signed.num_frozen_parameters == packed.num_frozen_parameters == model.num_parameters()
+    assert signed.num_quantizable_parameters == packed.num_quantizable_parameters
+    assert stored_precision(task.spec) == "4bit"
+
+
+def signed_facts(model: PreTrainedModel) -> tuple:
+    add_adapter(model, LORA, seed=0)
+    values = {name: each.tolist() for name, each in trained_parameters(model).items()}
+    settings = config_table(model), model.generation_config.to_json_string()
+    return values, settings, measure_footprint(model, 1)
+
+
+def write_head_too(is_equal: bool) -> None:
+    write_checkpoint(BASE, tiny_model(tie_word_embeddings=True))
+    tensors = {name: each.clone() for name, each in load_file(BASE / "model.safetensors").items()}
+    head = tensors["model.embed_tokens.weight"] + (not is_equal)
+    save_file(tensors | {"lm_head.weight": head}, BASE / "model.safetensors", {"format": "pt"})
+
+
+def write_in_shards() -> None:
+    tiny_model().to(torch.bfloat16).save_pretrained(BASE, max_shard_size=50_000)
+    (BASE / "generation_config.json").unlink()
+
+
+WRITERS = {
+    **{k: lambda k=k: write_checkpoint(BASE, tiny_model(k, **TEXT_MODELS[k])) for k in TEXT_MODELS},
+    **{k: lambda k=k: write_checkpoint(BASE, model_with_tower(k)) for k in WITH_TOWERS},
+    "4 bits": lambda: write_in_4_bits(tiny_model("gpt2")),
+    "4 bits with a tower": lambda: write_in_4_bits(model_with_tower("mistral3")),
+    "tied and stored twice": lambda: write_head_too(is_equal=True),
+    "tied in its config only": lambda: write_head_too(is_equal=False),
+    "shards in bf16": write_in_shards,
+}
+
+
+@pytest.mark.parametrize("kind", WRITERS)
+def test_a_skeleton_gives_a_run_what_the_loaded_checkpoint_would(kind: str) -> None:
+    WRITERS[kind]()
+    expected, warnings = [], []
+    loaded = load_checkpoint(str(BASE), warn=expected.append)
+    assert signed_facts(load_skeleton(str(BASE), warnings.append)) == signed_facts(loaded)
+    assert warnings == expected
+
+
+@pytest.mark.parametrize("kind", quick(TEXT_MODELS, "qwen3_moe", "mamba"))
+def test_a_base_in_bf16_is_held_so_and_scored_and_exported_in_float32(kind: str) -> None:
+    write_checkpoint(BASE, tiny_model(kind, **TEXT_MODELS[kind]).to(torch.bfloat16))
+    task, _ = start(LORA)
+    anchors, _ = train(task)
+    lean, exact = (
+        load_model(task, room_to_score(task.spec))[0],
+        rebuild_model(task.spec, task.files),
+    )
+    for model in (lean, exact.model):
+        set_weights(model, task.spec, anchors)
+    assert lean.get_memory_footprint() < 0.8 * exact.model.get_memory_footprint()
+    assert task.score(lean).nats_per_token == pytest.approx(task.score(exact.model).nats_per_token)
+    task.export(anchors, Path("merged"))
+    exported, expected = load_checkpoint("merged"), exact.adapter.merge_and_unload()
+    torch.testing.assert_close(exported.state_dict(), expected.state_dict(), rtol=0, atol=0)
 
 
 def test_a_checkpoint_in_4_bits_trains_whole_from_its_rounded_weights() -> None:
@@ -265,8 +323,9 @@ POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 9\n"
 def test_other_files_are_called_by_their_name(name: str, content: str, cause: str) -> None:
     tiny_model().config.save_pretrained(BASE)
     (BASE / name).write_text(content)
-    with pytest.raises(UserError, match=cause):
-        load_checkpoint(str(BASE))
+    for load in (load_checkpoint, load_skeleton):
+        with pytest.raises(UserError, match=cause):
+            load(str(BASE), warn=print)
 
 
 def test_other_formats_beside_the_weights_do_no_harm() -> None:

@@ -32,6 +32,7 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
 from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.preflight.room import NoRoom, load_model, room_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
@@ -97,7 +98,7 @@ def export_checkpoint(
         outcome = Outcome(
             num_merges=sum(exported.versions),
             tokens=book.tokens_merged if book and exported.tokens is None else exported.tokens,
-            held_out=describe_held_out(task, anchors, precision, exported.scored),
+            held_out=describe_held_out(task, anchors, exported.scored),
             members=credited_members(node_directory),
         )
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
@@ -271,9 +272,7 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
     )
 
 
-def describe_held_out(
-    task: Task, anchors: Sequence[Vector], precision: Precision, scored: ScoredModel | None
-) -> str:
+def describe_held_out(task: Task, anchors: Sequence[Vector], scored: ScoredModel | None) -> str:
     """Scores the model as the first peer does, unless that has `scored` it."""
     spec = task.spec
     assert spec.genesis
@@ -286,7 +285,10 @@ def describe_held_out(
         return "not measured at this size; `export --best` states that of the first peer"
     if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
         return "not measured, since this peer lacks the held-out data"
-    model = task.model(precision)
+    try:
+        model, _ = load_model(task, room_to_score(spec))
+    except NoRoom:
+        return "not measured, since this machine lacks the memory"
     set_weights(model, spec, anchors)
     if (score := task.score(model)) is None:
         return "none, since the run's task has no score"

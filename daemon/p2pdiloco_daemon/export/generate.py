@@ -1,19 +1,26 @@
 """Generates text with an exported checkpoint: continuations and chat."""
 
 import json
+import logging
 from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 from jinja2 import TemplateError
 from safetensors import SafetensorError
-from transformers import AutoConfig, AutoTokenizer
+from transformers import AutoConfig, AutoTokenizer, PretrainedConfig
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
+from p2pdiloco.models.accelerators import activate, float_type
 from p2pdiloco.models.checkpoint import BUILT_IN_CODE, auto_class
+from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.probes import probe_logits
+from p2pdiloco.models.skeleton import meta_model
+from p2pdiloco_daemon.preflight.room import NoRoom, find_room
+
+logger = logging.getLogger(__name__)
 
 
 class Sampler:
@@ -29,7 +36,7 @@ class Sampler:
         try:
             config = AutoConfig.from_pretrained(_base_of(directory), trust_remote_code=False)
             self._model = auto_class(config).from_pretrained(
-                directory, use_safetensors=True, **BUILT_IN_CODE
+                directory, use_safetensors=True, **_placement(config), **BUILT_IN_CODE
             )
             self._tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
         except (OSError, ValueError, KeyError, SafetensorError) as error:
@@ -80,7 +87,7 @@ class Sampler:
         return self._decode(self._generate(ids))
 
     def _generate(self, ids: list[int]) -> list[int]:
-        inputs = torch.tensor([ids])
+        inputs = torch.tensor([ids], device=self._model.device)
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(self._seed)
             tokens: torch.Tensor = self._model.generate(
@@ -94,6 +101,25 @@ class Sampler:
 
     def _decode(self, ids: list[int]) -> str:
         return str(self._tokenizer.decode(ids, skip_special_tokens=True))
+
+
+def _placement(config: PretrainedConfig) -> dict[str, object]:
+    """Chooses device and dtype. Without room the weights stay mapped from their files, which the
+    system pages in and out."""
+    precisions: list[Precision] = (
+        ["bf16"] if getattr(config.dtype, "itemsize", 4) < 4 else ["float32", "bf16"]
+    )
+    size = meta_model(config).num_parameters()
+    try:
+        room = find_room(precisions, lambda room: size * float_type(room.precision).itemsize)
+    except NoRoom as error:
+        logger.warning("warning: this will be slow, since the model %s", error)
+        return {}
+    activate(room.device, is_exact=True)
+    if room.precision == precisions[0]:
+        return {"device_map": room.device}
+    logger.warning("warning: the model is rounded to bf16, to fit the memory of %s", room.device)
+    return {"device_map": room.device, "dtype": torch.bfloat16}
 
 
 def _base_of(directory: Path) -> str:

@@ -22,7 +22,7 @@ from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.messages import farewell
-from p2pdiloco_daemon.first_peer.scoring import held_out_score, why_unscored
+from p2pdiloco_daemon.first_peer.scoring import held_out_score, why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
 from p2pdiloco_daemon.limits.resources import relief_to_follow
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
@@ -62,12 +62,12 @@ class ObserverContent(NodeContent):
 class Observer:
     """Made by `running_observer`. The constructor reads the directory, and blocks."""
 
-    def __init__(self, peer: FirstPeer, node: OpenNode, curves: CurveWriter) -> None:
+    def __init__(
+        self, peer: FirstPeer, node: OpenNode, curves: CurveWriter, why_unscored: str | None
+    ) -> None:
         options = peer.options
         self.shell = shell = node.shell
-        self.why_unscored = why_unscored(options.signed.spec)
-        if not options.evaluates:
-            self.why_unscored = "this peer was started with --no-evaluate"
+        self.why_unscored = why_unscored
         self._peer, self._node, self._curves = peer, node, curves
         self._tally = Tally(options.directory)
         self._evaluator = Evaluator(
@@ -152,15 +152,18 @@ class Observer:
 @asynccontextmanager
 async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
     signed, directory = peer.options.signed, peer.options.directory
-    scores = peer.options.evaluates and not why_unscored(signed.spec)
-    relief = await asyncio.to_thread(relief_to_follow, signed.spec, scores)
+    unscored: str | None = "this peer was started with --no-evaluate"
+    if peer.options.evaluates:
+        unscored = why_unscored(signed.spec) or await why_no_room(signed.spec, directory)
+    relief = await asyncio.to_thread(relief_to_follow, signed.spec, not unscored)
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief))
         await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
-        node.reporter.owner_view = observer = await storage.disk.run(Observer, peer, node, curves)
+        observer = await storage.disk.run(Observer, peer, node, curves, unscored)
+        node.reporter.owner_view = observer
         await observer.update_registry()  # before a catch-up replaces the chains
         node.start()
         for name, work in observer.background_tasks().items():

@@ -13,6 +13,7 @@ from typing import IO, NamedTuple
 import numpy as np
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import USABLE_SHARE
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
@@ -20,7 +21,6 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.first_peer.best_model import split_anchors
 from p2pdiloco_daemon.limits.estimates import scorer_bytes
-from p2pdiloco_daemon.limits.resources import require_resources_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import free_host_bytes
@@ -36,6 +36,7 @@ from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
 TIMEOUTS = Timeouts(total_s=3600.0)
 """Enough for billions of parameters on one busy core."""
+DRY_TIMEOUTS = Timeouts(total_s=300.0)
 
 
 class Measured(NamedTuple):
@@ -49,6 +50,8 @@ class ScoreRequest(NamedTuple):
 
     directory: Path
     is_urgent: bool
+    is_dry: bool = False
+    """Whether the child only looks for room, and answers with a loss of 0."""
 
 
 SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, NoneType, Measured)
@@ -63,11 +66,23 @@ def why_unscored(spec: RunSpec) -> str | None:
     return None
 
 
+async def why_no_room(spec: RunSpec, directory: Path) -> str | None:
+    """Returns why this machine cannot score, if that is so. Only a child may ask a GPU."""
+    if scorer_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
+        return None
+    try:
+        await call_in_child(
+            SCORE, ScoreRequest(directory, is_urgent=True, is_dry=True), DRY_TIMEOUTS
+        )
+    except (UserError, ChildFailed) as error:
+        return f"it does not score, since {error}; the members' pages show the held-out loss"
+    return None
+
+
 async def held_out_score(
     spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_final: bool
 ) -> Measured:
     """Scores the anchors, at low priority unless they are final. Raises UserError or OSError."""
-    await asyncio.to_thread(require_resources_to_score, spec)
     weights = await asyncio.to_thread(_unnamed_file, spec, directory, anchors)
     try:
         request = ScoreRequest(directory, is_urgent=is_final)
@@ -106,14 +121,21 @@ def _score_here(request: ScoreRequest) -> Measured:
     # imported late: this takes seconds, which should be spent at low priority too
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco.tasks import open_task
+    from p2pdiloco_daemon.preflight.room import NoRoom, load_model, room_to_score
 
     quiet_libraries()
     signed = read_signed_spec(request.directory)
     assert signed, "the first peer is running"
+    try:
+        room = room_to_score(signed.spec)
+    except NoRoom as error:
+        raise UserError(f"the model {error}") from error
+    if request.is_dry:
+        return Measured(0.0)
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
     sizes = [fragment.size for fragment in fragments_of(signed.spec)]
     weights = mmap.mmap(sys.stdin.fileno(), 4 * sum(sizes), access=mmap.ACCESS_READ)
-    model, values = task.model(), np.frombuffer(weights, np.float32)
+    model, values = load_model(task, room)[0], np.frombuffer(weights, np.float32)
     set_weights(model, task.spec, split_anchors(values, sizes))
     if (score := task.score(model)) is None:
         raise UserError("the run's task has no held-out score")

@@ -14,6 +14,7 @@ from p2pdiloco.models.fit import (
     TRAINED_BYTES_PER_PARAMETER,
     USABLE_SHARE,
     Fit,
+    Precision,
     Preferences,
     learner_bytes,
     smallest_fit,
@@ -221,10 +222,22 @@ def first_files(spec: RunSpec) -> set[RunFile]:
     return set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
 
 
+def stored_precision(spec: RunSpec) -> Precision:
+    """The precision that holds a frozen language model as it is stored, by the size of its files.
+    Everything else is held in float32."""
+    footprint = spec.footprint
+    if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.traits.rolls_out:
+        return "float32"
+    if footprint.base_is_4bit:
+        return "4bit"
+    num_bytes = sum(file.num_bytes for file in listed(spec, "base/"))
+    return "bf16" if num_bytes < 3 * footprint.num_frozen_parameters else "float32"
+
+
 def scorer_bytes(spec: RunSpec) -> int:
     """The memory of the first peer's scorer: a learner without gradients and optimizer."""
     assert spec.genesis
-    learner = learner_bytes(spec, Fit("float32", 1, gradient_checkpointing=True))
+    learner = learner_bytes(spec, Fit(stored_precision(spec), 1, gradient_checkpointing=True))
     spared_per_parameter = TRAINED_BYTES_PER_PARAMETER - VECTOR_BYTES_PER_PARAMETER
     return SCORER_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
 

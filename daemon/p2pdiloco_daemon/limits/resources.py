@@ -118,10 +118,6 @@ def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
     _require_disk(spec, directory)
 
 
-def require_resources_to_score(spec: RunSpec) -> None:
-    _require("memory", scorer_bytes(spec), free_host_bytes())
-
-
 def _require(what: str, needed: int, free: int, advice: str = "") -> str:
     """Returns the figures in words."""
     figures = f"this run needs about {decimal(needed)} of {what}, and {decimal(free)} are free"

@@ -10,6 +10,7 @@ module_run     Builds the run of a script's model from the owner's weights file.
 own_task       Packs an rl task of the owner's own, and tries its code on made-up answers.
 prospects      Estimates on which uplinks a few equal members beat one of them alone.
 report         The report of a check, as JSON and as text.
+room           Finds room for a model on this machine, and loads a run's base there as it is stored.
 run_writing    The steps of building a run that do not depend on its task.
 signing        Turns a draft into a run: builds it, tries it and signs it.
 trial          Tries a draft as a node would run it: same logits, and one training step.

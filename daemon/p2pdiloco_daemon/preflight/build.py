@@ -6,11 +6,9 @@ from contextlib import nullcontext
 from itertools import chain
 from pathlib import Path
 
-import torch
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import cached_file
 
-from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.data.image_folders import look_like_images
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Example
@@ -20,13 +18,13 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import adapts_an_end, add_adapter
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE, auto_class, load_checkpoint, loading
+from p2pdiloco.models.checkpoint import load_checkpoint, loading
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.run_model import save_untrained
+from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
-from p2pdiloco.registry import TASKS, TaskName
+from p2pdiloco.registry import TaskName
 from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco.spec.files import RunFiles
@@ -35,9 +33,10 @@ from p2pdiloco_daemon.preflight.own_task import write_task
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.preflight.run_writing import (
     Built,
+    Original,
     completed,
     finish_files,
-    precision_that_fits,
+    require_room,
     write_states,
 )
 from p2pdiloco_daemon.preflight.vision_build import build_vision_run
@@ -68,10 +67,11 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
         write_task(inputs, files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     comes_4bit = is_4bit(architecture)
-    precision = precision_that_fits(_num_parameters(inputs, architecture), draft, comes_4bit)
+    room = None if draft.adapter else require_room(_num_parameters(inputs, architecture), draft)
     data_set = inputs.data if _has_shards(inputs) else None  # refused before weights are fetched
-    model = _original(inputs, precision)
-    logits = probes.probe_logits(model)
+    model = _model(inputs)
+    kind = type(model).__name__
+    original = Original(probes.probe_logits(model), room) if room else None
     _require_room_for_tokens(inputs, model)
     inputs.warnings += _surprises(model, draft.adapter, comes_4bit)
     if draft.adapter:
@@ -79,10 +79,8 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     config = presets.config_table(model) if draft.model.checkpoint else None
     genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
     if not draft.needs_manifest:
-        return Built(completed(draft, genesis, None), logits, precision, None)
+        return Built(completed(draft, genesis, None), kind, model.config, original, None)
     task, data, example_tokens_max = _write_data(inputs, data_set, files, model)
-    if TASKS[task].data_format == "chat" and draft.adapter and not _adapts_head(model):
-        _warn_of_untrained_ends(inputs, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
@@ -92,13 +90,13 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
         end_tokens = end_tokens_of(inputs.tokenizer, model.generation_config)
         manifest = manifest.model_copy(update={"end_tokens": end_tokens})
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
-    return Built(spec, logits, precision, data)
+    return Built(spec, kind, model.config, original, data)
 
 
 def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
     source = inputs.model.checkpoint
-    with torch.device("meta"), loading(source) if source else nullcontext():
-        return int(auto_class(config).from_config(config, **BUILT_IN_CODE).num_parameters())
+    with loading(source) if source else nullcontext():
+        return int(meta_model(config).num_parameters())
 
 
 def _surprises(
@@ -125,9 +123,12 @@ def _surprises(
         )
 
 
-def _original(inputs: Inputs, precision: Precision) -> PreTrainedModel:
-    if inputs.model.checkpoint:
-        return load_checkpoint(inputs.model.checkpoint, precision, warn=inputs.warnings.append)
+def _model(inputs: Inputs) -> PreTrainedModel:
+    """Returns the model in float32 on the CPU, so that what is signed does not depend on the
+    owner's machine. Nothing that an adapter's run signs needs the values of its base."""
+    if source := inputs.model.checkpoint:
+        load = load_skeleton if inputs.draft.adapter else load_checkpoint
+        return load(source, warn=inputs.warnings.append)
     model = presets.build_model(inputs.model, inputs.draft.seed, inputs.draft.data.sequence_length)
     probes.require_known_keys(model, inputs.model.config or ())
     return model
@@ -154,19 +155,6 @@ def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
             "no embedding; save the checkpoint again after resize_token_embeddings"
         )
     return example
-
-
-def _adapts_head(model: PreTrainedModel) -> bool:
-    return any(each.requires_grad for each in model.get_output_embeddings().parameters())
-
-
-def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
-    for token in end_of_turn_ids(inputs.tokenizer):
-        if probes.is_untrained_token(model, token):
-            inputs.warnings.append(
-                f"the model has never learnt the end token {inputs.tokenizer.decode([token])!r}"
-                ", so with a frozen head it may not learn to stop; take its instruct version"
-            )
 
 
 def _has_shards(inputs: Inputs) -> bool:

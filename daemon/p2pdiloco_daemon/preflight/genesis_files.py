@@ -1,7 +1,7 @@
 """Writes and describes the files of a genesis, without model code."""
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +11,7 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import GenesisSpec, RunFile, RunSpec, TensorLayout
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco_daemon.storage.genesis_states import write_genesis
+from p2pdiloco_daemon.system.progress import progress_bar
 
 
 def write_first_states(
@@ -36,10 +37,20 @@ def write_first_states(
     )
 
 
-def describe_file(path: Path, files: RunFiles) -> RunFile:
-    """Returns its entry in the manifest, once it is safely on disk."""
-    if not path.is_symlink():
-        with path.open("rb") as file:
-            os.fsync(file.fileno())  # what is signed must survive a power cut
-    name = path.relative_to(files.root).as_posix()
-    return RunFile(name=name, num_bytes=path.stat().st_size, sha256=sha256_of(path))
+def describe_files(paths: Sequence[Path], files: RunFiles) -> tuple[RunFile, ...]:
+    """Returns their entries in the manifest, once they are safely on disk."""
+    entries, sizes, done_bytes = [], [path.stat().st_size for path in paths], 0
+    with progress_bar("reading the run's files") as progress:
+
+        def count(num_bytes: int) -> None:
+            nonlocal done_bytes
+            done_bytes += num_bytes
+            progress(done_bytes, sum(sizes))
+
+        for path, size in zip(paths, sizes, strict=True):
+            if not path.is_symlink():
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())  # what is signed must survive a power cut
+            name = path.relative_to(files.root).as_posix()
+            entries.append(RunFile(name=name, num_bytes=size, sha256=sha256_of(path, count)))
+    return tuple(entries)

@@ -19,7 +19,7 @@ from p2pdiloco.spec.signed import MAX_SPEC_BYTES, canonical_bytes
 from p2pdiloco.spec.toml import describe_errors
 from p2pdiloco_daemon.learner.attached import why_not_attachable
 from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES, daemon_bytes, disk_bytes
-from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
+from p2pdiloco_daemon.preflight.genesis_files import describe_files, write_first_states
 from p2pdiloco_daemon.preflight.report import Writes, writes_of
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
@@ -108,9 +108,9 @@ def _write_files(layout: ModuleLayout, values: dict[str, Tensor], files: RunFile
             from p2pdiloco.export.attached import keep_module_origin
 
             keep_module_origin(layout, files)
-        carried = [describe_file(path, files) for path in sorted(files.model.iterdir())]
+        carried = describe_files(sorted(files.model.iterdir()), files)
     versions = {name: version(name) for name in ("p2pdiloco", "torch")}
-    return Manifest(task="script", files=tuple(carried), footprint=None, versions=versions)
+    return Manifest(task="script", files=carried, footprint=None, versions=versions)
 
 
 def _report(spec: RunSpec, layout: ModuleLayout, values: dict[str, Tensor]) -> ModuleReport:

@@ -7,13 +7,13 @@ from rich.filesize import decimal
 
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.models.fit import USABLE_SHARE
+from p2pdiloco.display import duration
+from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco_daemon.limits.estimates import disk_relief, saved_bytes, scratch_bytes
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Prospect
 from p2pdiloco_daemon.rl.user_code.contents import Contents
-from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, LINEAGE_SHARE, seconds_to_earn
 
 CLASSES_SHOWN = 12
@@ -27,8 +27,8 @@ class ModelFacts(BaseModel):
     num_frozen_parameters: int
     vocabulary_size: int | None
     """None for an image classifier."""
-    logit_difference: float
-    """The difference between the original model and a node's rebuilt copy."""
+    logit_difference: float | None
+    """Between the original model and a node's rebuilt one; None if there was no room for it."""
 
 
 class DataFacts(BaseModel):
@@ -68,11 +68,18 @@ class CodeFacts(BaseModel):
 
 
 class StepFacts(BaseModel):
-    """Measurements of a real step on one example or a few images, on one CPU thread."""
+    """A real step: a batch on a GPU, or one example or a few images on one CPU thread."""
 
     loss: float
     step_s: float
     """Scaled to a whole batch."""
+    device: str
+    precision: Precision
+
+    def line(self) -> str:
+        where = "one CPU thread" if self.device == "cpu" else self.device
+        time = f"about {duration(self.step_s)} on {where} here, in {self.precision}"
+        return f"loss {self.loss:.3f}; {time}"
 
 
 class Writes(BaseModel):
@@ -88,7 +95,7 @@ class Writes(BaseModel):
 
     def lines(self) -> list[str]:
         budget, memory = decimal(self.budget_bytes_per_day), decimal(self.memory_bytes)
-        period = UNITS["duration"](self.save_period_s)
+        period = duration(self.save_period_s)
         scratch = f", and up to {decimal(self.scratch_bytes)} of scratch files in each period"
         return [
             f"writes: at most {budget} a day, if {memory} more of memory are free",
@@ -137,7 +144,8 @@ class Report(BaseModel):
     data: DataFacts | None
     images: ImageFacts | None = None
     code: CodeFacts | None = None
-    step: StepFacts
+    step: StepFacts | None
+    """None if there was no room for the model. The merges are then those of gaming cards."""
     node: NodeNeeds
     inner_steps: int
     merges: list[MergeCost]
@@ -149,14 +157,13 @@ class Report(BaseModel):
 
     def lines(self) -> list[str]:
         """Renders the report as text."""
-        step = self.step
         sections = {
             "run": [f"{self.name}, task {self.task}"],
             "model": _model_lines(self.model, self.images),
             "data": [self.sharing, *self._data_lines()],
             "code": _code_lines(self.code) if self.code else [],
             "method": _method_lines(self.method),
-            "step": [f"loss {step.loss:.3f}; about {step.step_s:.2g} s on one CPU thread here"],
+            "step": [self.step.line() if self.step else "not tried"],
             "a node": _node_lines(self.node),
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
@@ -175,16 +182,17 @@ class Report(BaseModel):
         return _image_lines(self.data, self.images) if self.images else _text_lines(self.data)
 
     def _merge_lines(self) -> list[str]:
+        members = f"{MEMBERS} {'members like this one' if self.step else 'gaming cards'}"
         if self.method.adaptive:
-            head = f"at least {self.inner_steps} steps apart; with {MEMBERS} members like this one:"
+            head = f"at least {self.inner_steps} steps apart; with {members}:"
             return [head, *map(_adaptive_line, self.merges)]
         bound = "about" if self.method.density else "up to"
         size = f"{bound} {decimal(self.merges[0].payload_bytes)}"
         return [
-            f"each sends {size} every {self.inner_steps} steps; with {MEMBERS} members:",
+            f"each sends {size} every {self.inner_steps} steps; with {members}:",
             *(
-                f"{cost.uplink_mbit:3} Mbit/s: {cost.merge_s:,.1f} s; at this step time it keeps "
-                f"up if sync.inner_steps >= {cost.inner_steps_min}"
+                f"{cost.uplink_mbit:3} Mbit/s: {duration(cost.merge_s)}; at this step time it "
+                f"keeps up if sync.inner_steps >= {cost.inner_steps_min}"
                 for cost in self.merges
             ),
         ]
@@ -258,7 +266,7 @@ def _end_line(end: EndFacts, unit: str) -> str:
 
 
 def _method_lines(method: Method) -> list[str]:
-    share = f" ({100 * method.density:.2g} % of the values)" if method.density else ""
+    share = f" ({float(f'{100 * method.density:.2g}'):g} % of the values)" if method.density else ""
     lines = [
         f"optimizer {method.optimizer}, codec {method.codec}{share}, merge {method.merge_rule}"
     ]
@@ -293,7 +301,7 @@ def _prospect_line(prospect: Prospect) -> str:
         verdict = "unlikely on any uplink, because the run is too short"
     elif least > UPLINKS_TRIED_MBIT[0]:
         verdict = f"unlikely with uplinks much below {least} Mbit/s"
-    return f"{prospect.members} take about {UNITS['duration'](prospect.run_s)}: {verdict}"
+    return f"{prospect.members} take about {duration(prospect.run_s)}: {verdict}"
 
 
 def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:
@@ -308,7 +316,9 @@ def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:
             f"{model.num_trained_parameters:,} parameters trained, "
             f"{model.num_frozen_parameters:,} frozen; no tensor is missing"
         ),
-        f"rebuilt as a node would: logits differ by {model.logit_difference:.2g}",
+        "not rebuilt as a node would"
+        if model.logit_difference is None
+        else f"rebuilt as a node would: logits differ by {model.logit_difference:.2g}",
     ]
 
 

@@ -9,7 +9,8 @@ from importlib.metadata import version
 from pathlib import Path
 
 import torch
-from transformers import PreTrainedModel
+from rich.filesize import decimal
+from transformers import PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport
@@ -18,41 +19,56 @@ from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
-from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER, Precision
+from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, HubSource, Manifest, RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, HubWeights
-from p2pdiloco_daemon.preflight.genesis_files import describe_file, write_first_states
+from p2pdiloco_daemon.limits.estimates import VECTOR_BYTES_PER_PARAMETER
+from p2pdiloco_daemon.preflight.genesis_files import describe_files, write_first_states
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
-from p2pdiloco_daemon.system.memory import free_memory_bytes
+from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room
+from p2pdiloco_daemon.system.memory import free_host_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Original:
+    """What a model that was built whole computes, and where there is room to try it."""
+
+    logits: torch.Tensor
+    room: Room
 
 
 @dataclass(frozen=True, slots=True)
 class Built:
-    """A run as it would be signed, and what the original model computes."""
+    """A run as it would be signed."""
 
     spec: RunSpec
-    logits: torch.Tensor
-    precision: Precision
+    architecture: str
+    config: PretrainedConfig
+    original: Original | None
+    """None for an adapter on a language model, which is built from a skeleton."""
     data: DataFacts | None
     images: ImageFacts | None = None
 
 
-def precision_that_fits(size: int, draft: RunSpec, is_4bit: bool = False) -> Precision:
-    """Decides from the number of parameters alone, before any weights are downloaded."""
-    free, has_adapter = free_memory_bytes("cpu"), draft.adapter is not None
-    needed = size * ((1 if is_4bit else 2) if has_adapter else TRAINED_BYTES_PER_PARAMETER)
-    if needed > free:
+def require_room(size: int, draft: RunSpec) -> Room:
+    """Finds room for the trial of a model that is built whole, in float32 on the host. It decides
+    from the number of parameters alone, before any weights are downloaded."""
+    weights = size * VECTOR_BYTES_PER_PARAMETER
+    try:
+        needed = weights if draft.adapter else size * TRAINED_BYTES_PER_PARAMETER
+        room = find_room(["float32"], lambda _: needed)
+        if weights > (free := free_host_bytes()):
+            raise NoRoom(f"needs {decimal(weights)} of memory ({decimal(free)} are free)")
+    except NoRoom as error:
         raise UserError(
-            f"there is not enough memory to try this model: its {size:,} parameters need "
-            f"{needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free; choose a smaller model"
-            f"{'' if has_adapter else ' or an adapter'}, or start the run on a larger machine"
-        )
-    if has_adapter and 4 * size > free / 2:
-        return "4bit" if is_4bit else "bf16"
-    return "float32"
+            f"there is not enough memory to try this model: with {size:,} parameters it {error}; "
+            f"choose a smaller model{'' if draft.adapter else ' or an adapter'}, or start the run "
+            "on a larger machine"
+        ) from error
+    return room
 
 
 def write_states(
@@ -157,4 +173,4 @@ def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
     paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
     if draft.data.source == "own":
         paths = [path for path in paths if path.parent != files.data]
-    return tuple(describe_file(path, files) for path in paths)
+    return describe_files(paths, files)

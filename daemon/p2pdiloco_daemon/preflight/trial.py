@@ -1,11 +1,14 @@
 """Tries a draft as a node would run it: same logits, and one training step."""
 
 import gc
+import math
 import shutil
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
+from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -14,12 +17,22 @@ from platformdirs import user_cache_path
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
-from p2pdiloco.models.presets import num_parameters
-from p2pdiloco.models.probes import require_same_logits
+from p2pdiloco.models.accelerators import activate, traits_of
+from p2pdiloco.models.adapters import without_adapter
+from p2pdiloco.models.fit import (
+    Device,
+    Fit,
+    Precision,
+    Preferences,
+    learner_bytes,
+    plan_fit,
+    smallest_fit,
+)
+from p2pdiloco.models.probes import is_untrained_token, require_same_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragment_state import packed_state_bytes
 from p2pdiloco.optim.fragments import fragments_of
@@ -30,7 +43,7 @@ from p2pdiloco.spec.files import RunFiles, listed, training_shards
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
-from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes
+from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes, stored_precision
 from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
@@ -38,6 +51,7 @@ from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, TRIAL, TrialRequest
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.preflight.own_task import try_task
+from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -46,6 +60,18 @@ from p2pdiloco_daemon.system.processes.call import serve
 
 TRIAL_IMAGES = 8
 """A step on one image says little about the time of a batch, and skips batch normalization."""
+
+_UNCHECKED = (
+    "The names and shapes of its tensors are right, but it was not checked that its weights are "
+    "finite, that it is causal and knows its end token, that a node rebuilds it faithfully, or "
+    "that it takes a step; run `p2pdiloco check` on a member's machine, or watch the first to join"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Tried:
+    logit_difference: float
+    step: report.StepFacts
 
 
 def try_draft(request: TrialRequest) -> report.Checked:
@@ -58,23 +84,23 @@ def try_draft(request: TrialRequest) -> report.Checked:
         gc.collect()  # frees the original model before the copy is built
         spec = spec_from_bytes(canonical_bytes(built.spec))
         code = try_task(files.localized(spec), files, inputs) if spec.code_digest else None
-        task = open_task(spec, files)
-        model = task.model(built.precision)
-        set_weights(model, spec, genesis_anchors(request.directory, spec))
-        difference = require_same_logits(model, task.probe(model), built.logits)
         if spec.traits.rolls_out and not code:
             _require_room_for_answers(files.localized(spec))
-        step = _take_step(built, files, model)
-        model_facts = _model_facts(inputs, model, difference)  # the engine freezes the model
-        if spec.traits.rolls_out:
-            require_decodable(model, spec)
+        tried = _try_model(spec, built, inputs, request.directory)
     if segments:
         shutil.rmtree(segments, ignore_errors=True)
     if spec.data.source == "own":
         shutil.rmtree(files.data, ignore_errors=True)
-    width = width_in(model.config.to_dict())
-    step_tokens = _step_tokens(spec, built)
-    outlook = _outlook(spec, built, model_facts, step.step_s)
+    step, step_tokens = tried.step if tried else None, _step_tokens(spec, built)
+    model_facts = _model_facts(spec, built, inputs, tried)
+    step_times = _step_times(spec, built, model_facts, step)
+    step_s = next(iter(step_times.values()))
+    is_forecast = spec.end_tokens and not spec.traits.rolls_out
+    outlook = [
+        prospects.prospect_of(spec, *each, step_tokens)
+        for each in step_times.items()
+        if is_forecast
+    ]
     found = report.Report(
         name=spec.name,
         task=spec.task_name,
@@ -86,18 +112,73 @@ def try_draft(request: TrialRequest) -> report.Checked:
         step=step,
         node=_needs(spec),
         inner_steps=spec.sync.inner_steps,
-        merges=merge_costs(spec, step.step_s, prospects.run_s_of(spec, step.step_s, step_tokens)),
+        merges=merge_costs(spec, step_s, prospects.run_s_of(spec, step_s, step_tokens)),
         method=report.method_of(spec),
         end=report.end_of(spec),
         outlook=outlook,
         warnings=[
             *inputs.warnings,
-            *filter(None, [learning_rate_warning(spec, width), merge_rule_warning(spec)]),
+            *filter(
+                None,
+                [
+                    learning_rate_warning(spec, width_in(built.config.to_dict())),
+                    merge_rule_warning(spec),
+                ],
+            ),
             *filter(None, [prospects.prospect_warning(spec, each) for each in outlook[:1]]),
         ],
     )
     assert spec.genesis
     return report.Checked(genesis=spec.genesis, report=found)
+
+
+def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> _Tried | None:
+    """Rebuilds the model as a node would, and takes a step; None if there is no room for a base."""
+    task = open_task(spec, RunFiles.in_directory(directory))
+    try:
+        room = built.original.room if built.original else _room_for_base(spec)
+    except NoRoom as error:
+        inputs.warnings.append(f"this machine cannot hold the model, which {error}. {_UNCHECKED}")
+        return None
+    if built.original:  # compared on the CPU, where the original was
+        activate(room.device, is_exact=True)
+        model, precision, expected = task.model(), room.precision, built.original.logits
+    else:
+        model, precision = load_model(task, room)
+        with without_adapter(model):
+            expected = task.probe(model)
+        if spec.data_format == "chat":
+            _warn_of_untrained_ends(inputs, model)
+    set_weights(model, spec, genesis_anchors(directory, spec))
+    difference = require_same_logits(model, task.probe(model), expected)
+    step = _take_step(built, task.files, model, room, precision)
+    if spec.traits.rolls_out:
+        require_decodable(model, spec)
+    return _Tried(difference, step)
+
+
+def _room_for_base(spec: RunSpec) -> Room:
+    """Tries the stored precision, and then those to which a member can fall back."""
+    precisions: list[Precision] = ["float32", "bf16", "4bit"]
+    stored = stored_precision(spec)
+    precisions = precisions[precisions.index(stored) : 3 if find_spec("bitsandbytes") else 2]
+
+    def needed_bytes(room: Room) -> int:
+        fit = Fit(room.precision, 1, gradient_checkpointing=True)
+        return learner_bytes(spec, fit, traits_of(room.device))
+
+    return find_room([stored] if spec.traits.rolls_out else precisions, needed_bytes)
+
+
+def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
+    if any(each.requires_grad for each in model.get_output_embeddings().parameters()):
+        return
+    for token in end_of_turn_ids(inputs.tokenizer):
+        if is_untrained_token(model, token):
+            inputs.warnings.append(
+                f"the model has never learnt the end token {inputs.tokenizer.decode([token])!r}"
+                ", so with a frozen head it may not learn to stop; take its instruct version"
+            )
 
 
 def _segments_folder(request: TrialRequest) -> Path | None:
@@ -151,23 +232,35 @@ class _CountingStream:
         return np.tile(self._tokens, (batch_size, 1))
 
 
-def _take_step(built: Built, files: RunFiles, model: PreTrainedModel) -> report.StepFacts:
-    inner = built.spec.inner
-    size = min(inner.batch_size, TRIAL_IMAGES) if built.images else 1
+def _take_step(
+    built: Built, files: RunFiles, model: PreTrainedModel, room: Room, precision: Precision
+) -> report.StepFacts:
+    """Times a sample of a batch on a CPU, and on a GPU, which is slow at first, a second batch."""
+    inner, on_cpu = built.spec.inner, room.device == "cpu"
+    size = (
+        min(inner.batch_size, TRIAL_IMAGES if built.images else 1) if on_cpu else inner.batch_size
+    )
     spec = built.spec.model_copy(update={"inner": inner.model_copy(update={"batch_size": size})})
-    fit = plan_fit(spec, Device(free_memory_bytes("cpu")), Preferences(precision=built.precision))
+    is_lean = room.precision != "float32"
+    wanted = Preferences(precision=precision, gradient_checkpointing=is_lean or None)
+    fit = plan_fit(
+        spec, Device(free_memory_bytes(room.device), traits=traits_of(room.device)), wanted
+    )
     trainer: LocalModel
     if spec.traits.rolls_out or (spec.manifest and not built.data):
         stream = _CountingStream(spec.data.sequence_length)
-        trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), fit=fit)
+        trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), room.device, fit=fit)
     else:
-        trainer = open_task(spec, files).trainer(model, "check", "cpu", fit)
-    started = time.process_time()
-    result = trainer.step()
-    if not result.tokens:
-        raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
-    step_s = (time.process_time() - started) * inner.batch_size / size
-    return report.StepFacts(loss=result.loss, step_s=step_s)
+        trainer = open_task(spec, files).trainer(model, "check", room.device, fit)
+    clock, losses = time.process_time if on_cpu else time.perf_counter, []
+    for _ in range(1 if on_cpu else 2):
+        started = clock()
+        result = trainer.step()
+        if not result.tokens:
+            raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
+        losses.append(result.loss)
+    step_s = (clock() - started) * inner.batch_size / size
+    return report.StepFacts(loss=losses[0], step_s=step_s, device=room.device, precision=precision)
 
 
 def _step_tokens(spec: RunSpec, built: Built) -> float:
@@ -177,22 +270,22 @@ def _step_tokens(spec: RunSpec, built: Built) -> float:
     return spec.step_tokens_max
 
 
-def _outlook(
-    spec: RunSpec, built: Built, model: report.ModelFacts, step_s: float
-) -> list[prospects.Prospect]:
-    """Returns forecasts for members like this machine, and then for gaming cards."""
-    if spec.traits.rolls_out or not spec.end_tokens:
-        return []
-    counted = passed = _step_tokens(spec, built)
+def _step_times(
+    spec: RunSpec, built: Built, model: report.ModelFacts, step: report.StepFacts | None
+) -> dict[str, float]:
+    """Returns the time of a step by the kind of member: like this machine, and a gaming card."""
+    passed = _step_tokens(spec, built)
     if built.images:
         passed *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN
     elif built.data:
         passed *= built.data.num_tokens / built.data.num_targets
     size = model.num_trained_parameters + model.num_frozen_parameters
-    return [
-        prospects.prospect_of(spec, "CPU threads like this one", step_s, counted),
-        prospects.prospect_of(spec, "gaming cards", prospects.card_step_s(size, passed), counted),
-    ]
+    cards = {"gaming cards": prospects.card_step_s(size, passed)}
+    if step is None:
+        return cards
+    return {
+        f"{'CPU threads' if step.device == 'cpu' else 'GPUs'} like this one": step.step_s
+    } | cards
 
 
 def _require_room_for_answers(spec: RunSpec) -> None:
@@ -203,14 +296,18 @@ def _require_room_for_answers(spec: RunSpec) -> None:
         )
 
 
-def _model_facts(inputs: Inputs, model: PreTrainedModel, difference: float) -> report.ModelFacts:
+def _model_facts(
+    spec: RunSpec, built: Built, inputs: Inputs, tried: _Tried | None
+) -> report.ModelFacts:
+    assert spec.genesis
+    trained = (tensor for tensor in spec.genesis.tensors if not tensor.is_buffer)
     return report.ModelFacts(
         source=inputs.model.checkpoint or "new weights",
-        architecture=type(model).__name__,
-        num_trained_parameters=num_parameters(model),
-        num_frozen_parameters=model.num_parameters() - num_parameters(model),
+        architecture=built.architecture,
+        num_trained_parameters=sum(math.prod(tensor.shape) for tensor in trained),
+        num_frozen_parameters=spec.footprint.num_frozen_parameters if spec.footprint else 0,
         vocabulary_size=len(inputs.tokenizer) if inputs.draft.traits.has_sequences else None,
-        logit_difference=difference,
+        logit_difference=tried.logit_difference if tried else None,
     )
 
 

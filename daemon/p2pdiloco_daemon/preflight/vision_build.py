@@ -9,17 +9,18 @@ from p2pdiloco.data.image_shards import Classes, ImageSummary, write_image_shard
 from p2pdiloco.data.images import open_images, prepare_images, usual_side
 from p2pdiloco.errors import UserError
 from p2pdiloco.models import probes, vision
-from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.image_processing import ImageProcessing
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
+from p2pdiloco_daemon.preflight.room import Room
 from p2pdiloco_daemon.preflight.run_writing import (
     Built,
+    Original,
     completed,
     finish_files,
-    precision_that_fits,
+    require_room,
     write_states,
 )
 from p2pdiloco_daemon.system.progress import progress_bar
@@ -29,11 +30,11 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     """Builds the run. A bad configuration is refused before the images are read."""
     draft, files = inputs.draft, RunFiles.in_directory(directory)
     config, processing = architecture_of(inputs)
-    precision = _check_architecture(inputs, config)
+    room = _check_architecture(inputs, config)
     own_classes = vision.classes_of(config) if inputs.model.checkpoint else []
     written = _write_images(inputs, processing, own_classes, files)
     classes = list(written.counts)
-    model = _original(inputs, vision.with_classes(config, classes), precision)
+    model = _original(inputs, vision.with_classes(config, classes))
     logits = probes.probe_image_logits(model, processing.size)
     if draft.adapter:
         vision.adapt(model, draft.adapter, draft.seed)
@@ -51,7 +52,7 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
         keeps_head=classes == own_classes,
     )
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
-    return Built(spec, logits, precision, data, images)
+    return Built(spec, type(model).__name__, model.config, Original(logits, room), data, images)
 
 
 def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
@@ -68,14 +69,14 @@ def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
     return vision.new_config(model, side), ImageProcessing.square(side)
 
 
-def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> Precision:
+def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> Room:
     draft = inputs.draft
     with torch.device("meta"):
         model = vision.new_classifier(config, draft.seed)
     probes.require_known_keys(model, inputs.model.config or ())
     if vision.merged_buffers(model):
         _require_merged_buffers(draft, config.model_type)
-    return precision_that_fits(model.num_parameters(), draft)
+    return require_room(model.num_parameters(), draft)
 
 
 def _require_merged_buffers(draft: RunSpec, model_type: str) -> None:
@@ -111,10 +112,10 @@ def _write_images(
         return write_image_shards(images, classes, processing.size, files.data, report)
 
 
-def _original(inputs: Inputs, config: PretrainedConfig, precision: Precision) -> PreTrainedModel:
+def _original(inputs: Inputs, config: PretrainedConfig) -> PreTrainedModel:
     seed, warn = inputs.draft.seed, inputs.warnings.append
     if checkpoint := inputs.model.checkpoint:
-        return vision.pretrained_classifier(checkpoint, config, seed, precision, warn=warn)
+        return vision.pretrained_classifier(checkpoint, config, seed, warn=warn)
     return vision.new_classifier(config, seed)
 
 

@@ -16,7 +16,16 @@ import pytest
 from p2pdiloco.errors import NetworkError
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.orders import Finish
-from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import (
+    EndSpec,
+    Footprint,
+    GenesisSpec,
+    Manifest,
+    RunSpec,
+    SecuritySpec,
+    SyncSpec,
+    TensorLayout,
+)
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.http.app import GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import exchange_application, state_path
@@ -36,6 +45,7 @@ from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.limits import resources
 from p2pdiloco_daemon.peers import network
 from p2pdiloco_daemon.peers.client import Exchange, Refused
+from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
 
 pytestmark = pytest.mark.loopback
@@ -46,10 +56,14 @@ FOLLOWED = RELEASED.model_copy(update={"end": EndSpec(tokens=100)})
 MEMBERS_ONLY = RELEASED.model_copy(update={"security": SecuritySpec(members_only=True)})
 
 
-def options_of(draft: RunSpec, directory: Path) -> FirstPeerOptions:
+def options_of(
+    draft: RunSpec, directory: Path, manifest: Manifest | None = None
+) -> FirstPeerOptions:
     digests = (write_genesis(directory, 0, np.ones(8, np.float32)),)
     tensors = (TensorLayout(name="w", shape=(8,)),)
-    genesis = GenesisSpec(num_parameters=8, tensors=tensors, state_digests=digests)
+    genesis = GenesisSpec(
+        num_parameters=8, tensors=tensors, state_digests=digests, manifest=manifest
+    )
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, OWNER.public_key, OWNER.sign(bytes_to_sign(spec)))
     return FirstPeerOptions(
@@ -111,6 +125,23 @@ def test_a_small_machine_is_a_first_peer_and_says_what_it_lacks(
     monkeypatch.setattr(resources, "free_host_bytes", lambda: 2)
     assert "of memory, and 2 bytes are free" in welcome_of(options_of(FOLLOWED, tmp_path))
     assert not (tmp_path / "fragments").exists()
+
+
+def test_a_first_peer_that_cannot_hold_the_model_says_that_it_does_not_score(
+    tmp_path: Path,
+) -> None:
+    footprint = Footprint(
+        num_frozen_parameters=10**14,
+        num_quantizable_parameters=0,
+        activation_bytes_per_token=1,
+        checkpointed_bytes_per_token=1,
+        example_tokens_max=1,
+    )
+    manifest = Manifest(task="text", files=(), footprint=footprint, versions={})
+    options = options_of(FOLLOWED, tmp_path, manifest)
+    (tmp_path / SIGNED_SPEC_FILE).write_bytes(options.signed.pack())
+    said = "keeps the newest model, but no best one: it does not score, since the model needs about"
+    assert said in welcome_of(options)
 
 
 def test_the_page_gives_way_to_that_of_another_first_peer(tmp_path: Path) -> None:

@@ -1,0 +1,86 @@
+"""Finds room for a model on this machine, and loads a run's base there as it is stored.
+
+This serves all who use a model briefly: `check`, the first peer's scorer, `export` and `sample`.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from rich.filesize import decimal
+from torch.nn.utils.parametrize import register_parametrization
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.mixed_precision import fastest_precision
+from p2pdiloco.models.accelerators import activate
+from p2pdiloco.models.fit import USABLE_SHARE, Precision
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.learner.device import choose_device
+from p2pdiloco_daemon.limits.estimates import SCORER_FIXED_BYTES, scorer_bytes, stored_precision
+from p2pdiloco_daemon.system.memory import free_memory_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """A device, and the precision in which it holds the weights."""
+
+    device: str
+    precision: Precision
+
+
+class NoRoom(UserError):
+    """Its text states the memory that is needed and free."""
+
+
+def find_room(precisions: Sequence[Precision], needed_bytes: Callable[[Room], int]) -> Room:
+    """Returns the first precision that fits the GPU, or else the host. Raises NoRoom. 4 bits are a
+    fallback on a GPU only: a CPU would take many minutes to quantize."""
+    lacks = {}
+    for device in dict.fromkeys((choose_device("auto"), "cpu")):
+        free = free_memory_bytes(device)
+        for precision in precisions:
+            if device == "cpu" and precision == "4bit" != precisions[0]:
+                continue
+            if (needed := round(needed_bytes(Room(device, precision)) / USABLE_SHARE)) <= free:
+                return Room(device, precision)
+            memory = "memory" if device == "cpu" else f"memory on {device}"
+            lacks[device] = f"about {decimal(needed)} of {memory} ({decimal(free)} are free)"
+    raise NoRoom(f"needs {' or '.join(lacks.values())}")
+
+
+def room_to_score(spec: RunSpec) -> Room:
+    """Has no fallback to fewer bits, since scores are compared with each other."""
+    return find_room([stored_precision(spec)], lambda _: scorer_bytes(spec) - SCORER_FIXED_BYTES)
+
+
+def load_model(task: Task, room: Room) -> tuple[PreTrainedModel, Precision]:
+    """Returns the run's model, and the precision in which it computes. A base in bf16 computes in
+    float32 unless bf16 is faster: without hardware for it, it is slower by far."""
+    activate(room.device, is_exact=True)
+    model = task.model(room.precision, room.device)
+    if room.precision != "bf16":
+        return model, room.precision
+    if fastest_precision(model.num_parameters(), room.device, time.process_time) == "bf16":
+        return model, "bf16"
+    _widen_on_use(model)
+    return model, "float32"
+
+
+class _Float32(torch.nn.Module):
+    def forward(self, weight: torch.Tensor) -> torch.Tensor:
+        return weight.float()
+
+
+def _widen_on_use(model: PreTrainedModel) -> None:
+    """Converts each bf16 weight whenever it is read. Autograd keeps those copies, so training
+    needs gradient checkpointing."""
+    for module in list(model.modules()):
+        for name, weight in list(module.named_parameters(recurse=False)):
+            if weight.dtype == torch.bfloat16:
+                register_parametrization(module, name, _Float32(), unsafe=True)
+        for name, buffer in list(module.named_buffers(recurse=False)):
+            if buffer.dtype == torch.bfloat16:
+                setattr(module, name, buffer.float())

@@ -1,0 +1,117 @@
+"""A checkpoint's model without its weights, from the headers of its files.
+
+A skeleton is the float32 model on the CPU in all but its values: the weights are views of one block
+of zeros, whose pages take no memory while nothing writes to them. Unlike a model on the meta device
+it runs, with the real kernels. So it shows which parts text uses, where an adapter goes and what a
+backward pass keeps, on a machine that could not hold the model.
+"""
+
+from collections.abc import Callable
+from itertools import combinations
+from pathlib import Path
+
+import numpy as np
+import torch
+from safetensors import safe_open
+from torch import Tensor
+from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
+
+from p2pdiloco.models import checkpoint
+from p2pdiloco.models.four_bit import is_4bit
+from p2pdiloco.models.towers import drop_towers
+
+
+def meta_model(config: PretrainedConfig) -> PreTrainedModel:
+    """Builds the language model on the meta device."""
+    with torch.device("meta"):
+        return checkpoint.auto_class(config).from_config(config, **checkpoint.BUILT_IN_CODE)
+
+
+def load_skeleton(source: str, warn: Callable[[str], None]) -> PreTrainedModel:
+    """Returns the skeleton of `load_checkpoint`'s model, and raises the same errors."""
+    config, folder = checkpoint.load_config(source), checkpoint.download(source)
+    if is_packed := is_4bit(config):
+        for table in (config, config.get_text_config()):
+            vars(table).pop("quantization_config", None)
+    with checkpoint.loading(source):
+        stored, template = _Stored(folder), meta_model(config)
+        model, found = type(template).from_pretrained(
+            None,
+            config=template.config,
+            state_dict={n: torch.empty(shape, device="meta") for n, shape in stored.shapes.items()},
+            dtype=torch.float32,
+            device_map="meta",
+            **checkpoint.BUILT_IN_CODE,
+            ignore_mismatched_sizes=True,
+            output_loading_info=True,
+        )
+        model.generation_config = _generation_config(folder)
+        _tie_equal_tensors(model, stored)
+    if is_packed:  # such a weight is a column of bytes, and has scales beside it
+        found["mismatched_keys"] = [key for key in found["mismatched_keys"] if key[1][-1] != 1]
+        found["unexpected_keys"] = [
+            key for key in found["unexpected_keys"] if ".weight." not in key
+        ]
+    _fill(model)
+    drop_towers(model)
+    checkpoint.require_whole(model, source, found, warn)
+    checkpoint.state_own_head(model)
+    return model.train()
+
+
+class _Stored:
+    """A checkpoint's tensors. The files are not mapped: Linux refuses that beyond the memory."""
+
+    def __init__(self, folder: Path) -> None:
+        self.shapes: dict[str, list[int]] = {}
+        self._paths: dict[str, Path] = {}
+        for path in (folder / name for name in checkpoint.weight_files(folder)):
+            if path.suffix == ".safetensors":
+                with safe_open(path, "pt", backend="pread") as file:
+                    for name in file.offset_keys():
+                        self.shapes[name], self._paths[name] = (
+                            file.get_slice(name).get_shape(),
+                            path,
+                        )
+
+    def has_twice(self, shape: list[int]) -> bool:
+        """Whether two tensors of this shape are equal."""
+        names = [name for name in self.shapes if self.shapes[name] == shape]
+        return any(torch.equal(*map(self._read, pair)) for pair in combinations(names, 2))
+
+    def _read(self, name: str) -> Tensor:
+        with safe_open(self._paths[name], "pt", backend="pread") as file:
+            tensor: Tensor = file.get_tensor(name)
+            return tensor
+
+
+def _tie_equal_tensors(model: PreTrainedModel, stored: _Stored) -> None:
+    """Where a checkpoint has both of two tied tensors, transformers ties them if they are equal,
+    which it cannot tell on the meta device."""
+    for target, source in list(model.all_tied_weights_keys.items()):
+        tensor = model.get_parameter_or_buffer(source)
+        is_tied = model.get_parameter_or_buffer(target) is tensor
+        if not (is_tied or stored.has_twice(list(tensor.shape))):
+            del model.all_tied_weights_keys[target]
+    model.tie_weights(recompute_mapping=False)
+
+
+def _generation_config(folder: Path) -> GenerationConfig:
+    try:
+        return GenerationConfig.from_pretrained(folder)
+    except OSError:
+        return GenerationConfig.from_pretrained(folder, "config.json", _from_model_config=True)
+
+
+def _fill(model: PreTrainedModel) -> None:
+    """Gives the tensors values. Buffers get ones, since some are divisors."""
+    zeros = torch.from_numpy(np.zeros(max(map(Tensor.numel, model.parameters())), np.float32))
+    weights = {
+        each: torch.nn.Parameter(zeros[: each.numel()].view(each.shape).to(each.dtype), False)
+        for each in model.parameters()
+    }
+    for module in model.modules():
+        for name, each in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            setattr(module, name, weights[each].requires_grad_(each.requires_grad))
+        for name, buffer in list(module.named_buffers(recurse=False, remove_duplicate=False)):
+            setattr(module, name, torch.ones_like(buffer, device="cpu"))
