@@ -15,6 +15,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.mixed_precision import fastest_precision
 from p2pdiloco.models.accelerators import activate
+from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
@@ -63,7 +64,8 @@ def load_model(task: Task, room: Room) -> tuple[PreTrainedModel, Precision]:
     model = task.model(room.precision, room.device)
     if room.precision != "bf16":
         return model, room.precision
-    if fastest_precision(model.num_parameters(), room.device, time.process_time) == "bf16":
+    fastest = fastest_precision(model.num_parameters(), room.device, time.process_time)
+    if fastest == "bf16" or stack_names(model):  # on experts, peft undoes only its own conversion
         return model, "bf16"
     _widen_on_use(model)
     return model, "float32"
