@@ -171,6 +171,7 @@ class StatusBuilder:
             isolation_reason=network.isolation_reason() if network else None,
             has_network=self.has_network,
             idle_gpus=self.idle_gpus,
+            num_dependents=network.num_dependents() if network else 0,
             stops_in_s=self.isolation.stops_in_s,
         )
         return self._core.add_facts(facts) if self._core else facts
