@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
+from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate, traits_of
 from p2pdiloco.models.fit import Fit, Precision, learner_bytes
@@ -55,6 +56,8 @@ class Speed:
     peak_bytes: int
     """Since the first step. On the CPU it is that of the whole process."""
     planned_bytes: int
+    remarks: frozenset[str]
+    """What has made the steps slower than usual."""
 
 
 def compare_training(run: SampleRun, device: str, precision: Precision) -> Deviations:
@@ -98,6 +101,7 @@ def compare_rollouts(run: SampleRun, device: str) -> Deviations:
 def measure_speed(run: SampleRun, device: str) -> list[Speed]:
     """Times a step with the spec's batch, and on a fast device with larger ones too."""
     trainer, found = run.trainer(device), []
+    assert isinstance(trainer, InnerLoop)
     if reset := getattr(torch.get_device_module(device), "reset_peak_memory_stats", None):
         reset()
     for factor in BATCH_FACTORS:
@@ -106,11 +110,11 @@ def measure_speed(run: SampleRun, device: str) -> list[Speed]:
         started = time.perf_counter()
         num_tokens = trainer.step().tokens
         step_s, fit = time.perf_counter() - started, trainer.fit
-        assert fit
         size = factor * run.spec.inner.batch_size
         fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, size))
         planned = learner_bytes(run.spec, fit, traits_of(device))
-        found.append(Speed(size, fit, num_tokens / step_s, _peak_bytes(device), planned))
+        peak, remarks = _peak_bytes(device), frozenset(trainer.remarks)
+        found.append(Speed(size, fit, num_tokens / step_s, peak, planned, remarks))
         if step_s > SHORT_STEP_S:
             break
     return found

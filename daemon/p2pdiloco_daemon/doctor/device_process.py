@@ -75,7 +75,7 @@ def _speed_finding(speeds: list[Speed]) -> Finding:
         f"{each.tokens_per_s:,.0f} answer tokens/s, peak {each.peak_bytes / 1e9:.2f} GB, "
         f"planned {each.planned_bytes / 1e9:.2f} GB"
         for each in speeds
-    )
+    ) + tuple(sorted(speeds[-1].remarks))
     if not all(each.tokens_per_s for each in speeds):
         return Finding("speed", Level.PROBLEM, f"{text}: a gradient is not finite", ADVICE, details)
     return Finding("speed", Level.OK, text, details=details)

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import torch
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.devices import best_traits
 from p2pdiloco_daemon.doctor.torch_check import TRY_TORCH, TorchReport, TorchRequest
 from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus, idle_gpus
 from p2pdiloco_daemon.system.memory import free_memory_bytes
@@ -27,10 +28,16 @@ def _try(request: TorchRequest, report_progress: Callable[[TorchReport], None]) 
     except UserError as error:
         return extend(report, refusal=str(error))
     report = extend(report, devices=devices, idle_gpus=idle_gpus())
-    if devices[0].startswith("cuda"):
-        name, free = torch.cuda.get_device_name(devices[0]), min(map(free_memory_bytes, devices))
-        report = extend(report, device_name=name, free_device_bytes=free)
+    report = extend(report, device_name=_name_of(devices[0]))
+    if not best_traits(devices[0]).shares_host_memory:
+        report = extend(report, free_device_bytes=min(map(free_memory_bytes, devices)))
     return extend(report, is_right=_computes_right(devices[0]))
+
+
+def _name_of(device: str) -> str | None:
+    if device.startswith("mps"):  # older torch does not tell
+        return getattr(torch.backends.mps, "get_name", lambda: None)()
+    return getattr(torch.get_device_module(device), "get_device_name", lambda _: None)(device)
 
 
 def _computes_right(device: str) -> bool:
