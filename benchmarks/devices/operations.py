@@ -1,6 +1,6 @@
 """Operations per trained token on the stand-in device, for short chats with LoRA.
 
-    python -m benchmarks.devices.operations gsm8k-train.jsonl
+    python -m benchmarks.devices.operations gsm8k-train.jsonl [SFTTrainer]
 
 The host launches each operation by itself, so with small batches their number sets a GPU's speed.
 Views are not counted, and attention counts as one operation, as on a recent card.
@@ -15,7 +15,7 @@ changes no count. The time of a GPU is not measured.
 `trl.SFTTrainer` has its default batch, precision and checkpointing. accelerate does not know the
 stand-in, so its batches and its loss are driven from here.
 
-The row "before" was stored with `--label before`, at the commit that its provenance names.
+The row "before" is of the commit that its provenance names, which had no packing.
 """
 
 import argparse
@@ -26,12 +26,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-from datasets import Dataset
-from peft import LoraConfig
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
-from trl import SFTConfig, SFTTrainer
 
-from benchmarks.finetuning.sft_baseline import labelled_rows
 from benchmarks.harness import stand_in_device
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger, imitating
@@ -98,6 +94,7 @@ def count_ours(task: ChatTask, fit: Fit, batch_factor: int, ledger: Ledger) -> d
     fragments = plan_fragments(parameter_shapes(model), 1, ())
     loop = InnerLoop(model, task.batches("node"), spec.inner, fragments, DEVICE, fit=fit)
     loop.step()  # makes the optimizer's state
+    assert loop._packs  # probes the model, once in a learner's life
     loop.steer(1.0, batch_factor)
     batch_size = batch_factor * spec.inner.batch_size
     num_steps = -(-EXAMPLES_MIN // batch_size)
@@ -107,7 +104,12 @@ def count_ours(task: ChatTask, fit: Fit, batch_factor: int, ledger: Ledger) -> d
 
 
 def count_sft(task: ChatTask, work: Path, ledger: Ledger) -> dict[str, Any]:
-    assert task.spec.adapter
+    from datasets import Dataset
+    from peft import LoraConfig
+    from trl import SFTConfig, SFTTrainer
+
+    from benchmarks.finetuning.sft_baseline import labelled_rows
+
     settings = SFTConfig(output_dir=str(work / "sft"), use_cpu=True, report_to="none")
     size = settings.per_device_train_batch_size
     examples = task.batches("node").next_batch(size + EXAMPLES_MIN)
@@ -121,7 +123,7 @@ def count_sft(task: ChatTask, work: Path, ledger: Ledger) -> dict[str, Any]:
     )
     model = trainer.model.to(DEVICE).train()
     if settings.gradient_checkpointing:
-        model.gradient_checkpointing_enable({"use_reentrant": False})
+        model.activation_checkpointing_enable()
     trained = [each for each in model.parameters() if each.requires_grad]
     optimizer = torch.optim.AdamW(trained, fused=True)
 
@@ -172,7 +174,7 @@ def report(found: dict[str, Any]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data")
-    parser.add_argument("--label", default="now", help="the name under which it is stored")
+    parser.add_argument("subject", nargs="?", choices=("now", "SFTTrainer"), default="now")
     arguments = parser.parse_args()
     quiet_libraries()
     ledger = stand_in_device.install()
@@ -182,13 +184,15 @@ def main() -> None:
         built = build_run(Inputs(draft, Path(work)), Path(work), is_kept=False)
         assert built.data
         task = ChatTask(built.spec, RunFiles.in_directory(Path(work)))
-        fit = plan_fit(built.spec, CARD, Preferences())
-        factors = batch_factors(built.spec, built.data)
-        cases = {name: count_ours(task, fit, n, ledger) for name, n in factors.items()}
-        cases["SFTTrainer"] = count_sft(task, Path(work), ledger)
-    found = read_json(OUTPUT) | {arguments.label: cases}
+        if arguments.subject == "SFTTrainer":
+            cases = {"its defaults": count_sft(task, Path(work), ledger)}
+        else:
+            fit = plan_fit(built.spec, CARD, Preferences())
+            factors = batch_factors(built.spec, built.data)
+            cases = {name: count_ours(task, fit, n, ledger) for name, n in factors.items()}
+    found = read_json(OUTPUT) | {arguments.subject: cases}
     settings = {"card": CARD, "uplink_mbit": UPLINK_MBIT, "narrow": NARROW, "inner": draft.inner}
-    write(OUTPUT, found, report(found), settings, part=arguments.label)
+    write(OUTPUT, found, report(found), settings, part=arguments.subject)
 
 
 if __name__ == "__main__":
