@@ -7,7 +7,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.display import duration
+from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco_daemon.limits.estimates import disk_relief, saved_bytes, scratch_bytes
@@ -78,8 +78,8 @@ class StepFacts(BaseModel):
 
     def line(self) -> str:
         where = "one CPU thread" if self.device == "cpu" else self.device
-        time = f"about {duration(self.step_s)} on {where} here, in {self.precision}"
-        return f"loss {self.loss:.3f}; {time}"
+        time = duration(self.step_s) if self.step_s < 60 else rough_duration(self.step_s)
+        return f"loss {self.loss:.3f}; about {time} on {where} here, in {self.precision}"
 
 
 class Writes(BaseModel):

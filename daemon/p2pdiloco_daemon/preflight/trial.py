@@ -19,6 +19,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate, traits_of
@@ -252,6 +253,8 @@ def _take_step(
         trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), room.device, fit=fit)
     else:
         trainer = open_task(spec, files).trainer(model, "check", room.device, fit)
+    if spec.traits.has_sequences:
+        head_of(model)  # its first call makes a pass, which is no part of a step
     clock, losses = time.process_time if on_cpu else time.perf_counter, []
     for _ in range(1 if on_cpu else 2):
         started = clock()
