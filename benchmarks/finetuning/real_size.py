@@ -6,8 +6,8 @@ The owner and two members with one thread each share this machine, and train a L
 defaults. The owner ends the run once the members have made `--steps` on average. The losses are of
 the same held-out sample: a member's before its first step, and the first peer's of the final model.
 
-A command's memory is that of all its processes, twice a second: their anonymous and shared pages,
-and the mapped files of the one that has most. So each member counts the base's weights in full,
+A command's memory is that of all its processes, every 2 s: their anonymous and shared pages, and
+the mapped files of the one that has most. So each member counts the base's weights in full,
 although the system may hold them once. A node's estimate is for the fit that it chose.
 """
 
@@ -40,8 +40,8 @@ QUESTION = "A baker has 7 trays of 12 rolls, and sells 59 rolls. How many rolls 
 ANSWER_TOKENS = 100
 CHECK_BYTES_MAX = 5 * 10**9
 ESTIMATE_ERROR_MAX = 0.15
-SAMPLE_S = 0.5
-STATUS_S = 2.0
+SAMPLE_S = 2.0
+"""A sample walks the page tables, which takes tens of milliseconds from the members."""
 TIMEOUT_S = 7200
 
 
@@ -51,7 +51,7 @@ def watching(peaks: dict[str, int], name: str, pid: int) -> Iterator[None]:
     process, done = psutil.Process(pid), threading.Event()
 
     def watch() -> None:
-        while not done.wait(SAMPLE_S):
+        while not done.wait(SAMPLE_S if name in peaks else 0.1):
             with suppress(psutil.Error, OSError):  # one has just ended
                 peaks[name] = max(peaks.get(name, 0), _resident_bytes(process))
 
@@ -110,7 +110,7 @@ def train(found: JsonObject, work: Path, steps: int) -> RunSpec:
 
 
 def _mean_steps(nodes: list[NodeProcess]) -> float:
-    time.sleep(STATUS_S)
+    time.sleep(SAMPLE_S)
     if ended := [node for node in nodes if not node.is_alive]:
         raise RuntimeError(f"{ended[0].name} has ended:\n{ended[0].words()}")
     return fmean(((node.status() or {}).get("learner") or {}).get("step", 0) for node in nodes)
