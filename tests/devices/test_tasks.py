@@ -22,7 +22,6 @@ Sample = Callable[[str], SampleRun]
 @pytest.mark.parametrize("part", [each for each in PARTS if each != "speed"])
 def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> None:
     finding = try_part(part, device, tmp_path)
-    print(finding)
     if finding.level is Level.SKIPPED:
         pytest.skip(finding.text)
     assert finding.level is Level.OK, "\n".join(finding.lines())
@@ -52,7 +51,6 @@ def test_a_part_agrees_in_a_card_s_precision(
 ) -> None:
     with imitating(row):
         finding = try_part(part, DEVICE, tmp_path)
-    print(finding)
     if part == "4bit" and finding.level is Level.SKIPPED:
         pytest.skip(finding.text)
     assert finding.level is Level.OK, "\n".join(finding.lines())
