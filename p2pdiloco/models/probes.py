@@ -127,15 +127,20 @@ def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Fo
 @contextmanager
 def _counting_activations(model: PreTrainedModel) -> Iterator[dict[StorageWeakRef, int]]:
     """Gives the number of values in each storage that autograd would keep, weights aside."""
-    weights = {StorageWeakRef(value.untyped_storage()) for value in model.parameters()}
+    weights = set(map(_storage_of, model.parameters()))
     kept: dict[StorageWeakRef, int] = {}
 
     def count(tensor: Tensor) -> None:
-        if (key := StorageWeakRef(tensor.untyped_storage())) not in weights:
+        if (key := _storage_of(tensor)) not in weights:
             kept[key] = tensor.untyped_storage().nbytes() // tensor.element_size()
 
     with torch.autograd.graph.saved_tensors_hooks(count, lambda _: torch.empty(0)):
         yield kept
+
+
+def _storage_of(tensor: Tensor) -> StorageWeakRef:
+    """Identifies the storage without keeping its data, as its address would have to."""
+    return StorageWeakRef(tensor.untyped_storage())  # type: ignore[no-untyped-call]
 
 
 def _footprint(
