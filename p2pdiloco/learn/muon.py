@@ -139,10 +139,11 @@ def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: f
     """
     assert stack_nrc.grad is not None
     rates_n11 = lr * stack_nrc.grad.flatten(1).any(dim=1)[:, None, None]
-    parts = (each.split(_batch_size(stack_nrc)) for each in (stack_nrc, directions_nrc, rates_n11))
-    for weights, directions, rates in zip(*parts, strict=True):
-        weights.mul_(1 - rates * decay)
-        weights.addcmul_(_updates(directions), rates, value=-_shape_factor(stack_nrc))
+    size, factor = _batch_size(stack_nrc), _shape_factor(stack_nrc)
+    for first in range(0, len(stack_nrc), size):
+        some = slice(first, first + size)
+        decayed = stack_nrc[some].mul_(1 - rates_n11[some] * decay)
+        decayed.addcmul_(_updates(directions_nrc[some]), rates_n11[some], value=-factor)
 
 
 def _shape_factor(matrix: Tensor) -> float:

@@ -31,12 +31,12 @@ def require_at_most(events: Events, reads: int, uploads: int) -> None:
 
 @pytest.mark.parametrize(
     ("part", "reads", "uploads"),
-    [("text", 3, 1), ("chat", 3, 1), ("experts", 19, 1), ("vit", 2, 4), ("rl", 15, 12)],
+    [("text", 3, 1), ("chat", 3, 1), ("experts", 15, 1), ("vit", 2, 4), ("rl", 15, 12)],
 )
 def test_a_step_seldom_waits(
     part: str, reads: int, uploads: int, sample: Sample, ledger: Ledger
 ) -> None:
-    """The 2 layers of experts make 12 reads in transformers' generic products, and 4 in Muon."""
+    """The 2 layers of experts make 12 reads in transformers' generic products."""
     trainer = sample(part).trainer(DEVICE)
     episodes = rewarded_episodes(sample(part)) if part == "rl" else []
     if not episodes:
