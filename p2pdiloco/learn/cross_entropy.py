@@ -92,7 +92,8 @@ def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
         return given[-1].clone()
 
     tokens = torch.zeros(1, PROBE_TOKENS, dtype=torch.long, device=model.device)
-    with eval_mode(model), layer.register_forward_hook(replace):
+    uncached = torch.autocast(model.device.type, enabled=False)  # older torch would keep the casts
+    with eval_mode(model), uncached, layer.register_forward_hook(replace):
         logits = model(input_ids=tokens, use_cache=False).logits.float()
     if [each.shape[:-1] for each in given] != [tokens.shape]:
         return None

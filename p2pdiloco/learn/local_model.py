@@ -79,6 +79,11 @@ class LocalModel(LocalFragments):
         super().__init__(FragmentTensors(state, fragments))
         self._optimizer = InnerOptimizer(model, spec, self._device)
 
+    @property
+    def loss_scale(self) -> float:
+        """Above 1, a skipped step may only be the search for a scale that fp16 can hold."""
+        return self._precision.loss_scale
+
     def step(self) -> StepResult:
         """One inner step, which each subclass makes of its own batches."""
         raise NotImplementedError

@@ -16,6 +16,7 @@ from safetensors import SafetensorError
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, install_command
 from p2pdiloco.export.card import Outcome, write_card
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
+from p2pdiloco.learn.inner_loop import is_out_of_memory
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import read_layout
 from p2pdiloco.models.run_model import set_weights
@@ -32,7 +33,7 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
 from p2pdiloco_daemon.first_peer.members_file import read_members
-from p2pdiloco_daemon.preflight.room import NoRoom, load_model, room_to_score
+from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
@@ -286,11 +287,14 @@ def describe_held_out(task: Task, anchors: Sequence[Vector], scored: ScoredModel
     if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
         return "not measured, since this peer lacks the held-out data"
     try:
-        model, _ = load_model(task, room_to_score(spec))
-    except NoRoom:
+        model = load_to_score(task, room_to_score(spec))
+        set_weights(model, spec, anchors)
+        score = task.score(model)
+    except (NoRoom, MemoryError, RuntimeError) as error:
+        if not (isinstance(error, NoRoom) or is_out_of_memory(error)):
+            raise
         return "not measured, since this machine lacks the memory"
-    set_weights(model, spec, anchors)
-    if (score := task.score(model)) is None:
+    if score is None:
         return "none, since the run's task has no score"
     return _describe_score(
         score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy

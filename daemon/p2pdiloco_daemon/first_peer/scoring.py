@@ -121,7 +121,7 @@ def _score_here(request: ScoreRequest) -> Measured:
     # imported late: this takes seconds, which should be spent at low priority too
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco.tasks import open_task
-    from p2pdiloco_daemon.preflight.room import NoRoom, load_model, room_to_score
+    from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 
     quiet_libraries()
     signed = read_signed_spec(request.directory)
@@ -135,7 +135,7 @@ def _score_here(request: ScoreRequest) -> Measured:
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
     sizes = [fragment.size for fragment in fragments_of(signed.spec)]
     weights = mmap.mmap(sys.stdin.fileno(), 4 * sum(sizes), access=mmap.ACCESS_READ)
-    model, values = load_model(task, room)[0], np.frombuffer(weights, np.float32)
+    model, values = load_to_score(task, room), np.frombuffer(weights, np.float32)
     set_weights(model, task.spec, split_anchors(values, sizes))
     if (score := task.score(model)) is None:
         raise UserError("the run's task has no held-out score")

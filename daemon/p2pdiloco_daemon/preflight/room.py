@@ -41,7 +41,10 @@ def find_room(precisions: Sequence[Precision], needed_bytes: Callable[[Room], in
     fallback on a GPU only: a CPU would take many minutes to quantize."""
     lacks = {}
     for device in dict.fromkeys((choose_device("auto"), "cpu")):
-        free = free_memory_bytes(device)
+        try:
+            free = free_memory_bytes(device)
+        except RuntimeError:  # a learner has left the card no room even for a context
+            free = 0
         for precision in precisions:
             if device == "cpu" and precision == "4bit" != precisions[0]:
                 continue
@@ -57,15 +60,21 @@ def room_to_score(spec: RunSpec) -> Room:
     return find_room([stored_precision(spec)], lambda _: scorer_bytes(spec) - SCORER_FIXED_BYTES)
 
 
-def load_model(task: Task, room: Room) -> tuple[PreTrainedModel, Precision]:
+def load_to_score(task: Task, room: Room) -> PreTrainedModel:
+    """Computes in float32 on any device, so that rounding does not decide which model is best."""
+    return load_model(task, room, may_round=False)[0]
+
+
+def load_model(task: Task, room: Room, may_round: bool = True) -> tuple[PreTrainedModel, Precision]:
     """Returns the run's model, and the precision in which it computes. A base in bf16 computes in
     float32 unless bf16 is faster: without hardware for it, it is slower by far."""
     activate(room.device, is_exact=True)
     model = task.model(room.precision, room.device)
     if room.precision != "bf16":
         return model, room.precision
-    fastest = fastest_precision(model.num_parameters(), room.device, time.process_time)
-    if fastest == "bf16" or stack_names(model):  # on experts, peft undoes only its own conversion
+    size, clock = model.num_parameters(), time.process_time
+    is_faster = may_round and fastest_precision(size, room.device, clock) == "bf16"
+    if is_faster or stack_names(model):  # on experts, peft undoes only its own conversion
         return model, "bf16"
     _widen_on_use(model)
     return model, "float32"

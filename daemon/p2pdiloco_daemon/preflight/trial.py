@@ -44,6 +44,7 @@ from p2pdiloco.spec.files import RunFiles, listed, training_shards
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
+from p2pdiloco_daemon.limits.backends import rollout_device
 from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes, stored_precision
 from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
@@ -154,7 +155,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
     difference = require_same_logits(model, task.probe(model), expected)
     step = _take_step(built, task.files, model, room, precision)
     if spec.traits.rolls_out:
-        require_decodable(model, spec)
+        require_decodable(model.to(rollout_device(room.device)), spec)  # type: ignore[arg-type]
     return _Tried(difference, step)
 
 
@@ -255,13 +256,14 @@ def _take_step(
         trainer = open_task(spec, files).trainer(model, "check", room.device, fit)
     if spec.traits.has_sequences:
         head_of(model)  # its first call makes a pass, which is no part of a step
-    clock, losses = time.process_time if on_cpu else time.perf_counter, []
-    for _ in range(1 if on_cpu else 2):
-        started = clock()
+    clock, losses = time.process_time if on_cpu else time.perf_counter, list[float]()
+    while len(losses) < (1 if on_cpu else 2):
+        started, may_overflow = clock(), trainer.loss_scale > 1
         result = trainer.step()
-        if not result.tokens:
+        if result.tokens:
+            losses.append(result.loss)
+        elif not may_overflow:
             raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
-        losses.append(result.loss)
     step_s = (clock() - started) * inner.batch_size / size
     return report.StepFacts(loss=losses[0], step_s=step_s, device=room.device, precision=precision)
 
