@@ -66,7 +66,12 @@ class RunModel:
             weight.data = stored
             return total.to(torch.promote_types(stored.dtype, dtype))
 
-        return self.adapter.unload() if self.adapter else self.model, merge
+        if self.adapter is None:
+            return self.model, merge
+        for each in self.model.modules():  # unloading would put back the untrained head
+            if isinstance(copies := getattr(each, "modules_to_save", None), torch.nn.ModuleDict):
+                each.original_module = copies[self.adapter.active_adapter]
+        return self.adapter.unload(), merge
 
 
 def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
