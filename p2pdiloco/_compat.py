@@ -58,6 +58,7 @@ RENAMED = {
     "compress.quantize:Bf16": "compress.bf16:Bf16",
     "compress.quantize:BlockInt": "compress.block_int:BlockInt",
     "compress.quantize:Float32": "compress.float32:Float32",
+    "learn.inner_loop:BF16_MIN_PARAMETERS": "learn.mixed_precision:BF16_MIN_PARAMETERS",
     "learn.inner_loop:bf16_is_faster": "learn.mixed_precision:bf16_is_faster",
     "node:LOSS_SMOOTHING": "protocol.learner:LOSS_SMOOTHING",
     "node:NO_HEAD": "protocol.heartbeats:NO_HEAD",
