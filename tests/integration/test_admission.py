@@ -112,7 +112,12 @@ def test_every_route_and_the_dht_refuse_an_outsider_and_count_it(
     async def main() -> None:
         async with AsyncExitStack() as stack:
             hosts = Hosts(tmp_path, stack)
-            first, member = await hosts.first(), await hosts.member("member")
+            first, identity = await hosts.first(), hosts.key("member")
+            owner, own = hosts.owner, hosts.owner.certificate(identity.peer_id)
+            # A member that had not heard of a revocation would admit the outsider if they met.
+            member = await hosts.start(
+                "member", Gate(identity, owner.key.public_key, own, owner.log)
+            )
             run_id, certificate = hosts.owner.run_id, certificate_for(refusal, hosts, member)
             await Discovery(member, run_id).announce(["learner"])
             gate = certificate and hosts.owner.gate(hosts.key("outsider"), certificate)

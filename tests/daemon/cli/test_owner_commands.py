@@ -97,7 +97,7 @@ def test_an_invite_is_alone_on_stdout_and_does_not_tell_its_name(run: Run) -> No
     invite = parse_invite(text, time.time())
     assert invite.grant and invite.bootstraps == (ADDRESS,)
     assert invite.expires_at == pytest.approx(time.time() + 7200, abs=600)
-    assert "Zo" not in repr(invite) and "[bold]Zoë" in run.say("members")
+    assert "[bold]" not in repr(invite) and "[bold]Zoë" in run.say("members")
 
 
 def test_what_a_node_calls_itself_stands_apart_and_names_nobody_to_revoke(run: Run) -> None:
