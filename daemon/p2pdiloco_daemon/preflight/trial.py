@@ -155,7 +155,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
     difference = require_same_logits(model, task.probe(model), expected)
     step = _take_step(built, task.files, model, room, precision)
     if spec.traits.rolls_out:
-        require_decodable(model.to(rollout_device(room.device)), spec)  # type: ignore[arg-type]
+        require_decodable(model.to(rollout_device(room.device)), spec)
     return _Tried(difference, step)
 
 
