@@ -159,9 +159,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
     density: float | None
     if budget and measured.own_uplink:
-        density, density_reason = _full_density(
-            budget, measured, budget.filled_s(budget_s, least_s)
-        )
+        density, density_reason = _full_density(budget, measured, budget_s)
     else:
         density, density_reason = _density(payloads, measured, budget_s)
 

@@ -17,9 +17,6 @@ LINK_SHARE = 0.8
 FLIGHT_SHARE = 0.33
 """A round's uploads follow one another, and together may take this share of the period. What is
 learnt meanwhile counts for less."""
-FILLING_MEMBERS_MAX = 4
-"""Denser payloads lengthen a merge, and with it the period. A larger swarm than this loses more by
-that than it gains by their values."""
 ROUND_BYTES, MESSAGE_SHARE = 1200, 0.15
 """The messages that a member sends for one round, and the share of its uplink that they get."""
 
@@ -50,10 +47,6 @@ class LinkBudget:
         mean = ours + passed_on * merge + ROUND_BYTES * self.num_fragments
         in_flight = self.largest_share * (ours + in_turn * merge)
         return max(mean / LINK_SHARE, in_flight / FLIGHT_SHARE) / uplink
-
-    def filled_s(self, period_s: float, least_s: float) -> float:
-        """The time that payloads are sized for, of a period that could be as short as `least_s`."""
-        return max(least_s, period_s * min(1.0, math.sqrt(FILLING_MEMBERS_MAX / self.num_members)))
 
     def density(self, period_s: float, uplink: float) -> float:
         """The highest that fits, on a scale with four steps to each doubling."""

@@ -71,15 +71,6 @@ def test_a_faster_link_or_a_spreader_makes_payloads_denser() -> None:
     assert plan(has_spreader=False).density < plan().density < plan(mbit=(50,) * 4).density
 
 
-def test_a_large_swarm_takes_a_shorter_merge_over_denser_payloads() -> None:
-    assert plan(num_members=16).density < 0.6 * plan().density
-
-
-def test_a_period_that_the_steps_set_is_filled_in_a_swarm_of_any_size() -> None:
-    slow = (8.0,) * 4
-    assert plan(steps_s=slow, num_members=16).density == plan(steps_s=slow).density > DENSITY_MIN
-
-
 def test_a_slow_link_thins_its_own_payloads_and_a_fast_one_sends_as_the_others() -> None:
     assert plan(mbit=(5, 20, 20, 20)).density < plan(mbit=(900, 20, 20, 20)).density
     assert plan(mbit=(900, 20, 20, 20)).density == plan().density
