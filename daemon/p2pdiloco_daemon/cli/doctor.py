@@ -90,7 +90,7 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.report:
             if target.is_running and not target.is_paused:
                 raise UserError("the trial could take the node's memory; `p2pdiloco pause` first")
-            _write(arguments.report, "")  # fails now rather than in two minutes
+            _write(arguments.report, "", "a")  # fails now, and keeps an earlier report until then
             examine_device(choices.torch, tell)
             _write(arguments.report, report_text(findings))
         else:
@@ -102,11 +102,12 @@ def run(arguments: argparse.Namespace) -> int:
     return 0 if is_fine(findings) else 1
 
 
-def _write(report: Path, text: str) -> None:
+def _write(report: Path, text: str, mode: str = "w") -> None:
     try:
         if report.is_file() and report.read_bytes()[: len(TITLE)] not in (b"", TITLE.encode()):
             raise UserError(f"{report} exists and is no report; name another file with --report")
-        report.write_text(text, encoding="utf-8")
+        with report.open(mode, encoding="utf-8") as file:
+            file.write(text)
     except OSError as error:
         raise UserError(
             f"{report} cannot be written ({error.strerror}); name another file with --report"

@@ -13,11 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import doctor
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.doctor import device_check
 from p2pdiloco_daemon.doctor.device_check import PARTS, TRY_DEVICE, try_device
-from p2pdiloco_daemon.doctor.device_report import anonymous
+from p2pdiloco_daemon.doctor.device_report import TITLE, anonymous
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.doctor.target import Target
 from p2pdiloco_daemon.doctor.torch_check import TorchReport
@@ -153,3 +154,16 @@ def test_the_command_tries_every_part(
     findings = json.loads(capsys.readouterr().out)["findings"]
     assert [each["check"] for each in findings] == ["torch", *PARTS]
     assert "answer tokens/s, peak" in report
+
+
+def test_a_trial_that_does_not_end_keeps_the_earlier_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise UserError("stopped")
+
+    earlier = f"{TITLE}\nthe earlier findings\n"
+    (report := tmp_path / "report.txt").write_text(earlier)
+    monkeypatch.setattr("p2pdiloco_daemon.cli.doctor.examine_device", fail)
+    assert main(["doctor", "--dir", str(tmp_path / "node"), "--report", str(report)]) == 2
+    assert report.read_text() == earlier
