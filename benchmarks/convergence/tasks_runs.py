@@ -16,6 +16,7 @@ from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.doctor.comparisons import weights_of
 
 Arm = Literal["alone", "data parallel", "swarm"]
 LEARNERS = ("a", "b", "c", "d")
@@ -59,7 +60,8 @@ def measure(
         trainers = [workload.trainer(copy.deepcopy(model), spec, [name]) for name in LEARNERS]
         anchors, facts = _train_as_swarm(spec, trainers, steps, uplink)
         install(
-            trainers[0], [np.mean(each, axis=0) for each in zip(*map(read, trainers), strict=True)]
+            trainers[0],
+            [np.mean(each, axis=0) for each in zip(*map(weights_of, trainers), strict=True)],
         )
         model = trainers[0].model
         facts["loss_of_mean"] = round(workload.score(model)["loss"], 4)
@@ -106,16 +108,8 @@ def _train_as_swarm(
         return [each.copy() for each in swarm.anchors(LEARNERS[0])], _facts(swarm)
 
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
-        swarm = VirtualSwarm(Path(directory), spec, read(trainers[0]), spec.seed)
+        swarm = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
         return swarm.play(scenario)
-
-
-def read(trainer: LocalModel) -> list[Vector]:
-    """The values of all fragments."""
-    vectors = [np.empty(fragment.size, np.float32) for fragment in trainer.fragments]
-    for p, vector in enumerate(vectors):
-        trainer.read_fragment(p, vector)
-    return vectors
 
 
 def install(trainer: LocalModel, vectors: Sequence[Vector]) -> None:

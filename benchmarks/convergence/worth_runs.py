@@ -9,13 +9,14 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.convergence.tasks_runs import LEARNERS, install, read
+from benchmarks.convergence.tasks_runs import LEARNERS, install
 from benchmarks.convergence.worth_cells import FIRST_PEER_MBIT_S, JOBS, TOKENS_S, Cell, Job, Rung
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.doctor.comparisons import weights_of
 
 FIRST_PEER = "first peer"
 LOOK_S = 0.25
@@ -55,7 +56,7 @@ def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     uplink = cell.uplink_mbit_s if cell.first_peer_is_at_home else FIRST_PEER_MBIT_S
     members.append(Member(FIRST_PEER, None, uplink_mbit_s=uplink))
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=_SCRATCH) as directory:
-        nodes = VirtualSwarm(Path(directory), spec, read(trainers[0]), seed)
+        nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), seed)
 
         async def scenario() -> dict[str, Any]:
             nodes.start(*members)
