@@ -64,6 +64,7 @@ def test_a_first_peer_warns_of_its_dependents_until_a_relay_joins(tmp_path: Path
             for name in ("ann", "bob"):
                 swarm.join(name, machine=lab.behind_nat(name))
             swarm.first.until("dependents", lambda s: s["network"]["num_dependents"] == 2)
+            swarm.first.until("the page's top", lambda s: "2 members depend" in str(s["findings"]))
             swarm.first.leave()
             assert "2 members depend on this peer" in swarm.first.words()
             relay = RelayProcess(tmp_path / "relay", rented, swarm.start_first().invite)
