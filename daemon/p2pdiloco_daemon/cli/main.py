@@ -17,6 +17,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 from p2pdiloco_daemon.system.processes.command import enable_events, send_event
 
 COMMANDS = {
@@ -53,6 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     # transformers imports torch's compiler, which would create an unused cache directory.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.sep)
     os.environ.setdefault("GOMP_SPINCOUNT", "0")  # Spinning threads would starve a local learner.
+    limit_kernel_caches()
     _reset_inherited_state()
     escape_unencodable_output()
     if os.getpid() == 1:  # The kernel drops the signals for which process 1 has no handler.

@@ -1,6 +1,6 @@
 """Processes that the daemon starts, speaks with and keeps alive.
 
-allocator      Keeps large tensors with different lifetimes from fragmenting glibc's heap.
+allocator      Keeps glibc's heap and torch's caches from holding memory that no tensor needs.
 call           Calls a function in a child process: one request in, one reply out.
 channel        Frames the messages on the socket between the daemon and a child process.
 child          Starts and stops a child process that has a control socket.
