@@ -7,13 +7,19 @@ from collections.abc import Sequence
 from statistics import median_low
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.pacing.gain import MERGES_MIN
 from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX, STEPS_PER_PERIOD
 from p2pdiloco.protocol.group_record import GROUP_MAX
 from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Signer, describe
 from p2pdiloco.protocol.state import NodeConfig
+from p2pdiloco.spec import STEERING_PROTOCOL_VERSION
 
 STEPS_RATIO_MAX = 64
 """A contributor's steps count up to this multiple of the others' median, or of the spec's H."""
+PLANNED_STEPS_MAX = 2 * STEPS_PER_PERIOD * BATCH_FACTOR_MAX
+"""The longest period that a plan fills with larger batches: 40 s at 10 ms for each of the spec's.
+A node's own plan cannot be the limit, since plans differ and follow claimed step times."""
 STEPS_GROWTH = 1.5
 """Beyond that multiple of H, the steps of a merge count up to this multiple of its parent's. Else
 two members could vouch for each other's claims."""
@@ -54,7 +60,8 @@ def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: boo
     """Returns the steps of each part that count. If they are `grouped`, the parts are sums."""
     steps = [part.steps for part in parts]
     usual = max(_steps_floor(parts, config, grouped), median_low(sorted(steps)[:-1] or [0]))
-    return [min(num, STEPS_RATIO_MAX * usual) for num in steps]
+    most = max(STEPS_RATIO_MAX * usual, _planned_steps(1, config))
+    return [min(num, most) for num in steps]
 
 
 def steps_limit(
@@ -62,7 +69,8 @@ def steps_limit(
 ) -> int:
     """Returns how many steps of all parts together count at most."""
     grown = int(STEPS_GROWTH * parent.tokens) // config.step_tokens_max if parent else 0
-    return max(len(parts) * STEPS_RATIO_MAX * _steps_floor(parts, config, grouped), grown)
+    usual = len(parts) * STEPS_RATIO_MAX * _steps_floor(parts, config, grouped)
+    return max(usual, _planned_steps(len(parts), config), grown)
 
 
 def discount_min(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
@@ -119,6 +127,15 @@ def check_successor(parent: Record | None, record: Record, config: NodeConfig) -
 
 def _steps_floor(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
     return config.times.inner_steps * (GROUP_MAX if grouped and len(parts) > 2 else 1)
+
+
+def _planned_steps(num_parts: int, config: NodeConfig) -> int:
+    """The steps that count however slow the other members are, where the period is planned. They
+    are a small share of the run, so that no false claim ends it at once."""
+    if not config.adaptive or config.protocol_version < STEERING_PROTOCOL_VERSION:
+        return 0
+    steps, end = num_parts * PLANNED_STEPS_MAX, config.end_tokens
+    return min(steps, end // (MERGES_MIN * config.step_tokens_max)) if end else steps
 
 
 def _bytes_to_sign(

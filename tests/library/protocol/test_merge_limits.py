@@ -6,18 +6,23 @@ import pytest
 from protocol_builders import RUN, A, B, C, D, FakeSigner, attested_record, protocol_4
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.pacing.gain import MERGES_MIN
 from p2pdiloco.protocol.lineage import Contributor
 from p2pdiloco.protocol.merge_limits import (
+    PLANNED_STEPS_MAX,
     STEPS_RATIO_MAX,
     check_successor,
     counted_steps,
     flaw_of,
     is_attested,
     next_norm_limit,
+    steps_limit,
 )
 
 CONFIG, SIGNER = protocol_4().node.state.config, FakeSigner(A)
 H = CONFIG.times.inner_steps
+PLANNED = replace(CONFIG, protocol_version=6, adaptive=Payloads(num_values=1000, density=None))
 
 
 def test_an_attestation_holds_only_for_its_counters_parent_and_run() -> None:
@@ -40,6 +45,28 @@ def test_an_attestation_holds_only_for_its_counters_parent_and_run() -> None:
 )
 def test_steps_count_up_to_a_multiple_of_the_others(steps, counted) -> None:
     assert counted_steps([Contributor(B, 1, num) for num in steps], CONFIG, False) == counted
+
+
+@pytest.mark.parametrize(
+    ("changes", "claimed", "counted"),
+    [
+        ({}, 2000, 2000),
+        ({}, 10**9, PLANNED_STEPS_MAX),
+        ({"protocol_version": 5}, 2000, STEPS_RATIO_MAX * H),
+        ({"adaptive": None}, 2000, STEPS_RATIO_MAX * H),
+    ],
+)
+def test_a_lone_fast_member_counts_for_a_planned_period(changes, claimed, counted) -> None:
+    config, parts = replace(PLANNED, **changes), [Contributor(B, 1, claimed), Contributor(C, 1, 5)]
+    assert counted_steps(parts, config, False) == [counted, 5]
+    assert steps_limit(None, parts, config, False) >= counted + 5
+
+
+def test_planned_periods_are_a_small_share_of_a_run() -> None:
+    config = replace(PLANNED, end_tokens=MERGES_MIN * 3000 * PLANNED.step_tokens_max)
+    parts = [Contributor(peer, 1, 10**9) for peer in (B, C, D)]
+    assert counted_steps(parts[:1], config, False) == [3000]
+    assert steps_limit(None, parts, config, False) == 3000
 
 
 def test_a_record_can_be_false_on_its_face() -> None:

@@ -21,6 +21,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
 from p2pdiloco.protocol.orders import Amendment, Finish
 from p2pdiloco.spec import EndSpec, OuterSpec, SecuritySpec
 from p2pdiloco.strategies.quorum import auditor
@@ -151,6 +152,22 @@ def test_a_member_50_times_as_fast_takes_larger_batches_and_is_counted_in_full(
     swarm.play(scenario)
     fast, slow = (each.trainer.steerings[-1] for each in learners[:2])
     assert fast[1] >= 8 and slow[1] == 1 and fast[0] > 2 * slow[0]
+
+
+def test_a_card_beside_a_member_500_times_as_slow_is_counted_in_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DriftingTrainer, "pull", 1e-4)
+    swarm = scaled(tmp_path, 10**6)
+    most = STEPS_RATIO_MAX * swarm.spec.sync.inner_steps
+
+    async def scenario() -> None:
+        swarm.start(*members(swarm, [0.002, 1.0], 0.1), FIRST_PEER)
+        await swarm.train(15)
+        assert max(part.steps for r in records(swarm) for part in r.contributors) > 2 * most
+        assert not any(record.discounted for record in records(swarm))
+
+    swarm.play(scenario)
 
 
 @pytest.mark.parametrize("first_peer_mbit_s", [0.12, 1000])
