@@ -14,9 +14,10 @@ import torch
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.eval_mode import eval_mode
-from p2pdiloco.learn.inner_loop import is_out_of_memory, next_token_loss
+from p2pdiloco.learn.inner_loop import next_token_loss
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.text import Text, Tokenizer
+from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.models.fragment_tensors import is_sharded
 
 _BATCH_TOKENS = 8192
@@ -42,7 +43,10 @@ def in_pieces(
     model: torch.nn.Module, evaluate: Callable[[slice], T], count: int, size: int
 ) -> list[T]:
     """Evaluates `count` items, `size` at a time. It halves that whenever memory runs out, and
-    raises the error if one item does not fit."""
+    raises the error if one item does not fit. A sharded model cannot repeat a pass, so it takes one
+    at a time, which needs less memory than any step."""
+    if any(map(is_sharded, model.parameters())):
+        size = 1
     results: list[T] = []
     first = 0
     with evaluating(model):
@@ -52,7 +56,7 @@ def in_pieces(
                 first += size
             except (MemoryError, RuntimeError) as error:
                 size = min(size, count - first) // 2
-                if not (size and is_survivable(error, model)):
+                if not (size and is_out_of_memory(error)):
                     raise
     return results
 

@@ -20,6 +20,7 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import batch_loss
 from p2pdiloco.learn.packing import Batch, Row, collate, objection_to_packing, pack
+from p2pdiloco.models.accelerators import is_out_of_memory as is_out_of_memory
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
@@ -85,10 +86,10 @@ class MicroBatchLoop(LocalModel, Generic[E]):
         examples = self._draw()
         self._begin_step()
         self._regrow()
-        while (loss := self._accumulate(examples)) is None:
+        while (found := self._try_gradient(examples)) is None:
             self._shrink(len(examples))
-        loss = self.parallelism.combine(self._parameters.values(), loss)
-        tokens = self._end_step(self._num_targets(examples))
+        loss, is_finite = found
+        tokens = self._update(self._num_targets(examples)) if is_finite else 0
         return StepResult(
             loss, tokens, self._batch_factor, self._dealt.begun if self._dealt else ()
         )
@@ -107,20 +108,28 @@ class MicroBatchLoop(LocalModel, Generic[E]):
             self.cursor = start
         raise StoreError(f"the ranks drew different batches {DRAWS_MAX} times in a row")
 
-    def _accumulate(self, examples: Sequence[E]) -> float | None:
-        """The batch's loss and its gradient; None if memory ran out. Each micro-batch is weighted
-        by its target tokens, so the gradient does not depend on how the batch is split."""
-        size, num_targets, losses = self.fit.micro_batch_size, self._num_targets(examples), []
+    def _try_gradient(self, examples: Sequence[E]) -> tuple[float, bool] | None:
+        """Computes the clipped gradient. Returns the loss and whether that gradient is finite, or
+        None if memory ran out before another rank could have used any of it."""
+        is_shared = False
         try:
-            for part, factor in self.parallelism.micro_batches(examples, size):
-                with self._precision.autocast():
-                    loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
-                self._precision.backward(loss)
-                losses.append(loss.detach())
+            loss = self._accumulate(examples)
+            is_shared = not self.parallelism.is_alone
+            return self.parallelism.combine(self._parameters.values(), loss), self._clip()
         except (MemoryError, RuntimeError) as error:
-            if not is_out_of_memory(error):
+            if is_shared or not is_out_of_memory(error):
                 raise
             return None
+
+    def _accumulate(self, examples: Sequence[E]) -> float:
+        """This rank's loss and gradient. Each micro-batch is weighted by its target tokens, so the
+        gradient does not depend on how the batch is split."""
+        size, num_targets, losses = self.fit.micro_batch_size, self._num_targets(examples), []
+        for part, factor in self.parallelism.micro_batches(examples, size):
+            with self._precision.autocast():
+                loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
+            self._precision.backward(loss)
+            losses.append(loss.detach())
         return sum(torch.stack(losses).tolist()) if losses else 0.0
 
     def _shrink(self, num_examples: int) -> None:
@@ -215,14 +224,6 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     def _num_targets(self, examples: Sequence[Row]) -> int:
         return sum(example.num_targets for row in examples for example in row)
-
-
-def is_out_of_memory(error: Exception) -> bool:
-    """Whether an error is an OOM. Only CUDA has a type for it; the other allocators say it in
-    words."""
-    words = ("can't allocate memory", "out of memory", "std::bad_alloc")
-    is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
-    return is_typed or any(word in str(error) for word in words)
 
 
 def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[Example]:

@@ -115,11 +115,17 @@ class LocalModel(LocalFragments):
     def _end_step(self, num_tokens: int) -> int:
         """Applies the gradient and returns `num_tokens`, or 0 if it is not finite and is
         skipped."""
+        return self._update(num_tokens) if self._clip() else 0
+
+    def _clip(self) -> bool:
+        """Unscales and clips the gradient, and returns whether it is finite."""
         self._precision.unscale(self._parameters.values())
         norm = self.parallelism.clip(self._parameters.values(), self._spec.clip_norm)
         self._precision.update(math.isfinite(norm))
-        if not math.isfinite(norm):
-            return 0
+        return math.isfinite(norm)
+
+    def _update(self, num_tokens: int) -> int:
+        """Steps the optimizer in place, so after an error weights and moments are unusable."""
         self._optimizer.step(self.learning_rate)
         self._optimizer.zero_grad()  # leaves their memory to snapshots
         self.count_step(num_tokens, self._batch_factor)

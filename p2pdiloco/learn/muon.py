@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
-from p2pdiloco.models.accelerators import has_native_bf16
+from p2pdiloco.models.accelerators import has_native_bf16, is_out_of_memory
 from p2pdiloco.models.fragment_tensors import local_shard, shard_like, whole
 
 MOMENTUM = 0.8
@@ -37,6 +37,9 @@ _GPU_BATCH_VALUES_MAX = 1 << 24
 class Muon(torch.optim.Optimizer):
     """Muon in batches. A step reads nothing back from the device."""
 
+    _batch_size_max: int | None = None
+    """It is set once memory has run out."""
+
     def __init__(
         self, matrices: Iterable[Tensor], lr: float, weight_decay: float, momentum: float = MOMENTUM
     ) -> None:
@@ -46,25 +49,44 @@ class Muon(torch.optim.Optimizer):
     def step(self) -> None:  # type: ignore[override]
         """Updates the matrices that have a gradient."""
         for group in self.param_groups:
-            lr, decay = group["lr"], group["weight_decay"]
+            lr, decay, momentum = group["lr"], group["weight_decay"], group["momentum"]
             for batch in _batches(group["params"]):
-                directions = self._advance(batch, group["momentum"])
+                self._advance(batch, momentum)
                 if batch[0].ndim == 3:
-                    _step_experts(batch[0], directions[0], lr, decay)
+                    _step_experts(batch[0], self._directions(batch, momentum)[0], lr, decay)
                     continue
-                updates = _updates(torch.stack(directions)).unbind()
-                torch._foreach_mul_(batch, 1 - lr * decay)
-                torch._foreach_sub_(batch, updates, alpha=lr * _shape_factor(batch[0]))
+                while batch:
+                    updates = self._first_updates(batch, momentum)
+                    done, batch = batch[: len(updates)], batch[len(updates) :]
+                    torch._foreach_mul_(done, 1 - lr * decay)
+                    torch._foreach_sub_(done, updates, alpha=lr * _shape_factor(done[0]))
+                    del updates  # the next ones need their memory
 
-    def _advance(self, matrices: list[Tensor], momentum: float) -> list[Tensor]:
-        """Adds the gradients to their moving averages, and returns Nesterov's directions."""
+    def _advance(self, matrices: list[Tensor], momentum: float) -> None:
+        """Adds the gradients to their moving averages."""
         for matrix in matrices:
             if STATE_KEY not in self.state[matrix]:
                 self.state[matrix][STATE_KEY] = torch.zeros_like(matrix)
-        averages = [self.state[matrix][STATE_KEY] for matrix in matrices]
-        gradients = [matrix.grad for matrix in matrices if matrix.grad is not None]
-        torch._foreach_lerp_(averages, gradients, 1 - momentum)
-        return list(torch._foreach_lerp(gradients, averages, momentum))
+        torch._foreach_lerp_(self._averages(matrices), _gradients(matrices), 1 - momentum)
+
+    def _averages(self, matrices: list[Tensor]) -> list[Tensor]:
+        return [self.state[matrix][STATE_KEY] for matrix in matrices]
+
+    def _directions(self, matrices: list[Tensor], momentum: float) -> list[Tensor]:
+        """Returns Nesterov's directions."""
+        return list(torch._foreach_lerp(_gradients(matrices), self._averages(matrices), momentum))
+
+    def _first_updates(self, matrices: list[Tensor], momentum: float) -> tuple[Tensor, ...]:
+        """Returns the updates of as many matrices as there is memory for. It changes no tensor, so
+        it can try again with half of them."""
+        while True:
+            some = matrices[: self._batch_size_max]
+            try:
+                return _updates(torch.stack(self._directions(some, momentum))).unbind()
+            except (MemoryError, RuntimeError) as error:
+                if len(some) == 1 or not is_out_of_memory(error):
+                    raise
+                self._batch_size_max = len(some) // 2
 
 
 class ShardedMuon(torch.optim.Optimizer):
@@ -144,6 +166,10 @@ def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: f
         some = slice(first, first + size)
         decayed = stack_nrc[some].mul_(1 - rates_n11[some] * decay)
         decayed.addcmul_(_updates(directions_nrc[some]), rates_n11[some], value=-factor)
+
+
+def _gradients(matrices: Sequence[Tensor]) -> list[Tensor]:
+    return [matrix.grad for matrix in matrices if matrix.grad is not None]
 
 
 def _shape_factor(matrix: Tensor) -> float:

@@ -26,6 +26,7 @@ class Parallelism:
 
     can_repeat = True
     """Whether a rank that has run out of memory can start its passes again by itself."""
+    is_alone = True
 
     def all_have(self, value: int) -> bool:
         """Whether every rank has passed the same value."""
@@ -48,6 +49,8 @@ class Parallelism:
 
 
 class _Group(Parallelism):
+    is_alone = False
+
     def __init__(self) -> None:
         self._rank, self._size = dist.get_rank(), dist.get_world_size()
 

@@ -58,3 +58,11 @@ def limit_memory(device: torch.device | str, num_bytes: int) -> None:
     if torch.device(device).type == "mps":
         fraction = max(1, num_bytes) / torch.mps.recommended_max_memory()  # 0 would lift the limit
         torch.mps.set_per_process_memory_fraction(min(fraction, _MPS_FRACTION_MAX))
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Whether an error is an OOM. Only CUDA has a type for it; the other allocators say it in
+    words."""
+    words = ("can't allocate memory", "out of memory", "std::bad_alloc")
+    is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
+    return is_typed or any(word in str(error) for word in words)

@@ -5,10 +5,12 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
+import torch
 
 from benchmarks.harness.stand_in_device import DEVICE, Ledger
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn import inner_loop
+from p2pdiloco.learn.muon import Muon
 from p2pdiloco_daemon.doctor.comparisons import weights_of
 from p2pdiloco_daemon.doctor.sample_runs import SampleRun
 from p2pdiloco_daemon.learner.control import LearnerSocket
@@ -41,6 +43,19 @@ def test_a_step_shrinks_with_the_same_loss_and_grows_again(
     for _ in range(4):
         cramped.step()
     assert cramped.fit == roomy.fit
+
+
+def test_muon_takes_fewer_matrices_at_once_for_the_same_step(ledger: Ledger) -> None:
+    values = torch.randn(2, 8, 32, 32, generator=torch.Generator().manual_seed(0))
+    roomy, cramped = (Muon([w.to(DEVICE) for w in values[0]], 0.1, 0.1) for _ in range(2))
+    matrices = [each.param_groups[0]["params"] for each in (roomy, cramped)]
+    for matrix, gradient in zip(matrices[0] + matrices[1], [*values[1]] * 2, strict=True):
+        matrix.grad = gradient.to(DEVICE)
+    roomy.step(), cramped.step()
+    needed = bytes_taken(ledger, roomy.step)
+    ledger.memory_bytes = ledger.used_bytes + needed // 3
+    cramped.step()
+    torch.testing.assert_close(*([matrix.cpu() for matrix in each] for each in matrices))
 
 
 def test_a_step_without_any_room_says_what_to_do(sample: Sample, ledger: Ledger) -> None:

@@ -20,14 +20,14 @@ from two_ranks import on_two_ranks
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import cross_entropy, muon
-from p2pdiloco.learn.evaluate import total_loss
+from p2pdiloco.learn.evaluate import held_out_loss, total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.parallel import Replicas, Shards
 from p2pdiloco.learn.text import ByteTokenizer, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.presets import build_model, parameter_shapes
-from p2pdiloco.models.sharding import shard_model
+from p2pdiloco.models.sharding import reshard, shard_model
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec
 from p2pdiloco.tasks.base import Score
@@ -244,8 +244,15 @@ def _meet_mishaps() -> None:
     assert loop.fit.micro_batch_size == (2, 1)[dist.get_rank()]
     np.testing.assert_allclose(_weights(loop), _weights(alone), atol=1e-6)
 
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(torch.OutOfMemoryError):
+        patch.setattr(Replicas, "clip", lambda *_: _lacking_memory(torch.ones(2)))
+        loop.step()  # a rank that repeated its passes would sum them with the others' next step
+
     loop = _loop(_llama(), spec, Fit("float32", 5), True)
     loop.model.model.norm.register_forward_hook(lambda _m, _i, output: _lacking_memory(output))
+    text = split_text(bytes(range(29)) * 8000, ByteTokenizer())
+    assert held_out_loss(loop.model, text, 8) == pytest.approx(held_out_loss(_llama(), text, 8))
+    reshard(loop.model)
     with pytest.raises(MemoryError, match="micro-batches of 5"):
         loop.step()
 

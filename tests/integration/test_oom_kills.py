@@ -1,16 +1,42 @@
 """A new learner is told how many before it ran out of memory."""
 
 import asyncio
+import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from pathlib import Path
 
 import pytest
+from learner_stage import open_stage
 
+from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.learner.learner import Died, LearnerEvent, LearnerOptions, running_learner
+from p2pdiloco.spec import DataSpec, RunSpec
+from p2pdiloco_daemon.learner.learner import (
+    Died,
+    Fitted,
+    Learner,
+    LearnerEvent,
+    LearnerOptions,
+    Ready,
+    StepsDone,
+    running_learner,
+)
+from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
+
+CRAMPED_ONCE = """
+import pathlib, runpy, torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+def fail(*_):
+    pathlib.Path(__file__).with_name("failed").touch()
+    raise torch.OutOfMemoryError("CUDA out of memory")
+
+if not pathlib.Path(__file__).with_name("failed").exists():
+    register_optimizer_step_post_hook(fail)
+runpy.run_module("p2pdiloco_daemon.learner.process", run_name="__main__")
+"""
 
 
 @pytest.mark.parametrize(("signal", "rise", "num_kills"), [(9, 1, 1), (9, 0, 0), (15, 1, 0)])
@@ -33,5 +59,31 @@ def test_only_a_sigkill_that_the_kernel_counted_is_out_of_memory(
                 assert isinstance(died, Died)
                 assert ("ended: out of memory" in died.reason) == bool(num_kills)
                 assert learner._start_command().num_oom_kills == num_kills
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+def test_a_half_applied_step_is_not_saved_and_the_next_learner_is_smaller(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "cramped_once.py").write_text(CRAMPED_ONCE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(Learner, "module", "cramped_once")
+    spec = made_up_spec(RunSpec(name="a", data=DataSpec(sequence_length=32)))
+
+    async def scenario() -> None:
+        async with open_stage(tmp_path, spec, is_forked=False) as stage:
+            stage.install_all(version=0)
+            died = await stage.next((Died, StepsDone))
+            assert isinstance(died, Died) and "out of memory in InnerOptimizer.step" in died.reason
+            assert not (tmp_path / CHECKPOINT_NAME).exists()
+            since = stage.events.index(died)
+            await stage.next(Ready, since)
+            stage.install_all(version=0)
+            await stage.steps(2)
+            first, second = await stage.next(Fitted), await stage.next(Fitted, since)
+            assert second.micro_batch_size == first.micro_batch_size // 2
+            assert second.reason == "an earlier learner ran out of memory"
 
     asyncio.run(scenario())

@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, install_command
 from p2pdiloco.export.card import Outcome, write_card
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
-from p2pdiloco.learn.inner_loop import is_out_of_memory
+from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import read_layout
 from p2pdiloco.models.run_model import set_weights

@@ -33,7 +33,7 @@ _PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
 
 
 def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
-    """Returns how this learner computes, and why. Each earlier OOM kill makes it use less.
+    """Returns how this learner computes, and why. Each earlier end by OOM makes it use less.
 
     The ranks of a group call it together, each with its own device, and get the same fit.
     """
@@ -49,7 +49,7 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
     planned = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
     limit_memory(start.device, min(max(device.free_bytes, int(planned)), total_host_bytes()))
     if start.num_oom_kills:
-        return fit, "the system ended the last learner for lack of memory"
+        return fit, "an earlier learner ran out of memory"
     if is_limited:
         return fit, f"the memory limit leaves {device.free_bytes / 1e9:.1f} GB for it"
     return fit, f"{device.free_bytes / 1e9:.1f} GB were free on {where}"

@@ -8,16 +8,18 @@ import os
 import signal
 import socket
 import sys
-from contextlib import suppress
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
 
-from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.errors import P2PDilocoError, StoreError, one_line
 from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.models.accelerators import activate
+from p2pdiloco.models.accelerators import activate, is_out_of_memory
 from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX, Preferences
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.optim.fragments import fragments_of
@@ -34,7 +36,7 @@ from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
-from p2pdiloco_daemon.learner.rank_processes import running_ranks
+from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
@@ -88,6 +90,24 @@ def receive_start(control: LearnerSocket) -> Start:
                 raise ChannelError(f"expected Start and nothing else, got {others!r:.80}")
 
 
+@contextmanager
+def _as_memory_error() -> Iterator[None]:
+    """Turns an allocator's error that nothing could handle into a MemoryError that names the place.
+    The learner then exits without saving, since an optimizer's step may be half applied."""
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if not is_out_of_memory(error):
+            raise
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        ours = [f for f in frames if str(f.f_globals.get("__package__")).startswith("p2pdiloco")]
+        raise MemoryError(
+            f"out of memory in {ours[-1].f_code.co_qualname}, which cannot be repeated, so the "
+            f"learner restarts from the last merge, one size smaller ({one_line(error)})"
+        ) from error
+
+
+@_as_memory_error()
 def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start)
@@ -111,12 +131,13 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         local = _prepare(own, spec, task, trainer, why_fit)
         return local, Group(trainer, TaskEvaluator(control, task, trainer.model))
 
+    @_as_memory_error()
     def serve(rank: int) -> None:
         _, group = join(rank)
         work_in_background()
         group.serve()
 
-    with running_ranks(devices, serve), suppress(EOFError):
+    with running_ranks(devices, serve), _as_memory_error(), suppress(EOFError):
         local, group = join(0)
         _lead(start, control, memory_fd, local, group, group)
 
@@ -195,3 +216,6 @@ if __name__ == "__main__":
         main(int(sys.argv[1]), int(sys.argv[2]))
     except P2PDilocoError as error:
         sys.exit(str(error))
+    except MemoryError as error:
+        os.write(2, f"{error}\n".encode(errors="replace"))
+        os._exit(OUT_OF_MEMORY_CODE)  # the daemon would not wait for torch to unload

@@ -1,6 +1,6 @@
 """Steps, counters, fragments and resuming."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -303,3 +303,19 @@ def test_running_out_of_memory_does_not_change_the_steps_of_muon(text: Text) -> 
     for _ in range(3):
         assert tight.step().loss == pytest.approx(roomy.step().loss, abs=1e-3)
     assert tight.fit.micro_batch_size == 1
+
+
+def test_running_out_of_memory_in_clipping_does_not_change_the_step(
+    text: Text, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_halfway(parameters: Iterable[torch.Tensor], _norm: float) -> None:
+        monkeypatch.undo()
+        next(iter(parameters)).grad.mul_(-100)
+        raise torch.OutOfMemoryError
+
+    roomy, tight = make_loop(text), make_loop(text)
+    expected = roomy.step()
+    monkeypatch.setattr(torch.nn.utils, "clip_grad_norm_", fail_halfway)
+    assert tight.step().tokens == expected.tokens
+    assert tight.fit == roomy.fit.smaller()
+    torch.testing.assert_close(tight._optimizer.state(), roomy._optimizer.state())
