@@ -29,8 +29,8 @@ def dtype_of(precision: Precision) -> torch.dtype:
 
 def base_precision(origin: Origin, precision: Precision) -> Precision:
     """Returns the smallest precision in which a base loses nothing that the export keeps."""
-    is_bf16 = _FLOATS.keys() & {each.dtype for each in origin.tensors.values()} == {"BF16"}
-    return "bf16" if is_bf16 else precision
+    stored = _FLOATS.keys() & {each.dtype for each in origin.tensors.values()}
+    return "bf16" if stored == {"BF16"} else "fp16" if stored == {"F16"} else precision
 
 
 def write_model(

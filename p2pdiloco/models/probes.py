@@ -15,6 +15,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import linear_layers
+from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.fit import LOGIT_COPIES
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.spec import Footprint
@@ -103,10 +104,17 @@ def measure_footprint(
 ) -> Footprint:
     """Counts what autograd keeps for the backward pass. `fit.learner_bytes` corrects that for
     the precision, the device's attention and the chunks of the loss."""
-    with _counting_activations(model) as kept:
-        logits = model(input_ids=_probe(model), use_cache=False).logits
-    layers = sum(kept.values()) // PROBE_TOKENS
-    head = LOGIT_COPIES * logits.shape[-1] if keeps_logits else 0
+
+    def count(num_rows: int) -> tuple[int, int]:
+        with _counting_activations(model) as kept:
+            logits = model(input_ids=_probe(model).repeat(num_rows, 1), use_cache=False).logits
+        return sum(kept.values()), logits.shape[-1]
+
+    num_values, vocabulary_size = count(1)
+    # Adapted experts keep a copy of their weights, once for all tokens of a pass.
+    copies = max(0, 2 * num_values - count(2)[0]) if stack_names(model) else 0
+    layers = (num_values - copies) // PROBE_TOKENS + copies // example_tokens_max
+    head = LOGIT_COPIES * vocabulary_size if keeps_logits else 0
     depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
     checkpointed = layers
     if model.supports_gradient_checkpointing:

@@ -1,17 +1,23 @@
 """An owner checks, scores and samples on the GPU, and signs what it would on the CPU."""
 
+import gc
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import torch
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 
+from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.learn import mixed_precision
+from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
+from p2pdiloco.models.fit import Fit, plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.doctor import sample_runs
+from p2pdiloco_daemon.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.preflight import room, trial
 from p2pdiloco_daemon.preflight.launch import TrialRequest
@@ -57,7 +63,9 @@ def test_a_step_that_only_lowers_the_loss_scale_fails_no_check(
 ) -> None:
     monkeypatch.setattr(room, "choose_device", lambda _: device)
     monkeypatch.setattr(mixed_precision, "FIRST_LOSS_SCALE", 2.0**24)
-    monkeypatch.setattr(trial, "load_model", lambda task, _: (task.model("fp16", device), "fp16"))
+    monkeypatch.setattr(
+        trial, "load_model", lambda task, *_, **__: (task.model("fp16", device), "fp16")
+    )
     draft = with_defaults(sample_runs.chat(tmp_path))
     request = TrialRequest(draft=draft, base=tmp_path, directory=tmp_path / "first")
     assert try_draft(request).report.step.precision == "fp16"
@@ -74,3 +82,46 @@ def test_a_card_without_room_for_a_context_leaves_the_host(
     monkeypatch.setattr(room, "choose_device", lambda _: device)
     monkeypatch.setattr(room, "free_memory_bytes", free_bytes)
     assert room.find_room(["bf16"], lambda _: 10**6) == room.Room("cpu", "bf16")
+
+
+@pytest.fixture
+def large_on_card(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The owner has the stand-in, and a tiny model counts as worth 16 bits."""
+    monkeypatch.setattr(room, "choose_device", lambda _: DEVICE)
+    monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
+
+
+@pytest.mark.parametrize(("part", "row"), [("text", AMPERE), ("chat", VOLTA)])
+@pytest.mark.usefixtures("large_on_card")
+def test_check_times_the_fit_of_a_member(
+    part: str, row: DeviceTraits, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fits: list[Fit] = []
+    monkeypatch.setattr(trial, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1])
+    draft, first = with_defaults(getattr(sample_runs, part)(tmp_path)), tmp_path / "first"
+    with imitating(row):
+        checked = try_draft(TrialRequest(draft=draft, base=tmp_path, directory=first))
+        member = sample_runs.SampleRun(draft.with_genesis(checked.genesis), first).trainer(DEVICE)
+    assert fits[0] == member.fit
+    assert checked.report.step.precision == row.precision
+
+
+@pytest.mark.usefixtures("large_on_card")
+def test_a_score_does_not_depend_on_the_card_s_precision(
+    sample: Callable[[str], sample_runs.SampleRun],
+) -> None:
+    task = sample("chat").task()
+    with imitating(AMPERE):
+        score = task.score(room.load_to_score(task, room.room_to_score(task.spec)))
+    assert score.nats_per_token == pytest.approx(task.score(task.model()).nats_per_token, 1e-6)
+
+
+@pytest.mark.usefixtures("large_on_card")
+def test_an_export_goes_without_a_score_if_a_learner_fills_the_card(
+    sample: Callable[[str], sample_runs.SampleRun], ledger: Ledger
+) -> None:
+    run = sample("chat")
+    assert "not measured" not in describe_held_out(run.task(), run.first_weights(), None)
+    gc.collect()
+    ledger.memory_bytes = ledger.used_bytes
+    assert "lacks the memory" in describe_held_out(run.task(), run.first_weights(), None)

@@ -14,6 +14,10 @@ from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.weights import base_precision
+from p2pdiloco.models import probes
+from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
 from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit
@@ -36,7 +40,7 @@ from p2pdiloco_daemon.limits.estimates import stored_precision
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight import trial
 from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.preflight.room import load_model, room_to_score
+from p2pdiloco_daemon.preflight.room import load_to_score, room_to_score
 from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.storage.genesis_states import built_path, genesis_anchors
@@ -224,6 +228,15 @@ def test_the_footprint_of_a_base_in_4_bits_counts_its_values() -> None:
     assert stored_precision(task.spec) == "4bit"
 
 
+def test_the_footprint_of_adapted_experts_is_what_a_long_example_keeps() -> None:
+    options = TEXT_MODELS["qwen3_moe"] | {"num_experts": 64}
+    add_adapter(model := tiny_model("qwen3_moe", **options), LORA, seed=0)
+    with probes._counting_activations(model) as kept:
+        model(input_ids=torch.arange(128)[None], use_cache=False)
+    signed = measure_footprint(model, 128, keeps_logits=False).activation_bytes_per_token
+    assert 128 * signed == pytest.approx(4 * sum(kept.values()), rel=0.1)
+
+
 def signed_facts(model: PreTrainedModel) -> tuple:
     add_adapter(model, LORA, seed=0)
     values = {name: each.tolist() for name, each in trained_parameters(model).items()}
@@ -264,19 +277,24 @@ def test_a_skeleton_gives_a_run_what_the_loaded_checkpoint_would(kind: str) -> N
 
 
 @pytest.mark.parametrize("kind", quick(TEXT_MODELS, "qwen3_moe", "mamba"))
-def test_a_base_in_bf16_is_held_so_and_exported_as_exactly_as_in_float32(kind: str) -> None:
-    write_checkpoint(BASE, tiny_model(kind, **TEXT_MODELS[kind]).to(torch.bfloat16))
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_a_base_in_16_bits_is_held_so_and_exported_as_exactly_as_in_float32(
+    kind: str, dtype: torch.dtype
+) -> None:
+    write_checkpoint(BASE, tiny_model(kind, **TEXT_MODELS[kind]).to(dtype))
     task, _ = start(LORA)
     anchors, _ = train(task)
     lean, exact = (
-        load_model(task, room_to_score(task.spec))[0],
+        load_to_score(task, room_to_score(task.spec)),
         rebuild_model(task.spec, task.files),
     )
     for model in (lean, exact.model):
         set_weights(model, task.spec, anchors)
     assert lean.get_memory_footprint() < 0.8 * exact.model.get_memory_footprint()
+    assert torch.equal(*(m.get_input_embeddings().weight.float() for m in (lean, exact.model)))
+    assert float_type(base_precision(Origin(task.spec, task.files), "float32")) == dtype
     expected = task.score(exact.model).nats_per_token
-    share = 1e-2 if "experts" in adapted(task) else 1e-6  # those compute in bf16
+    share = 1e-2 if "experts" in adapted(task) else 1e-6  # those compute in 16 bits
     assert task.score(lean).nats_per_token == pytest.approx(expected, share)
     task.export(anchors, Path("merged"))
     exported, merged = load_checkpoint("merged"), exact.adapter.merge_and_unload()

@@ -221,7 +221,7 @@ def first_files(spec: RunSpec) -> set[RunFile]:
 
 def stored_precision(spec: RunSpec) -> Precision:
     """The precision that holds a frozen language model as it is stored, by the size of its files.
-    Everything else is held in float32."""
+    So bf16 stands for fp16 too. Everything else is held in float32."""
     footprint = spec.footprint
     if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.traits.rolls_out:
         return "float32"

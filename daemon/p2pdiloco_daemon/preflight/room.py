@@ -3,7 +3,6 @@
 This serves all who use a model briefly: `check`, the first peer's scorer, `export` and `sample`.
 """
 
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -13,20 +12,22 @@ from torch.nn.utils.parametrize import register_parametrization
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.mixed_precision import fastest_precision
+from p2pdiloco.export.origin import stored_tensors
 from p2pdiloco.models.accelerators import activate
+from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.learner.device import choose_device
+from p2pdiloco_daemon.learner.fitting import measure_device
 from p2pdiloco_daemon.limits.estimates import SCORER_FIXED_BYTES, scorer_bytes, stored_precision
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """A device, and the precision in which it holds the weights."""
+    """A device, and the precision in which it holds the weights; bf16 stands for 16 bits."""
 
     device: str
     precision: Precision
@@ -66,16 +67,20 @@ def load_to_score(task: Task, room: Room) -> PreTrainedModel:
 
 
 def load_model(task: Task, room: Room, may_round: bool = True) -> tuple[PreTrainedModel, Precision]:
-    """Returns the run's model, and the precision in which it computes. A base in bf16 computes in
-    float32 unless bf16 is faster: without hardware for it, it is slower by far."""
+    """Returns the run's model, and the precision in which it computes. That is a member's if it
+    `may_round`. Otherwise a base in 16 bits keeps its own type, and computes in float32."""
     activate(room.device, is_exact=True)
-    model = task.model(room.precision, room.device)
+    if may_round and room.precision != "4bit":
+        fastest = measure_device(task.spec, room.device, threads=1).fastest
+        if fastest in HALVES:
+            return task.model(fastest, room.device), fastest
     if room.precision != "bf16":
-        return model, room.precision
-    size, clock = model.num_parameters(), time.process_time
-    is_faster = may_round and fastest_precision(size, room.device, clock) == "bf16"
-    if is_faster or stack_names(model):  # on experts, peft undoes only its own conversion
-        return model, "bf16"
+        return task.model(room.precision, room.device), room.precision
+    is_fp16 = any(each.dtype == "F16" for each in stored_tensors(task.files.base).values())
+    held: Precision = "fp16" if is_fp16 else "bf16"
+    model = task.model(held, room.device)
+    if stack_names(model):  # on experts, peft undoes only its own conversion
+        return model, held
     _widen_on_use(model)
     return model, "float32"
 
@@ -86,12 +91,12 @@ class _Float32(torch.nn.Module):
 
 
 def _widen_on_use(model: PreTrainedModel) -> None:
-    """Converts each bf16 weight whenever it is read. Autograd keeps those copies, so training
+    """Converts each 16-bit weight whenever it is read. Autograd keeps those copies, so training
     needs gradient checkpointing."""
     for module in list(model.modules()):
         for name, weight in list(module.named_parameters(recurse=False)):
-            if weight.dtype == torch.bfloat16:
+            if weight.dtype in (torch.bfloat16, torch.float16):
                 register_parametrization(module, name, _Float32(), unsafe=True)
         for name, buffer in list(module.named_buffers(recurse=False)):
-            if buffer.dtype == torch.bfloat16:
+            if buffer.dtype in (torch.bfloat16, torch.float16):
                 setattr(module, name, buffer.float())

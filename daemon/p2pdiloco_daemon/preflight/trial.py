@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -20,9 +20,9 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.cross_entropy import head_of
-from p2pdiloco.learn.inner_loop import InnerLoop, is_out_of_memory
+from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.models.accelerators import activate, traits_of
+from p2pdiloco.models.accelerators import activate, is_out_of_memory, traits_of
 from p2pdiloco.models.adapters import without_adapter
 from p2pdiloco.models.fit import (
     Device,
@@ -44,6 +44,7 @@ from p2pdiloco.spec.files import RunFiles, listed, training_shards
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
+from p2pdiloco_daemon.learner.fitting import measure_device
 from p2pdiloco_daemon.limits.backends import rollout_device
 from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes, stored_precision
 from p2pdiloco_daemon.preflight import prospects, report
@@ -57,7 +58,6 @@ from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.memory import free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import serve
 
 TRIAL_IMAGES = 8
@@ -143,10 +143,9 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
         inputs.warnings.append(f"this machine cannot hold the model, which {error}. {_UNCHECKED}")
         return None
     if built.original:  # compared on the CPU, where the original was
-        activate(room.device, is_exact=True)
-        model, precision, expected = task.model(), room.precision, built.original.logits
+        model, precision, expected = task.model(), None, built.original.logits
     else:
-        model, precision = load_model(task, room)
+        model, precision = load_model(task, room, may_round=not spec.traits.rolls_out)
         with without_adapter(model):
             expected = task.probe(model)
         if spec.data_format == "chat":
@@ -235,19 +234,22 @@ class _CountingStream:
 
 
 def _take_step(
-    built: Built, files: RunFiles, model: PreTrainedModel, room: Room, precision: Precision
+    built: Built, files: RunFiles, model: PreTrainedModel, room: Room, precision: Precision | None
 ) -> report.StepFacts:
-    """Times a sample of a batch on a CPU, and on a GPU, which is slow at first, a second batch."""
+    """Times a sample of a batch on a CPU, and on a GPU, which is slow at first, a second batch.
+    The fit is a member's, in the `precision` of the base if that is settled."""
+    activate(room.device, is_exact=built.spec.traits.rolls_out)
     inner, on_cpu = built.spec.inner, room.device == "cpu"
     size = (
         min(inner.batch_size, TRIAL_IMAGES if built.images else 1) if on_cpu else inner.batch_size
     )
     spec = built.spec.model_copy(update={"inner": inner.model_copy(update={"batch_size": size})})
-    is_lean = room.precision != "float32"
+    is_lean = room.precision != "float32" and (on_cpu or precision == "float32")
     wanted = Preferences(precision=precision, gradient_checkpointing=is_lean or None)
-    fit = plan_fit(
-        spec, Device(free_memory_bytes(room.device), traits=traits_of(room.device)), wanted
-    )
+    device = measure_device(spec, room.device, threads=1)
+    if model.device.type != "cpu":  # a member plans before it loads
+        device = replace(device, free_bytes=device.free_bytes + model.get_memory_footprint())
+    fit = plan_fit(spec, device, wanted)
     trainer: LocalModel
     if spec.traits.rolls_out or (spec.manifest and not built.data):
         stream = _CountingStream(spec.data.sequence_length)
@@ -265,7 +267,9 @@ def _take_step(
         elif not may_overflow:
             raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
     step_s = (clock() - started) * inner.batch_size / size
-    return report.StepFacts(loss=losses[0], step_s=step_s, device=room.device, precision=precision)
+    return report.StepFacts(
+        loss=losses[0], step_s=step_s, device=room.device, precision=fit.precision
+    )
 
 
 def _step_tokens(spec: RunSpec, built: Built) -> float:

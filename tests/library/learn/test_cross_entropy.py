@@ -88,6 +88,15 @@ def test_autocast_only_rounds(has_adapter: bool) -> None:
         assert_same_in_chunks(model, tolerance=0.02)
 
 
+def test_the_probe_of_the_head_leaves_no_casts_for_autocast_to_keep() -> None:
+    """Older torch reuses them in the step, although they have no gradient."""
+    model, is_cast = tiny_model(), []
+    model.register_forward_pre_hook(lambda *_: is_cast.append(torch.is_autocast_enabled("cpu")))
+    with torch.autocast("cpu", torch.bfloat16):
+        assert head_of(model)
+    assert is_cast == [False]
+
+
 def test_evaluation_is_in_chunks_too(monkeypatch: pytest.MonkeyPatch) -> None:
     model, text = tiny_model(), split_text(bytes(range(251)) * 1000, ByteTokenizer())
     seen = tokens_at_the_head(model)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from p2pdiloco.learn.mixed_precision import fastest_precision
+from p2pdiloco.learn.mixed_precision import MixedPrecision, fastest_precision
 from p2pdiloco.models import devices
 from p2pdiloco.models.accelerators import activate, has_native_bf16, traits_of
 from p2pdiloco.models.devices import DeviceTraits
@@ -85,6 +85,14 @@ def test_each_card_has_its_row(
         assert fastest_precision(10**8, device, clock=lambda: pytest.fail("timed")) == precision
         assert fastest_precision(10**6, device, clock=lambda: pytest.fail("timed")) == "float32"
         assert has_native_bf16(torch.device(device)) == (precision == "bf16")
+
+
+def test_unlike_cards_scale_the_gradients_of_a_4_bit_base_alike(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cards = (torch.device(plug_in(monkeypatch, card)) for card in ("GTX 1080", "T4", "RTX 3090"))
+    (scale,) = {MixedPrecision("4bit", card).loss_scale for card in cards}
+    assert scale > 1
 
 
 def test_every_row_belongs_to_a_tested_card(monkeypatch: pytest.MonkeyPatch) -> None:
