@@ -1,9 +1,11 @@
 """Each task trains, merges, evaluates and rolls out on the device as it does on the CPU."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 import torch
 
@@ -69,7 +71,16 @@ def test_a_wrong_kernel_is_a_problem(tmp_path: Path) -> None:
         library.impl("silu_backward", lambda gradient, _: -gradient, "PrivateUse1")
         finding = try_part("text", DEVICE, tmp_path)
     assert finding.level is Level.PROBLEM
-    assert "update may be at most 0.5" in finding.details
+    assert "update may be at most 50 %" in finding.details
+
+
+@pytest.mark.filterwarnings("ignore:.*overrid")
+@pytest.mark.usefixtures("ledger")
+def test_the_wider_limit_of_a_resnet_in_bf16_still_finds_a_wrong_kernel(tmp_path: Path) -> None:
+    with imitating(AMPERE), torch.library._scoped_library("aten", "IMPL") as library:
+        library.impl("threshold_backward", lambda gradient, *_: gradient.clone(), "PrivateUse1")
+        finding = try_part("resnet", DEVICE, tmp_path)
+    assert "update may be at most 70 %" in finding.details, finding.text
 
 
 def test_adamw_and_muon_go_on_from_a_checkpoint(
@@ -96,3 +107,14 @@ def test_speed_and_memory_are_measured(
     assert small.tokens_per_s > 0
     assert small.peak_bytes < large.peak_bytes == ledger.peak_bytes
     assert small.peak_bytes <= small.planned_bytes < large.planned_bytes
+    for peak, level in ((small.peak_bytes, Level.OK), (10**9, Level.WARNING)):
+        assert (
+            device_process._speed_finding(DEVICE, [replace(small, peak_bytes=peak)]).level is level
+        )
+
+
+def test_the_peak_on_the_cpu_leaves_out_what_the_process_had_before(sample: Sample) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(comparisons, "BATCH_FACTORS", (1,))
+        (speed,) = comparisons.measure_speed(sample("chat"), "cpu")
+    assert speed.peak_bytes < psutil.Process().memory_info().rss / 4

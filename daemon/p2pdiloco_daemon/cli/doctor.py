@@ -20,7 +20,7 @@ from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
 from p2pdiloco_daemon.doctor.checks import JoinChoices, examine
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
-from p2pdiloco_daemon.doctor.device_check import examine_device
+from p2pdiloco_daemon.doctor.device_check import NO_GPU, examine_device
 from p2pdiloco_daemon.doctor.device_report import TITLE, report_text
 from p2pdiloco_daemon.doctor.finding import Finding, conclusion, document, is_fine
 from p2pdiloco_daemon.doctor.target import Target, read_target
@@ -98,7 +98,10 @@ def run(arguments: argparse.Namespace) -> int:
                 tell(finding)
     print(json.dumps(document(findings)) if arguments.json else f"\n{conclusion(findings)}")
     if arguments.report and not arguments.json:
-        print(f"The report is in {arguments.report}. Please send it, also if all is well.")
+        plea = (
+            "No GPU was tested." if NO_GPU in findings else "Please send it, also if all is well."
+        )
+        print(f"The report is in {arguments.report}. {plea}")
     return 0 if is_fine(findings) else 1
 
 

@@ -1,12 +1,14 @@
 """Compares what a device computes with what the CPU does, and measures its speed."""
 
-import resource
-import sys
+import gc
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 import numpy as np
+import psutil
 import torch
 
 from p2pdiloco.learn.inner_loop import InnerLoop
@@ -24,6 +26,7 @@ from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco.tasks.rl.replay import replay
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.doctor.sample_runs import SampleRun
+from p2pdiloco_daemon.system.processes.allocator import trim_heap
 
 NUM_STEPS = 2
 """The second step has the optimizer's state, and a gradient for both halves of an adapter."""
@@ -38,6 +41,8 @@ LIMITS = {
 }
 """Losses differ in nats. An update's error is relative to its length, in the worst fragment.
 It is large in 16 bits: AdamW's first steps follow the gradient's signs, which rounding may turn."""
+RESNET_HALF_LIMITS = {"update": 0.7}
+"""Rounding also turns ReLUs on and off, which makes 0.36 in bf16. No update at all would be 1."""
 
 Deviations = dict[str, float]
 """Differences from the CPU, by the names of `LIMITS`."""
@@ -45,6 +50,7 @@ Deviations = dict[str, float]
 BATCH_FACTORS = (1, 4, 16)
 SHORT_STEP_S = 1.0
 """After a step that is shorter, a larger batch is tried."""
+SAMPLE_PERIOD_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +60,7 @@ class Speed:
     tokens_per_s: float
     """Of the answers, which are what a run counts."""
     peak_bytes: int
-    """Since the first step. On the CPU it is that of the whole process."""
+    """Of model and steps, as the plan is: without what the process had before."""
     planned_bytes: int
     remarks: frozenset[str]
     """What has made the steps slower than usual."""
@@ -100,23 +106,23 @@ def compare_rollouts(run: SampleRun, device: str) -> Deviations:
 
 def measure_speed(run: SampleRun, device: str) -> list[Speed]:
     """Times a step with the spec's batch, and on a fast device with larger ones too."""
-    trainer, found = run.trainer(device), []
+    before, found = _resident_bytes(), []
+    trainer = run.trainer(device)
     assert isinstance(trainer, InnerLoop)
-    if reset := getattr(torch.get_device_module(device), "reset_peak_memory_stats", None):
-        reset()
-    for factor in BATCH_FACTORS:
-        trainer.steer(1.0, factor)
-        trainer.step()  # loads kernels and allocates
-        started = time.perf_counter()
-        num_tokens = trainer.step().tokens
-        step_s, fit = time.perf_counter() - started, trainer.fit
-        size = factor * run.spec.inner.batch_size
-        fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, size))
-        planned = learner_bytes(run.spec, fit, traits_of(device))
-        peak, remarks = _peak_bytes(device), frozenset(trainer.remarks)
-        found.append(Speed(size, fit, num_tokens / step_s, peak, planned, remarks))
-        if step_s > SHORT_STEP_S:
-            break
+    with _watching_memory(device, before) as peak_bytes:
+        for factor in BATCH_FACTORS:
+            trainer.steer(1.0, factor)
+            trainer.step()  # loads kernels and allocates
+            started = time.perf_counter()
+            num_tokens = trainer.step().tokens
+            step_s, fit = time.perf_counter() - started, trainer.fit
+            size = factor * run.spec.inner.batch_size
+            fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, size))
+            planned = learner_bytes(run.spec, fit, traits_of(device))
+            remarks = frozenset(trainer.remarks)
+            found.append(Speed(size, fit, num_tokens / step_s, peak_bytes(), planned, remarks))
+            if step_s > SHORT_STEP_S:
+                break
     return found
 
 
@@ -160,11 +166,31 @@ def _engine(run: SampleRun, device: str) -> Engine:
     return Engine(model, Limits(), time.perf_counter, drafter=SuffixDrafter())
 
 
-def _peak_bytes(device: str) -> int:
-    """Apple's allocator keeps no peak, but it keeps what it has taken."""
+@contextmanager
+def _watching_memory(device: str, resident_before: int) -> Iterator[Callable[[], int]]:
+    """Yields a function for the peak since the block began. Apple's allocator keeps no peak, but it
+    keeps what it has taken. The CPU's is sampled, since the system's own cannot be reset."""
     module = torch.get_device_module(device)
+    getattr(module, "reset_peak_memory_stats", lambda: None)()
     for name in ("max_memory_allocated", "driver_allocated_memory"):
         if hasattr(module, name):
-            return int(getattr(module, name)())
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return peak if sys.platform == "darwin" else 1024 * peak
+            yield getattr(module, name)
+            return
+    peak, process, done = _resident_bytes(), psutil.Process(), threading.Event()
+
+    def watch() -> None:
+        nonlocal peak
+        while not done.wait(SAMPLE_PERIOD_S):
+            peak = max(peak, process.memory_info().rss)
+
+    threading.Thread(target=watch, name="memory", daemon=True).start()
+    try:
+        yield lambda: peak - resident_before
+    finally:
+        done.set()
+
+
+def _resident_bytes() -> int:
+    gc.collect()
+    trim_heap()
+    return int(psutil.Process().memory_info().rss)

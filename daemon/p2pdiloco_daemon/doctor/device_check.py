@@ -1,17 +1,21 @@
 """Tries every task on a device, in children that may crash or hang."""
 
 import asyncio
+import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import gettempdir
 from types import NoneType
 
 from pydantic import BaseModel
+from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.doctor.torch_check import TorchRequest, torch_finding, try_torch
+from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -27,8 +31,13 @@ TOTAL_S = 120.0
 PART_S = 75.0
 """One part that hangs leaves time for the others. `speed` takes about half of this on a CPU."""
 
+SCRATCH_BYTES = 300_000_000
+"""Most of it is the checkpoint of `speed`."""
+_SCRATCH_PREFIX = "p2pdiloco-doctor-"
+
 TRACEBACK_LINES = 30
-ADVICE = "attach the report to a bug; another --precision or --device cpu may work meanwhile"
+
+NO_GPU = Finding("GPU", Level.SKIPPED, "no GPU was tested: the parts below run on the CPU")
 
 
 class DeviceRequest(BaseModel, frozen=True):
@@ -48,7 +57,15 @@ def examine_device(request: TorchRequest, tell: Callable[[Finding], None]) -> No
     report = try_torch(request)
     tell(torch_finding(report))
     if report.is_right:
+        if report.devices[0] == "cpu":
+            tell(NO_GPU)
         try_device(report.devices[0], tell)
+
+
+def advice_for(device: str) -> str:
+    """Returns the advice for a part that has failed."""
+    on_cpu = "" if device == "cpu" else " or --device cpu"
+    return f"attach the report to a bug; another --precision{on_cpu} may work meanwhile"
 
 
 def try_device(device: str, tell: Callable[[Finding], None], parts: Sequence[str] = PARTS) -> None:
@@ -59,21 +76,39 @@ def try_device(device: str, tell: Callable[[Finding], None], parts: Sequence[str
         left.remove(finding.check)
         tell(finding)
 
-    with TemporaryDirectory(prefix="p2pdiloco-doctor-") as scratch:
+    with _scratch() as scratch:
         while left and (left_s := deadline - time.monotonic()) > 0:
-            request = DeviceRequest(device=device, parts=tuple(left), scratch=Path(scratch))
+            request = DeviceRequest(device=device, parts=tuple(left), scratch=scratch)
             timeouts = Timeouts(total_s=left_s, first_progress_s=PART_S, next_progress_s=PART_S)
             try:
                 asyncio.run(call_in_child(TRY_DEVICE, request, timeouts, on_progress=take))
             except (ChildFailed, UserError) as error:
                 if left and time.monotonic() < deadline:
-                    tell(_failure(left.pop(0), error))
+                    tell(_failure(left.pop(0), device, error))
     for part in left:
         advice = "close other programs, and try again"
         tell(Finding(part, Level.WARNING, f"not done within {TOTAL_S:.0f} s in all", advice))
 
 
-def _failure(part: str, error: ChildFailed | UserError) -> Finding:
+@contextmanager
+def _scratch() -> Iterator[Path]:
+    """A temporary folder with room for the trial, in place of any that a killed one has left."""
+    advice = "make room, or name another folder in TMPDIR"
+    with ExitStack() as stack:
+        try:
+            remove_killed_scratch(parent := Path(gettempdir()), _SCRATCH_PREFIX)
+            if (free := shutil.disk_usage(parent).free) < SCRATCH_BYTES:
+                needs = f"the trial needs {decimal(SCRATCH_BYTES)} in {parent}"
+                raise UserError(f"{needs}, where {decimal(free)} are free; {advice}")
+            scratch = stack.enter_context(locked_scratch(parent, _SCRATCH_PREFIX))
+        except OSError as error:
+            raise UserError(f"the trial has no temporary folder ({error}); {advice}") from error
+        yield scratch
+
+
+def _failure(part: str, device: str, error: ChildFailed | UserError) -> Finding:
     stderr = error.stderr_tail if isinstance(error, ChildFailed) else ""
     lines = [line for line in stderr.splitlines() if line.strip(" ^~")]
-    return Finding(part, Level.PROBLEM, str(error), ADVICE, tuple(lines[-TRACEBACK_LINES:]))
+    return Finding(
+        part, Level.PROBLEM, str(error), advice_for(device), tuple(lines[-TRACEBACK_LINES:])
+    )

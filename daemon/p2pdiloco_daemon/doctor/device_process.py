@@ -10,21 +10,26 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from p2pdiloco.learn.mixed_precision import BF16_MIN_PARAMETERS, fastest_precision
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.devices import HALVES
+from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco_daemon.doctor import sample_runs
 from p2pdiloco_daemon.doctor.comparisons import (
     LIMITS,
+    RESNET_HALF_LIMITS,
     Deviations,
     Speed,
     compare_rollouts,
     compare_training,
     measure_speed,
 )
-from p2pdiloco_daemon.doctor.device_check import ADVICE, TRY_DEVICE, DeviceRequest
+from p2pdiloco_daemon.doctor.device_check import TRY_DEVICE, DeviceRequest, advice_for
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.limits.backends import rollout_device
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
+
+WORKSPACE_BYTES = 100_000_000
+"""Allowed beyond a plan and its reserve, for the buffers of the kernels' libraries."""
 
 RUNS = {
     "text": sample_runs.text,
@@ -47,11 +52,11 @@ def try_part(part: str, device: str, folder: Path) -> Finding:
         return Finding(part, Level.SKIPPED, "a node rolls out on the CPU, which has float64")
     run = sample_runs.build(RUNS[part], folder)
     if part == "speed":
-        return _speed_finding(measure_speed(run, device))
+        return _speed_finding(device, measure_speed(run, device))
     if part == "rollout":
-        return _finding(part, "float32", compare_rollouts(run, device))
+        return _finding(part, device, "float32", compare_rollouts(run, device))
     precision = _precision(part, device)
-    return _finding(part, precision, compare_training(run, device, precision))
+    return _finding(part, device, precision, compare_training(run, device, precision))
 
 
 def _precision(part: str, device: str) -> Precision:
@@ -60,15 +65,26 @@ def _precision(part: str, device: str) -> Precision:
     return fixed.get(part) or fastest_precision(BF16_MIN_PARAMETERS, device, time.process_time)
 
 
-def _finding(part: str, precision: Precision, found: Deviations) -> Finding:
-    text = f"{precision}: " + ", ".join(f"{name} {value:.2g}" for name, value in found.items())
-    if beyond := [name for name, value in found.items() if not value <= LIMITS[name]]:
-        details = tuple(f"{name} may be at most {LIMITS[name]:g}" for name in beyond)
-        return Finding(part, Level.PROBLEM, text, ADVICE, details)
+def _finding(part: str, device: str, precision: Precision, found: Deviations) -> Finding:
+    limits = LIMITS | (RESNET_HALF_LIMITS if part == "resnet" and precision in HALVES else {})
+    figures = ", ".join(f"{name} {_with_unit(name, value)}" for name, value in found.items())
+    text = f"{precision}, differences from float32 on the CPU: {figures}"
+    if beyond := [name for name, value in found.items() if not value <= limits[name]]:
+        details = tuple(
+            f"{name} may be at most {_with_unit(name, limits[name])}" for name in beyond
+        )
+        return Finding(part, Level.PROBLEM, text, advice_for(device), details)
     return Finding(part, Level.OK, text)
 
 
-def _speed_finding(speeds: list[Speed]) -> Finding:
+def _with_unit(name: str, value: float) -> str:
+    if name == "update":
+        return f"{100 * value:.3g} %"
+    units = {"loss": " nats", "evaluation": " nats", "merge": " in a weight"}
+    return f"{value:.2g}{units.get(name, '')}"
+
+
+def _speed_finding(device: str, speeds: list[Speed]) -> Finding:
     text = f"{speeds[0].fit.precision}: LoRA on 135 M parameters, with short chats"
     details = tuple(
         f"batch {each.batch_size}, micro-batch {each.fit.micro_batch_size}: "
@@ -77,7 +93,14 @@ def _speed_finding(speeds: list[Speed]) -> Finding:
         for each in speeds
     ) + tuple(sorted(speeds[-1].remarks))
     if not all(each.tokens_per_s for each in speeds):
-        return Finding("speed", Level.PROBLEM, f"{text}: a gradient is not finite", ADVICE, details)
+        text = f"{text}: a gradient is not finite"
+        return Finding("speed", Level.PROBLEM, text, advice_for(device), details)
+    if any(
+        USABLE_SHARE * (each.peak_bytes - WORKSPACE_BYTES) > each.planned_bytes for each in speeds
+    ):
+        text = f"{text}: it takes more memory than planned"
+        advice = "attach the report to a bug; if a node runs out, it takes smaller micro-batches"
+        return Finding("speed", Level.WARNING, text, advice, details)
     return Finding("speed", Level.OK, text, details=details)
 
 

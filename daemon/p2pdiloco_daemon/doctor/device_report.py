@@ -17,7 +17,7 @@ from p2pdiloco_daemon.system.memory import total_host_bytes
 
 TITLE = "p2pdiloco doctor --device"
 
-_PACKAGES = ("p2pdiloco", "transformers", "peft", "bitsandbytes", "triton", "liger-kernel")
+_PACKAGES = ("p2pdiloco", "transformers", "peft", "bitsandbytes", "triton")
 _PATH = re.compile(r"""(?<=["'])~?/[^"'\n]*(?=["'])|(?<![\w>.])~?/(?:[^/"':,\n]*/)*[^\s/"':,)]*""")
 """A quoted path, or one whose folders may have spaces. It rather takes too much."""
 _SOURCE = re.compile(r"\.(py|so|dylib|cpp|cu|cuh|h|mm)[.\d]*$")

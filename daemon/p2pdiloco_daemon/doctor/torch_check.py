@@ -68,7 +68,8 @@ def torch_finding(report: TorchReport) -> Finding:
         advice = f"install torch again, in the build for this machine ({_INSTALL})"
         return Finding("torch", Level.PROBLEM, f"does not load: {report.failure}", advice)
     if report.refusal:
-        return Finding("torch", Level.PROBLEM, report.refusal, "join with another --device")
+        advice = "take --device auto, which is a GPU if torch can use one, and else the CPU"
+        return Finding("torch", Level.PROBLEM, report.refusal, advice)
     device = report.devices[0] if report.devices else None
     where = device or "its device"
     where += f" ({report.device_name})" if report.device_name else ""

@@ -13,7 +13,7 @@ import os
 import shutil
 import struct
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from errno import EDQUOT, EINVAL, ENOLCK, ENOSPC, ENOSYS, ENOTSUP
 from pathlib import Path
@@ -115,10 +115,10 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
 
 
 @contextmanager
-def unfinished_export(parent: Path) -> Iterator[Path]:
+def locked_scratch(parent: Path, prefix: str) -> Iterator[Path]:
     """An empty folder in a temporary one, which is locked for as long as this process uses it."""
     with (
-        TemporaryDirectory(prefix=_UNFINISHED, dir=parent) as scratch,
+        TemporaryDirectory(prefix=prefix, dir=parent) as scratch,
         Path(scratch, "lock").open("wb") as lock,
     ):
         with suppress(OSError):  # without locks, nobody can take it to remove the folder either
@@ -128,17 +128,24 @@ def unfinished_export(parent: Path) -> Iterator[Path]:
         yield folder
 
 
-def remove_killed_exports(directory: Path) -> list[Path]:
-    """Removes the leftovers of killed exports to `directory`, and returns their paths."""
+def remove_killed_scratch(parent: Path, prefix: str) -> list[Path]:
+    """Removes each `locked_scratch` whose process was killed, and returns their paths."""
     removed = []
-    parent = directory if directory.exists() else directory.parent
-    for folder in list(parent.glob(f"{_UNFINISHED}*/model")):
+    for folder in list(parent.glob(f"{prefix}*/model")):
         with suppress(OSError):  # it is in use, or another person's
             with (folder.parent / "lock").open("r+b") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(folder.parent)
             removed.append(folder.parent)
     return removed
+
+
+def unfinished_export(parent: Path) -> AbstractContextManager[Path]:
+    return locked_scratch(parent, _UNFINISHED)
+
+
+def remove_killed_exports(directory: Path) -> list[Path]:
+    return remove_killed_scratch(directory if directory.exists() else directory.parent, _UNFINISHED)
 
 
 def require_free_directory(directory: Path) -> None:

@@ -6,8 +6,10 @@ The comparisons themselves are tested in tests/devices.
 import getpass
 import json
 import os
+import shutil
 import socket
 import sys
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -102,6 +104,42 @@ def test_the_report_has_the_traceback_without_folders(
     assert not any(word in report for word in ("Ada", "Byron", "secret", "plans", tmp_path.name))
 
 
+@pytest.mark.usefixtures("faulty_device")
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_a_trial_on_the_cpu_says_that_no_gpu_was_tested(
+    device: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    main(["doctor", "--device", device, "--report", "report.txt"])
+    report, said = Path("report.txt").read_text(), capsys.readouterr().out
+    assert (
+        ("no GPU was tested" in report)
+        == said.endswith("No GPU was tested.\n")
+        == (device == "cpu")
+    )
+    assert ("or --device cpu" in report) == ("Please send it" in said) == (device != "cpu")
+
+
+@pytest.mark.usefixtures("faulty_device")
+def test_what_a_killed_trial_left_is_removed_but_not_the_files_of_a_running_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with device_check._scratch() as running:
+        left = shutil.copytree(running.parent, f"{running.parent}-killed")
+        try_device("cpu", lambda _: None, ["first"])
+        assert running.exists() and not Path(left).exists()
+    assert not list(tmp_path.glob("p2pdiloco-doctor-*"))
+
+
+@pytest.mark.usefixtures("faulty_device")
+def test_a_full_disk_is_not_blamed_on_the_device(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(device_check, "SCRATCH_BYTES", 10**18)
+    assert main(["doctor", "--device"]) == 2
+    assert "are free; make room, or name another folder in TMPDIR" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("name", ["notes.txt", "missing/report.txt"])
 def test_a_report_replaces_no_other_file(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     Path("notes.txt").write_text("mine")
@@ -152,8 +190,8 @@ def test_the_command_tries_every_part(
     report = Path("report.txt").read_text()
     assert code == 0, report
     findings = json.loads(capsys.readouterr().out)["findings"]
-    assert [each["check"] for each in findings] == ["torch", *PARTS]
-    assert "answer tokens/s, peak" in report
+    assert [each["check"] for each in findings] == ["torch", "GPU", *PARTS]
+    assert "answer tokens/s, peak" in report and "more memory than planned" not in report
 
 
 def test_a_trial_that_does_not_end_keeps_the_earlier_report(

@@ -111,7 +111,7 @@ def test_python(facts: dict[str, object], level: Level, words: str) -> None:
             WARNING,
             "too old -> to",
         ),
-        ({"refusal": "--device cuda cannot be used"}, PROBLEM, "another --device"),
+        ({"refusal": "--device cuda cannot be used"}, PROBLEM, "take --device auto"),
         ({"devices": ["cuda"], "failure": "no kernel image"}, PROBLEM, "or join with --device cpu"),
         ({"devices": ["cpu"], "is_right": False}, PROBLEM, "result is wrong -> install another"),
         ({"version": None, "failure": "no libcudnn"}, PROBLEM, "no libcudnn -> install torch"),
