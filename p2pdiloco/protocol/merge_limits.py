@@ -13,7 +13,6 @@ from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX, STEPS_PER_PERIOD
 from p2pdiloco.protocol.group_record import GROUP_MAX
 from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Signer, describe
 from p2pdiloco.protocol.state import NodeConfig
-from p2pdiloco.spec import STEERING_PROTOCOL_VERSION
 
 STEPS_RATIO_MAX = 64
 """A contributor's steps count up to this multiple of the others' median, or of the spec's H."""
@@ -132,7 +131,7 @@ def _steps_floor(parts: Sequence[Contributor], config: NodeConfig, grouped: bool
 def _planned_steps(num_parts: int, config: NodeConfig) -> int:
     """The steps that count however slow the other members are, where the period is planned. They
     are a small share of the run, so that no false claim ends it at once."""
-    if not config.adaptive or config.protocol_version < STEERING_PROTOCOL_VERSION:
+    if not config.is_thrifty:  # adaptive, from protocol 6 on
         return 0
     steps, end = num_parts * PLANNED_STEPS_MAX, config.end_tokens
     return min(steps, end // (MERGES_MIN * config.step_tokens_max)) if end else steps
