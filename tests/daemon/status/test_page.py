@@ -139,6 +139,13 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
     expect(page.locator("#controls")).to_be_hidden()
 
 
+def test_a_command_in_advice_is_shown_as_code(page: Page, node: Served) -> None:
+    told = diagnose(facts_of("swarm", "old_driver"))
+    shows(page, node, replace(status(), findings=told.findings))
+    expect(page.locator("#problems code")).to_have_text("--device cpu")
+    expect(page.locator("#problems")).to_contain_text("join with --device cpu to leave it so")
+
+
 def test_a_node_that_waits_for_the_others_offers_to_train_alone(page: Page, node: Served) -> None:
     asked = threading.Event()
     node.control.on_resume = asked.set

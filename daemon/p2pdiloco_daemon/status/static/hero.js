@@ -9,7 +9,7 @@ export function announce({ cause, label, tone, headline, detail = "", advice = "
   setText("sentence", headline);
   for (const [id, text] of Object.entries({ detail, advice })) {
     byId(id).hidden = !text;
-    setText(id, text);
+    fill(byId(id), withCode(text));
   }
 }
 
@@ -24,8 +24,13 @@ export function drawHero(status) {
   fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
     el("b", "", member.words), el("div", "", remedy(status, member)))));
   fill(byId("problems"), [...others, ...faults(status)].map(({ tone, headline, detail, advice }) => el("li", tone,
-    el("b", "", headline), detail ? ` ${detail}` : null, advice ? el("div", "", advice) : null)));
+    el("b", "", headline), detail ? ` ${detail}` : null, advice ? el("div", "", ...withCode(advice)) : null)));
   drawProgress(status);
+}
+
+/** The nodes of a text whose commands stand between backticks. */
+function withCode(text) {
+  return (text || "").split(/`([^`]+)`/).map((part, i) => el(i % 2 ? "code" : "span", "", part));
 }
 
 function remedy(status, member) {
