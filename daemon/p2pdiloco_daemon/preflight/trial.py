@@ -112,7 +112,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         images=built.images,
         code=code,
         step=step,
-        node=_needs(spec),
+        node=_needs(spec, step.precision if step else "float32"),
         inner_steps=spec.sync.inner_steps,
         merges=merge_costs(spec, step_s, prospects.run_s_of(spec, step_s, step_tokens)),
         method=report.method_of(spec),
@@ -320,8 +320,9 @@ def _model_facts(
     )
 
 
-def _needs(spec: RunSpec) -> report.NodeNeeds:
-    roomy = plan_fit(spec, Device(sys.maxsize, cpu_threads=1), Preferences())
+def _needs(spec: RunSpec, precision: Precision) -> report.NodeNeeds:
+    """The usual memory is that of a node which computes in the precision of the trial."""
+    roomy = plan_fit(spec, Device(sys.maxsize, precision, cpu_threads=1), Preferences())
     file_bytes = sum(file.num_bytes for file in listed(spec))
     later_bytes = sum(shard.num_bytes for shard in training_shards(spec)[1:])
     state_bytes = sum(packed_state_bytes(p.size, spec.stores_momentum) for p in fragments_of(spec))
