@@ -31,6 +31,7 @@ from p2pdiloco_daemon.export.checkpoint import (
     newest_states,
 )
 from p2pdiloco_daemon.export.generate import Sampler
+from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path, write_best
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -178,6 +179,18 @@ def test_the_newest_anchors_have_the_merges_after_the_snapshots(node: Node) -> N
     anchors = [state.anchor for state in states]
     for anchor, expected in zip(anchors, node.anchors, strict=True):
         np.testing.assert_array_equal(anchor, expected)
+
+
+@pytest.mark.parametrize("offset", [0, 1])
+def test_the_first_peer_s_score_is_taken_only_for_the_same_weights(
+    node: Node, tmp_path: Path, offset: int
+) -> None:
+    first = shutil.copytree(node.directory, tmp_path / "first")
+    best_path(first).parent.mkdir(exist_ok=True)
+    scored = ScoredModel(versions=(), digests=(), tokens=1, loss=123.4567)
+    write_best(first, scored, [anchor + offset for anchor in node.anchors])
+    export_checkpoint(first, tmp_path / "model")
+    assert ("123.4567" in (tmp_path / "model" / "README.md").read_text()) == (offset == 0)
 
 
 def test_a_merge_that_leads_elsewhere_is_told(node: Node, tmp_path: Path) -> None:

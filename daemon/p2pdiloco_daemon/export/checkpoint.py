@@ -31,7 +31,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.first_peer.best_model import ScoredModel, read_best
+from p2pdiloco_daemon.first_peer.best_model import ScoredModel, describe_best, read_best
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
@@ -41,8 +41,8 @@ from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.store import Store
 
-SCORED_PARAMETERS_MAX = 2 * 10**9
-"""A CPU takes minutes to score a larger model."""
+SCORED_PARAMETERS_MAX = 500_000_000
+"""A CPU takes minutes to score a larger model: one thread needs about six for 1.7 B."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,10 +96,11 @@ def export_checkpoint(
         else:
             warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
         book = read_members(node_directory)
+        known = exported.scored or describe_best(node_directory, anchors)
         outcome = Outcome(
             num_merges=sum(exported.versions),
             tokens=book.tokens_merged if book and exported.tokens is None else exported.tokens,
-            held_out=describe_held_out(task, anchors, exported.scored),
+            held_out=describe_held_out(task, anchors, known),
             members=credited_members(node_directory),
         )
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint

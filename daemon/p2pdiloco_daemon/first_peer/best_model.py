@@ -45,13 +45,17 @@ def best_path(directory: Path) -> Path:
 
 def write_best(directory: Path, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
     """Raises StoreError if the disk fails; the earlier model is then kept."""
+    body = [anchor.data.cast("B") for anchor in anchors]
+    head = seal(0, 0, scored.model_dump_json().encode(), body, _digest(anchors))
+    write_whole(best_path(directory), head, body)
+
+
+def _digest(anchors: Sequence[Vector]) -> str:
     hasher = hashlib.blake2b(digest_size=32)
     for anchor in anchors:
         for piece in pieces(anchor):
             hasher.update(piece.data)
-    body = [anchor.data.cast("B") for anchor in anchors]
-    head = seal(0, 0, scored.model_dump_json().encode(), body, hasher.hexdigest())
-    write_whole(best_path(directory), head, body)
+    return hasher.hexdigest()
 
 
 def remove_best(directory: Path) -> None:
@@ -59,11 +63,14 @@ def remove_best(directory: Path) -> None:
         best_path(directory).unlink(missing_ok=True)
 
 
-def describe_best(directory: Path) -> ScoredModel | None:
-    """Returns None if no model is kept, and warns as well if the file is damaged."""
+def describe_best(directory: Path, anchors: Sequence[Vector] = ()) -> ScoredModel | None:
+    """Returns None if no model is kept, or another one than `anchors`. It warns as well if the file
+    is damaged."""
     if best_path(directory).exists():
         with logging_store_errors():
-            return ScoredModel.model_validate_json(read_head(best_path(directory), 0, 0).record)
+            entry = read_head(best_path(directory), 0, 0)
+            if not anchors or entry.digest == _digest(anchors):
+                return ScoredModel.model_validate_json(entry.record)
     return None
 
 
