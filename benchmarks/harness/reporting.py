@@ -121,5 +121,8 @@ def _plain(value: object) -> object:
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if dump := getattr(value, "model_dump", None):
-        return dump(mode="json", exclude={"genesis"})
+        plain = dump(mode="json", exclude={"genesis"})
+        if paths := plain.get("data", {}).get("paths"):
+            plain["data"]["paths"] = [Path(each).name for each in paths]
+        return plain
     raise TypeError(f"a {type(value).__name__} cannot be stored with a result")
