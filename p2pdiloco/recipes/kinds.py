@@ -135,7 +135,7 @@ def vision_fine_tuning(base: Recipe) -> Recipe:
 
 def rl() -> Recipe:
     """A step is rolled out with one version of the whole model."""
-    return secured() | {"sync.num_fragments": 1}
+    return secured() | {"sync.num_fragments": 1, "rl.verification": "tolerant"}
 
 
 def rl_fine_tuning(has_adapter: bool) -> Recipe:

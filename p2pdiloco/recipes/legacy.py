@@ -1,7 +1,8 @@
 """Resolves drafts without the key `defaults`. Frozen: files rely on it.
 
 Such a file may have been written for 0.1.0 or 0.2.0, and the keys that it sets tell for which. One
-that sets none of them gets the recipes of 0.3. Better settings belong in `kinds.py`.
+that sets none of them gets the recipes of 0.3, but exact verification of rollouts. Better settings
+belong in `kinds.py`.
 """
 
 from collections.abc import Mapping

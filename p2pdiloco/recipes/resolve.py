@@ -8,9 +8,10 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import legacy
 from p2pdiloco.recipes.kinds import Recipe, recipe_for
 from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec.section import Section
 from p2pdiloco.spec.toml import describe_errors
 
-_TABLES = ("inner", "outer", "sync", "security")
+_TABLES = ("inner", "outer", "sync", "rl", "security")
 """The tables in which recipes set keys."""
 
 _ONLY_WITH = {
@@ -31,7 +32,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
         return legacy.with_defaults(draft, started)
     settings = _resolved(draft)
     if started:
-        of_run = settings_of(started)
+        of_run = settings | settings_of(started)
         settings |= {key: of_run[key] for key in recipe_for(draft).keys() - given_in(draft).keys()}
     try:
         return RunSpec(**dict(_with(draft, settings)) | {"defaults": None})
@@ -50,13 +51,17 @@ def upgraded(draft: RunSpec) -> RunSpec:
 
 def settings_of(spec: RunSpec) -> dict[str, Any]:
     """Returns every key that a recipe could set, as `table.key`, with its value in the spec."""
-    return {f"{table}.{key}": value for table in _TABLES for key, value in getattr(spec, table)}
+    return {f"{name}.{key}": value for name, table in _tables(spec) for key, value in table}
 
 
 def given_in(draft: RunSpec) -> dict[str, Any]:
     """Returns those of `settings_of` that the draft sets itself."""
-    given = {f"{name}.{key}" for name in _TABLES for key in getattr(draft, name).model_fields_set}
+    given = {f"{name}.{key}" for name, table in _tables(draft) for key in table.model_fields_set}
     return {key: value for key, value in settings_of(draft).items() if key in given}
+
+
+def _tables(spec: RunSpec) -> list[tuple[str, Section]]:
+    return [(name, table) for name in _TABLES if (table := getattr(spec, name))]
 
 
 def _resolved(draft: RunSpec) -> dict[str, Any]:

@@ -62,6 +62,13 @@ class RlSpec(Section):
     older is dropped; the importance ratio corrects the rest."""
     replayed_share: float = Field(default=0.05, ge=0, le=1)
     """The fraction of peers' episodes whose tokens are recomputed. Every transcript is checked."""
+    verification: Literal["exact", "tolerant"] = added("exact")
+    """`tolerant`: workers generate in any precision, and a replay measures how far their tokens
+    fall short of the best. `exact`: they generate in float32, and every token must match."""
+
+    @property
+    def is_tolerant(self) -> bool:
+        return self.verification == "tolerant"
 
     @model_validator(mode="after")
     def _prompts_have_code(self) -> Self:

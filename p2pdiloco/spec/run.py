@@ -40,7 +40,8 @@ POLICY_PROTOCOL_VERSION = 5
 """The same for an rl run that knows end tokens, or has an adapter or a task of its own."""
 
 STEERING_PROTOCOL_VERSION = 6
-"""The same for a run whose rates decay towards its end, or that scales its settings."""
+"""The same for a run whose rates decay towards its end, that scales its settings, or whose
+rollouts are verified with a tolerance."""
 
 
 class RunSpec(Section):
@@ -301,7 +302,7 @@ class RunSpec(Section):
             version = ORDERS_PROTOCOL_VERSION
         if genesis.manifest and genesis.manifest.end_tokens is not None:
             version = POLICY_PROTOCOL_VERSION
-        if self.steers_learners:
+        if self.steers_learners or (self.rl and self.rl.is_tolerant):
             version = STEERING_PROTOCOL_VERSION
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         return RunSpec(**dict(self) | completed)

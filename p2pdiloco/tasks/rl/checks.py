@@ -81,6 +81,8 @@ class RolloutConfig:
     """Without one, the tokenizer codes each text alone."""
     num_logits: int = 0
     """The model's vocabulary, which may be padded beyond the tokenizer's."""
+    is_tolerant: bool = False
+    """Whether workers may round as they like (`rl.verification`)."""
 
     def conversation(self, trajectory: int) -> Conversation:
         return Conversation(

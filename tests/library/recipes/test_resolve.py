@@ -24,7 +24,7 @@ NEW_MODELS: dict[str, Keys] = {
     "vit": IMAGES,
     "resnet": IMAGES | {"model.preset": "tiny-resnet"},
     "script": SCRIPT,
-    "rl": {"rl.environment": "sums", "sync.num_fragments": 1},
+    "rl": {"rl.environment": "sums", "rl.verification": "exact", "sync.num_fragments": 1},
     "gossip": {"sync.strategy": "gossip"},
     "factored": {"sync.strategy": "factored"},
     "script gossip": SCRIPT | {"sync.strategy": "gossip"},
@@ -154,6 +154,17 @@ def test_the_key_alone_changes_no_signed_byte(kind: str) -> None:
 
     new, old = (with_defaults(draft(KINDS[kind], each)) for each in ("0.3", None))
     assert signed(new) == signed(old) and b"defaults" not in signed(new)
+
+
+@pytest.mark.parametrize("model", [{}, LORA])
+def test_new_rl_runs_are_tolerant_and_those_of_older_files_exact(model: Keys) -> None:
+    tensors = (TensorLayout(name="a", shape=(6,)),)
+    genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
+    keys = model | {"rl.environment": "sums", "sync.num_fragments": 1}
+    new, old = (with_defaults(draft(keys, each)).with_genesis(genesis) for each in ("0.3", None))
+    assert new.protocol_version == 6 and b'"verification":"tolerant"' in canonical_bytes(new)
+    assert old.protocol_version < 6 and b"verification" not in canonical_bytes(old)
+    assert with_defaults(draft(keys), old).rl == old.rl
 
 
 @pytest.mark.parametrize("kind", KINDS)
