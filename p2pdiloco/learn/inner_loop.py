@@ -3,7 +3,7 @@
 Shapes: B sequences, S tokens.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Generic, Protocol, TypeVar
@@ -33,6 +33,7 @@ REGROWTH_STEPS_MIN, REGROWTH_STEPS_MAX = 32, 4096
 """The steps after which a fit that ran out of memory is tried again. A failed try costs up to one
 step, and doubles the wait."""
 
+T = TypeVar("T")
 E = TypeVar("E")
 """What a micro-batch counts: an image, or a row of examples."""
 
@@ -46,13 +47,11 @@ class Stream(Protocol):
         """Examples, or int64 [B, S + 1] in which every token is a target."""
 
 
-class MicroBatchLoop(LocalModel, Generic[E]):
-    """An inner loop with gradient accumulation, which never waits and knows no network. A subclass
-    supplies the examples and their loss."""
+class FittedLoop(LocalModel):
+    """An inner loop whose fit shrinks when memory runs out, and grows again."""
 
     model: PreTrainedModel
     fit: Fit
-    _dealt: DealtStream[Any] | None = None
 
     def __init__(
         self,
@@ -64,64 +63,19 @@ class MicroBatchLoop(LocalModel, Generic[E]):
     ) -> None:
         super().__init__(model, spec, fragments, device, fit.precision)
         self._adopt(fit)
-        self.remarks: set[str] = set()
-        """Sentences for the log on what makes the steps slower or larger than usual."""
         self._larger_fits: list[Fit] = []
         self._regrowth_steps, self._steps_at_fit, self._has_grown = REGROWTH_STEPS_MIN, 0, False
 
-    def _next_examples(self, batch_size: int) -> Sequence[E]:
-        """The next batch, in the order in which it is cut into micro-batches."""
-        raise NotImplementedError
-
-    def _loss(self, examples: Sequence[E]) -> torch.Tensor:
-        """Returns the mean loss over the examples' targets."""
-        raise NotImplementedError
-
-    def _num_targets(self, examples: Sequence[E]) -> int:
-        raise NotImplementedError
-
-    def step(self) -> StepResult:
-        """One inner step; a step with a gradient that is not finite is skipped, not counted."""
-        examples = self._draw()
-        self._begin_step()
+    def _with_room(self, accumulate: Callable[[], T], num_examples: int) -> T:
+        """Repeats a step's passes with smaller fits until they have the memory."""
         self._regrow()
-        while (loss := self._accumulate(examples)) is None:
-            self._shrink(len(examples))
-        loss = self.parallelism.combine(self._parameters.values(), loss)
-        tokens = self._end_step(self._num_targets(examples))
-        return StepResult(
-            loss, tokens, self._batch_factor, self._dealt.begun if self._dealt else ()
-        )
-
-    def deal(self, spans: Sequence[Span]) -> None:
-        if self._dealt:
-            self._dealt.deal(spans)
-
-    def _draw(self) -> Sequence[E]:
-        """The next batch, which is the same on every rank."""
-        start = self.cursor
-        for _ in range(DRAWS_MAX):
-            examples = self._next_examples(self._batch_factor * self._spec.batch_size)
-            if self.parallelism.all_have(self.cursor):
-                return examples
-            self.cursor = start
-        raise StoreError(f"the ranks drew different batches {DRAWS_MAX} times in a row")
-
-    def _accumulate(self, examples: Sequence[E]) -> float | None:
-        """The batch's loss and its gradient; None if memory ran out. Each micro-batch is weighted
-        by its target tokens, so the gradient does not depend on how the batch is split."""
-        size, num_targets, losses = self.fit.micro_batch_size, self._num_targets(examples), []
-        try:
-            for part, factor in self.parallelism.micro_batches(examples, size):
-                with self._precision.autocast():
-                    loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
-                self._precision.backward(loss)
-                losses.append(loss.detach())
-        except (MemoryError, RuntimeError) as error:
-            if not is_out_of_memory(error):
-                raise
-            return None
-        return sum(torch.stack(losses).tolist()) if losses else 0.0
+        while True:
+            try:
+                return accumulate()
+            except (MemoryError, RuntimeError) as error:
+                if not is_out_of_memory(error):
+                    raise
+            self._shrink(num_examples)
 
     def _shrink(self, num_examples: int) -> None:
         self._optimizer.zero_grad()
@@ -158,6 +112,72 @@ class MicroBatchLoop(LocalModel, Generic[E]):
             self.fit = fit
         else:
             self.fit = replace(fit, gradient_checkpointing=False)
+
+
+class MicroBatchLoop(FittedLoop, Generic[E]):
+    """An inner loop with gradient accumulation, which never waits and knows no network. A subclass
+    supplies the examples and their loss."""
+
+    _dealt: DealtStream[Any] | None = None
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        spec: InnerSpec,
+        fragments: Sequence[Fragment],
+        device: torch.device | str,
+        fit: Fit,
+    ) -> None:
+        super().__init__(model, spec, fragments, device, fit)
+        self.remarks: set[str] = set()
+        """Sentences for the log on what makes the steps slower or larger than usual."""
+
+    def _next_examples(self, batch_size: int) -> Sequence[E]:
+        """The next batch, in the order in which it is cut into micro-batches."""
+        raise NotImplementedError
+
+    def _loss(self, examples: Sequence[E]) -> torch.Tensor:
+        """Returns the mean loss over the examples' targets."""
+        raise NotImplementedError
+
+    def _num_targets(self, examples: Sequence[E]) -> int:
+        raise NotImplementedError
+
+    def step(self) -> StepResult:
+        """One inner step; a step with a gradient that is not finite is skipped, not counted."""
+        examples = self._draw()
+        self._begin_step()
+        loss = self._with_room(lambda: self._accumulate(examples), len(examples))
+        loss = self.parallelism.combine(self._parameters.values(), loss)
+        tokens = self._end_step(self._num_targets(examples))
+        return StepResult(
+            loss, tokens, self._batch_factor, self._dealt.begun if self._dealt else ()
+        )
+
+    def deal(self, spans: Sequence[Span]) -> None:
+        if self._dealt:
+            self._dealt.deal(spans)
+
+    def _draw(self) -> Sequence[E]:
+        """The next batch, which is the same on every rank."""
+        start = self.cursor
+        for _ in range(DRAWS_MAX):
+            examples = self._next_examples(self._batch_factor * self._spec.batch_size)
+            if self.parallelism.all_have(self.cursor):
+                return examples
+            self.cursor = start
+        raise StoreError(f"the ranks drew different batches {DRAWS_MAX} times in a row")
+
+    def _accumulate(self, examples: Sequence[E]) -> float:
+        """The batch's loss and its gradient. Each micro-batch is weighted by its target tokens, so
+        the gradient does not depend on how the batch is split."""
+        size, num_targets, losses = self.fit.micro_batch_size, self._num_targets(examples), []
+        for part, factor in self.parallelism.micro_batches(examples, size):
+            with self._precision.autocast():
+                loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
+            self._precision.backward(loss)
+            losses.append(loss.detach())
+        return sum(torch.stack(losses).tolist()) if losses else 0.0
 
 
 class InnerLoop(MicroBatchLoop[Row]):

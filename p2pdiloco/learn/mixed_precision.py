@@ -32,16 +32,16 @@ class MixedPrecision:
 
     def __init__(self, precision: Precision, device: torch.device) -> None:
         self._kind = device.type
-        self._dtype = float_type(product_type(precision, traits_of(device)))
+        self.dtype = float_type(product_type(precision, traits_of(device)))
         # With 4 bits, the cards of one learner may differ in type. Their gradients are summed.
-        self._scales = self._dtype == torch.float16 or (precision, self._kind) == ("4bit", "cuda")
+        self._scales = self.dtype == torch.float16 or (precision, self._kind) == ("4bit", "cuda")
         self.loss_scale = FIRST_LOSS_SCALE if self._scales else 1.0
         self._num_finite = self._num_skipped = 0
 
     def autocast(self) -> AbstractContextManager[object]:
         """The context of a forward pass."""
-        is_single = self._dtype == torch.float32
-        return nullcontext() if is_single else torch.autocast(self._kind, self._dtype)
+        is_single = self.dtype == torch.float32
+        return nullcontext() if is_single else torch.autocast(self._kind, self.dtype)
 
     def backward(self, loss: Tensor) -> None:
         """Adds the gradient of the loss, times the scale."""

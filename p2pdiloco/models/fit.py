@@ -13,7 +13,8 @@ from pydantic import BaseModel, ConfigDict
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import CPU, HALVES, DeviceTraits, FloatType
 from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX
-from p2pdiloco.spec import Footprint, RunSpec
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import listed
 
 Precision = Literal["float32", "bf16", "fp16", "4bit"]
 """`bf16`, `fp16`: products and the frozen base in that type; `4bit`: the base's linear layers in
@@ -45,6 +46,11 @@ CPU_MICRO_BATCH_TOKENS = 512
 LOGIT_CHUNK_VALUES = 1 << 25
 """The most logits that the loss of text and chats computes at once: 223 tokens of a vocabulary of
 150,000. It holds three float32 tensors of that size, 0.4 GB, however large the micro-batch is."""
+
+BATCH_TOKENS_MAX = 8192
+"""Tokens per forward pass of an rl run with a new model, which is small."""
+GROUP_TOKENS_MAX = 2048
+"""The same for a pretrained model, counted before prefixes are merged."""
 
 RL_UNCHECKPOINTED_TOKENS_MAX = 2048
 """Longer trajectories keep only the inputs of their layers, which costs a second forward pass."""
@@ -149,8 +155,28 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
 def state_bytes(spec: RunSpec, precision: Precision) -> int:
     """The part of `learner_bytes` that outlasts a pass: weights, gradients and moments."""
     assert spec.genesis, "a draft has no size yet"
-    frozen = _frozen_bytes(spec.footprint, precision) if spec.footprint else 0
-    return spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER + frozen
+    return spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER + frozen_bytes(spec, precision)
+
+
+def frozen_bytes(spec: RunSpec, precision: Precision) -> int:
+    """The memory of the base under an adapter."""
+    if (footprint := spec.footprint) is None:
+        return 0
+    quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
+    others = (footprint.num_frozen_parameters - quantized) * (2 if precision in HALVES else 4)
+    return others + int(quantized * NF4_BYTES_PER_PARAMETER)
+
+
+def stored_precision(spec: RunSpec) -> Precision:
+    """The precision that holds a frozen language model as it is stored, by the size of its files.
+    Everything else is held in float32."""
+    footprint = spec.footprint
+    if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.rolls_out_exactly:
+        return "float32"
+    if footprint.base_is_4bit:
+        return "4bit"
+    num_bytes = sum(file.num_bytes for file in listed(spec, "base/"))
+    return "bf16" if num_bytes < 3 * footprint.num_frozen_parameters else "float32"
 
 
 def product_type(precision: Precision, traits: DeviceTraits) -> FloatType:
@@ -158,16 +184,25 @@ def product_type(precision: Precision, traits: DeviceTraits) -> FloatType:
     return traits.precision if precision == "4bit" else precision
 
 
+def rl_pass_tokens(spec: RunSpec) -> int:
+    """The most tokens that an rl learner takes at once, however much memory it has."""
+    return BATCH_TOKENS_MAX if spec.model.checkpoint is None else GROUP_TOKENS_MAX
+
+
+def rl_micro_batch_size(spec: RunSpec) -> int:
+    """The largest micro-batch of an rl run. It counts trajectories of the greatest length, and
+    takes more of those that are shorter."""
+    return -(-rl_pass_tokens(spec) // spec.data.sequence_length)
+
+
 def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
-    """Returns the preferences of an rl run: float32, as in its rollouts, and checkpointing if
-    long."""
-    if not spec.traits.rolls_out:
-        return wanted
-    is_long = spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX
-    checkpointing = True if is_long else wanted.gradient_checkpointing
-    return wanted.model_copy(
-        update={"precision": "float32", "gradient_checkpointing": checkpointing}
-    )
+    """Returns the preferences of an rl run: float32 if its rollouts are exact, and checkpointing if
+    they are long."""
+    if spec.rolls_out_exactly:
+        wanted = wanted.model_copy(update={"precision": "float32"})
+    if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
+        wanted = wanted.model_copy(update={"gradient_checkpointing": True})
+    return wanted
 
 
 def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
@@ -183,12 +218,14 @@ def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
 
 def _size_max(spec: RunSpec, device: Device) -> int:
     """The largest batch that the core may steer a learner to. A CPU has no use for it at once."""
+    if spec.traits.rolls_out:
+        return rl_micro_batch_size(spec)
     grows = spec.inner.autoscale and spec.footprint and device.traits != CPU
     return spec.inner.batch_size * (BATCH_FACTOR_MAX if grows else 1)
 
 
 def _useful_size(spec: RunSpec, device: Device) -> int:
-    if device.cpu_threads is None or spec.footprint is None:
+    if device.cpu_threads is None or spec.footprint is None or spec.traits.rolls_out:
         return _size_max(spec, device)
     if not spec.traits.has_sequences:
         least = BATCH_NORM_IMAGES_MIN if spec.genesis and spec.genesis.has_buffers else 1
@@ -196,12 +233,6 @@ def _useful_size(spec: RunSpec, device: Device) -> int:
         return max(least, num_bytes // spec.footprint.activation_bytes_per_token)
     num_tokens = device.cpu_threads * CPU_MICRO_BATCH_TOKENS
     return max(1, num_tokens // spec.footprint.example_tokens_max)
-
-
-def _frozen_bytes(footprint: Footprint, precision: Precision) -> int:
-    quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
-    others = (footprint.num_frozen_parameters - quantized) * (2 if precision in HALVES else 4)
-    return others + int(quantized * NF4_BYTES_PER_PARAMETER)
 
 
 def _activation_bytes(spec: RunSpec, fit: Fit) -> int:

@@ -10,7 +10,7 @@ fused_llama  A fused packed pass for Llama: the same math in a third of the call
 model_check  Prepares a model for the engine and checks its logits, or refuses it.
 pace         Measures the engine's speed on real work, for the dispatcher.
 packed       One forward pass over the new tokens of many sequences, without padding.
-policy       Validates requests against a model, and replaces its weights.
+policy       Validates requests against a model, and casts and replaces its weights.
 prefixes     The prefix cache: a tree of the keys and values of token blocks.
 prompting    Encodes text and messages as a model's prompt, and decodes its answer.
 request      The engine's requests, results and per-request state.
@@ -21,5 +21,6 @@ scheduler    Schedules requests: bounded queue, in-order admission, chunked pref
 suffix       Drafts tokens from earlier text: SuffixDecoding (arXiv 2411.04975).
 tool_calls   Tools and their calls in a model's own format.
 verify       Makes tokens independent of batching, caching and drafts.
-vllm_engine  The vLLM backend: vLLM computes the logits, and our rule picks the tokens.
+vllm_engine  The vLLM backend: vLLM computes logits and drafts, and our rule picks the tokens.
+vllm_runner  Starts vLLM, gives it weights, and shows each step before it samples.
 """

@@ -1,8 +1,9 @@
 """The interface of a generation engine: `engine` or `vllm_engine`."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
+import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
@@ -14,13 +15,19 @@ from p2pdiloco.rollout.verify import TieBreaker
 class Backend(Protocol):
     """Generates with one policy. One call at a time.
 
-    Tokens follow from the sampling rule (sampling.py) and the canonical logits (verify.py), so all
-    backends agree. `tests/library/rollout/test_backends.py` checks that.
+    Tokens follow from the sampling rule (sampling.py). Exact backends apply it to the canonical
+    logits (verify.py), so all of them agree, as `tests/library/rollout/test_backends.py` checks.
+    The others apply it to their own logits.
     """
 
     @property
     def model(self) -> PreTrainedModel:
-        """The policy, for replays; only `swap` changes its weights."""
+        """The policy; only `swap` changes its weights. If the backend holds them in another form,
+        its own are empty."""
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The type in which it computes."""
 
     @property
     def referee(self) -> TieBreaker:
@@ -92,3 +99,13 @@ class Backend(Protocol):
 
     def step(self) -> list[Progress]:
         """Runs one pass. Returns the new tokens of each request, and which were cancelled."""
+
+    def logits(
+        self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
+    ) -> Iterator[Tensor]:
+        """The policy's logits after the tokens at these places, [chunk_size, V] at a time, for a
+        replay. Requests may be running."""
+
+    def shrink(self) -> None:
+        """Recovers from a call that ran out of memory, which can then be repeated. No request is
+        lost. Raises UserError if the backend cannot do with less."""

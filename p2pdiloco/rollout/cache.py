@@ -1,14 +1,16 @@
 """The KV cache: one budget for running sequences and reusable prefixes.
 
-A sequence is admitted only if all rows fit at the greatest admitted length, so nothing is ever
-preempted. Prefixes use the remaining memory, with LRU eviction.
+A sequence is admitted only if all rows fit at the greatest admitted length, so none is preempted
+while the device has that memory. Prefixes use the remaining memory, with LRU eviction.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from transformers import PreTrainedModel
 
+from p2pdiloco.learn.inner_loop import is_out_of_memory
 from p2pdiloco.rollout.prefixes import BLOCK_TOKENS, PrefixTree
 from p2pdiloco.rollout.rows import LENGTH_STEP, Rows
 
@@ -23,6 +25,8 @@ class Cache:
         self.rows = Rows(model)
         self.prefixes = PrefixTree()
         self.num_slots_max = num_bytes // self.rows.slot_bytes
+        self.num_slots_allowed = self.num_slots_max
+        """Fewer while memory is short. A sequence that is alone may exceed them."""
         self._lengths_max: list[int] = []
         self.reuses = reuse
 
@@ -37,7 +41,8 @@ class Cache:
 
     def num_rows_of(self, length_max: int) -> int:
         """Sequences this long that may run at once."""
-        return self.num_slots_max // _rounded(length_max)
+        num_fitting = self.num_slots_allowed // _rounded(length_max)
+        return num_fitting or int(self.could_admit(length_max))
 
     def admit(self, tokens: Sequence[int], length_max: int, twin: int | None = None) -> int | None:
         """Allocates a row and returns its number of cached tokens, or None if memory is short.
@@ -47,7 +52,7 @@ class Cache:
         """
         num_rows = len(self._lengths_max) + 1
         length = _rounded(max([*self._lengths_max, length_max]))
-        if num_rows * length > self.num_slots_max:
+        if num_rows > self.num_rows_of(length):
             return None
         blocks = self.prefixes.match(tokens[:-1])
         self._make_room(num_rows, length)
@@ -63,10 +68,11 @@ class Cache:
         """Remembers the prefixes of these tokens, all of which the row holds."""
         if not self.reuses:
             return
-        tokens = tokens[: self.num_slots_max - self.rows.num_slots]
+        tokens = tokens[: max(0, self.num_slots_allowed - self.rows.num_slots)]
         missing = len(tokens) - self.prefixes.num_matched(tokens)
-        self.prefixes.evict(self.num_slots + missing - self.num_slots_max)
-        self.prefixes.insert(tokens, lambda start, end: self.rows.stored(row, start, end))
+        self.prefixes.evict(self.num_slots + missing - self.num_slots_allowed)
+        with self._if_there_is_room():
+            self.prefixes.insert(tokens, lambda start, end: self.rows.stored(row, start, end))
 
     def release(self, row: int, num_held_by_last: int) -> None:
         """Frees a row. The last row, of which so many slots are in use, takes its place."""
@@ -76,13 +82,30 @@ class Cache:
             self._lengths_max[row] = self._lengths_max[last]
         self._lengths_max.pop()
         if len(self._lengths_max) * 4 <= self.rows.num_rows:
-            self._shrink()
+            with self._if_there_is_room():
+                self._shrink()
+
+    def clear(self) -> None:
+        """Frees all rows and prefixes."""
+        self._lengths_max.clear()
+        self.prefixes.clear()
+        self.rows.resize(0, 0)
+
+    @contextmanager
+    def _if_there_is_room(self) -> Iterator[None]:
+        """Gives up the block and the prefixes if memory runs out. No sequence needs either."""
+        try:
+            yield
+        except (MemoryError, RuntimeError) as error:
+            if not is_out_of_memory(error):
+                raise
+            self.prefixes.clear()
 
     def _make_room(self, num_rows: int, length: int) -> None:
         """Doubles the rows rather than adding one, where that fits, to copy them seldom."""
         if num_rows > self.rows.num_rows or length > self.rows.length:
-            roomy = min(_power_of_two(num_rows), self.num_slots_max // length)
-            self.prefixes.evict(roomy * length + self.prefixes.num_slots - self.num_slots_max)
+            roomy = min(_power_of_two(num_rows), self.num_rows_of(length))
+            self.prefixes.evict(roomy * length + self.prefixes.num_slots - self.num_slots_allowed)
             self.rows.resize(roomy, length)
 
     def _shrink(self) -> None:

@@ -4,11 +4,12 @@ One step: `schedule` decides which tokens the model sees, `run` computes their l
 commits what the sampling rule gives. A sequence's new tokens are what it has pending (a chunk of
 its prompt, or its newest token) and, when that is all, a draft.
 
-Tokens are a function of weights, prompt, sampling, trajectory and position (verify.py): whatever
-else the engine does, it may not and does not change them.
+An exact engine's tokens are a function of weights, prompt, sampling, trajectory and position
+(verify.py): whatever else it does, it may not and does not change them. Otherwise the same noise
+meets logits in the model's own precision, so rounding decides near ties.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
 
@@ -16,6 +17,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
@@ -27,7 +29,7 @@ from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import Scheduler
 from p2pdiloco.rollout.suffix import Draft, Drafter
-from p2pdiloco.rollout.verify import Position, settle
+from p2pdiloco.rollout.verify import Position, logits_in_chunks, settle
 
 DRAFT_TOKENS_MAX = 32
 """Longer drafts hardly ever hold to the end, and drafting takes time too."""
@@ -44,6 +46,8 @@ _TRIALS_S_MAX = 0.04
 """A step that takes longer is timed once, since all that time delays the worker's start."""
 _ADAPTER_SWAPS_PER_PROBE = 16
 """Rounding errors come mostly from the base, which stays, and a probe takes a float64 pass."""
+_HALVINGS_MAX = 6
+"""They leave one of 64 rows, and 4 of 256 prompt tokens in a step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,14 +88,16 @@ class Engine:
         drafter: Drafter | None = None,
         reuse: bool = True,
         version: int = 0,
+        is_exact: bool = True,
     ) -> None:
         """`clock` gives seconds; what a step takes decides how much is drafted, nothing else.
 
         Without a drafter nothing is drafted, without `reuse` each prompt is computed whole. Raises
         UserError if the engine cannot compute this model.
         """
-        self._forward, self.referee = prepare_and_check(model)
+        self._forward, self.referee = prepare_and_check(model, is_exact=is_exact)
         self.model = model
+        self.dtype: torch.dtype = model.dtype
         self.costs = CostTable()
         self.pace = Pace(self.costs)
         self.reliability = Reliability()
@@ -106,6 +112,8 @@ class Engine:
         self._drafter = drafter
         self._cancelled: list[Progress] = []
         self._num_swaps = 0
+        self._num_halvings = 0
+        """How often the limits are halved for lack of memory. New weights undo one halving."""
         self._row_slots = 0.0
         """The moving average of the cache slots that rows take."""
         self.busy_s = 0.0
@@ -136,10 +144,10 @@ class Engine:
     @property
     def prefix_tokens(self) -> int:
         """The room for prefixes beside the rows, which hold copies; at least 1."""
-        return max(1, self.cache_tokens - round(self._row_slots))
+        return max(1, self.cache.num_slots_allowed - round(self._row_slots))
 
     def num_rows_of(self, length_max: int) -> int:
-        return min(self._limits.num_rows_max, self.cache.num_rows_of(length_max))
+        return min(self.scheduler.num_rows_max, self.cache.num_rows_of(length_max))
 
     def submit(self, request: Request) -> None:
         require_answerable(self.model, request)
@@ -163,6 +171,26 @@ class Engine:
         self._num_swaps += 1
         if not has_adapter(self.model) or self._num_swaps % _ADAPTER_SWAPS_PER_PROBE == 0:
             self.referee.probe()
+        self._limit(max(0, self._num_halvings - 1))
+
+    @torch.inference_mode()
+    def shrink(self) -> None:
+        """Frees the cache, and halves it, the rows and the chunks of prompts."""
+        if self._num_halvings == _HALVINGS_MAX:
+            raise UserError(
+                f"out of memory on {self.model.device} with one sequence at a time; close other "
+                "programs, choose a lower --precision, or join from a larger machine"
+            )
+        if self._drafter is not None:
+            for running in self.scheduler.running:
+                self._drafter.stop(running.request.id)
+        self.scheduler.preempt()
+        self._limit(self._num_halvings + 1)
+
+    def logits(
+        self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
+    ) -> Iterator[Tensor]:
+        return logits_in_chunks(self.model, tokens, places, chunk_size)
 
     def learn(self, tokens: Sequence[int]) -> None:
         if self._drafter is not None:
@@ -189,7 +217,7 @@ class Engine:
         rows = list(enumerate(self.scheduler.running))
         decoding = [(row, running) for row, running in rows if running.num_pending == 1]
         works = self._decoding(decoding)
-        budget = self._limits.chunk_tokens
+        budget = self._chunk_tokens
         for row, running in rows:
             if running.num_pending > 1 and budget > 0:
                 end = running.num_held + min(budget, running.num_pending)
@@ -209,7 +237,8 @@ class Engine:
         return self._forward([w.segment for w in works], self.cache.rows, wanted)
 
     def postprocess(self, works: Sequence[_Work], logits_NV: Tensor) -> list[Progress]:
-        """Commits tokens, keeps finished prefixes, frees finished rows."""
+        """Commits tokens, keeps finished prefixes, frees finished rows. If memory runs out, nothing
+        has been committed."""
         positions = [p for work in works for p in self._positions(work)]
         choices = decide(
             logits_NV,
@@ -217,15 +246,16 @@ class Engine:
             [position.key for position in positions],
             self.referee.margin,
         )
-        progress: list[Progress] = []
+        settled: list[tuple[_Work, list[Choice]]] = []
         start = 0
         for work in works:
             work.running.num_held = work.segment.end - len(work.draft)
             if work.num_wanted:
                 span = slice(start, start + work.num_wanted)
                 start = span.stop
-                settled = self._settled(work, positions[span], choices[span], logits_NV[span])
-                progress.append(self._commit(work, settled))
+                of_work = self._settled(work, positions[span], choices[span], logits_NV[span])
+                settled.append((work, of_work))
+        progress = [self._commit(work, of_work) for work, of_work in settled]
         for ended in progress:
             if ended.finish is not None:
                 self._end(ended.id)
@@ -236,17 +266,23 @@ class Engine:
         """Times steps of many sizes, so that drafts are tried only where they pay. Until then every
         draft is tried whole. The engine must be idle."""
         assert not self.has_work, "calibrate an idle engine"
-        length = _CALIBRATION_SLOTS
-        num_rows_max = min(self._limits.num_rows_max, max(1, self.cache.num_slots_max // length))
+        num_fitting = max(1, self.cache.num_slots_allowed // _CALIBRATION_SLOTS)
+        num_rows_max = min(self.scheduler.num_rows_max, num_fitting)
         batches = [1 << power for power in range(num_rows_max.bit_length())]
-        self.cache.prefixes.clear()
-        self.cache.rows.resize(0, 0)
+        self.cache.clear()
         self.costs.measure(batches, self._trial_seconds)
-        num_prompt_tokens = min(
-            self._limits.chunk_tokens, CALIBRATION_TOKENS, num_positions(self.model)
-        )
+        num_prompt_tokens = min(self._chunk_tokens, CALIBRATION_TOKENS, num_positions(self.model))
         self.pace.prefilled(num_prompt_tokens, self._prompt_seconds(num_prompt_tokens))
-        self.cache.rows.resize(0, 0)
+        self.cache.clear()
+
+    @property
+    def _chunk_tokens(self) -> int:
+        return max(1, self._limits.chunk_tokens >> self._num_halvings)
+
+    def _limit(self, num_halvings: int) -> None:
+        self._num_halvings = num_halvings
+        self.cache.num_slots_allowed = self.cache.num_slots_max >> num_halvings
+        self.scheduler.num_rows_max = max(1, self._limits.num_rows_max >> num_halvings)
 
     def _observe(self, works: Sequence[_Work], num_committed: int, seconds: float) -> None:
         self.busy_s += seconds

@@ -5,6 +5,8 @@ most used (`model_type` "llama" as presets and most checkpoints have it) this pa
 kernels without the modules: normalization is one call, and queries, keys and values are one matrix
 product, as are gate and up. Their weights become views of joint tensors, so that what overwrites a
 parameter in place is seen here; nothing is kept twice. LoRA matrices are joined in the same way.
+A frozen base in 16 bits on the CPU stays as it is: its pages are those of the checkpoint's file,
+which the learner maps too.
 
 Its logits differ from the modules' in the last bits only, which the tie-breaker (verify.py) allows
 for; `lean_pass` gives None for models that it does not know for sure.
@@ -21,6 +23,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear, rms_norm, silu
 from transformers import LlamaForCausalLM, PretrainedConfig, PreTrainedModel
 
+from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.packed import Packed, Segment
 from p2pdiloco.rollout.rows import Rows
 
@@ -52,9 +55,11 @@ class _LeanLlama:
         decoder = model.model
         self._rotary = decoder.rotary_emb
         head = _weight(model.lm_head)
-        head.data = _column_major(head.data)
+        is_mapped = has_adapter(model) and head.is_cpu and head.itemsize == 2
+        if not is_mapped:
+            head.data = _column_major(head.data)
         self._embedding = _weight(decoder.embed_tokens)
-        self._layers = [_Layer(layer, model.config) for layer in decoder.layers]
+        self._layers = [_Layer(layer, model.config, is_mapped) for layer in decoder.layers]
         self._norm = _Norm(decoder.norm, model.config)
         self._head = head
 
@@ -71,7 +76,7 @@ class _LeanLlama:
 
 
 class _Layer:
-    def __init__(self, layer: nn.Module, config: PretrainedConfig) -> None:
+    def __init__(self, layer: nn.Module, config: PretrainedConfig, is_mapped: bool) -> None:
         attention, mlp = layer.get_submodule("self_attn"), layer.get_submodule("mlp")
         self._head_size: int = (
             getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
@@ -80,10 +85,10 @@ class _Layer:
         self._num_turned: int = config.num_attention_heads + config.num_key_value_heads
         self._before_attention = _Norm(layer.get_submodule("input_layernorm"), config)
         self._before_mlp = _Norm(layer.get_submodule("post_attention_layernorm"), config)
-        self._qkv = _Projection(attention, "q_proj", "k_proj", "v_proj")
-        self._output = _Projection(attention, "o_proj")
-        self._gate_up = _Projection(mlp, "gate_proj", "up_proj")
-        self._down = _Projection(mlp, "down_proj")
+        self._qkv = _Projection(is_mapped, attention, "q_proj", "k_proj", "v_proj")
+        self._output = _Projection(is_mapped, attention, "o_proj")
+        self._gate_up = _Projection(is_mapped, mlp, "gate_proj", "up_proj")
+        self._down = _Projection(is_mapped, mlp, "down_proj")
 
     def __call__(
         self, hidden_TE: Tensor, packed: Packed, index: int, turns: tuple[Tensor, Tensor]
@@ -107,10 +112,10 @@ class _Layer:
 class _Projection:
     """Linear layers with one input, as one product, plus two for all their LoRA terms."""
 
-    def __init__(self, parent: nn.Module, *names: str) -> None:
+    def __init__(self, is_mapped: bool, parent: nn.Module, *names: str) -> None:
         layers = [parent.get_submodule(name) for name in names]
         bases = [_weight(getattr(layer, "base_layer", layer)) for layer in layers]
-        self._weight = _joined(bases)
+        self._weights: Sequence[Tensor] = bases if is_mapped else [_joined(bases)]
         starts = accumulate(map(len, bases), initial=0)
         adapted = [
             (start, lora)
@@ -120,7 +125,7 @@ class _Projection:
         self._low_rank: tuple[Tensor, Tensor, float] | None = None
         if adapted:
             a = _joined([lora.a for _start, lora in adapted])
-            b = a.new_zeros(len(a), len(self._weight)).t()
+            b = a.new_zeros(len(a), sum(map(len, bases))).t()
             column = 0
             for start, lora in adapted:
                 block = b[start : start + len(lora.b), column : column + len(lora.a)]
@@ -129,7 +134,8 @@ class _Projection:
             self._low_rank = a, b.t(), adapted[0][1].scale
 
     def __call__(self, inputs: Tensor) -> Tensor:
-        outputs = linear(inputs, self._weight)
+        parts = [linear(inputs, weight) for weight in self._weights]
+        outputs = parts[0] if len(parts) == 1 else torch.cat(parts, dim=-1)
         if self._low_rank is None:
             return outputs
         a, b, scale = self._low_rank

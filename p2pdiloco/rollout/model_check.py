@@ -13,6 +13,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.inner_loop import is_out_of_memory
+from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.rollout.fused_llama import Pass, lean_pass
 from p2pdiloco.rollout.packed import (
     ATTENTION,
@@ -24,7 +25,7 @@ from p2pdiloco.rollout.packed import (
 )
 from p2pdiloco.rollout.routing import RouterTies
 from p2pdiloco.rollout.rows import Rows
-from p2pdiloco.rollout.verify import TieBreaker, plain_logits
+from p2pdiloco.rollout.verify import NoTieBreaker, TieBreaker, plain_logits
 
 TOLERANCE = 1e-3
 """Relative to the largest logit. Float32 rounding stays below 1e-4, and a lost context is far
@@ -38,9 +39,14 @@ _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, Type
 
 
 @torch.no_grad()
-def prepare_and_check(model: PreTrainedModel) -> tuple[Pass, TieBreaker]:
+def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple[Pass, TieBreaker]:
     """Prepares the model in place. Raises UserError unless the engine computes what the model
     does."""
+    if is_exact and not traits_of(model.device).has_float64:
+        raise UserError(
+            f"exact rollouts need float64, which {model.device.type} lacks; move the model to the "
+            "CPU"
+        )
     _require_supported(model)
     try:
         sequences = _sequences(model)
@@ -49,7 +55,8 @@ def prepare_and_check(model: PreTrainedModel) -> tuple[Pass, TieBreaker]:
         passing = lean_pass(model) or partial(forward, model)
         for wanted_TV, got_TV in zip(expected, _decoded(model, passing, sequences), strict=True):
             _require_same(model, wanted_TV, got_TV[: len(wanted_TV)])
-        return passing, TieBreaker(model, partial(_logits_alone, model, passing))
+        kind = TieBreaker if is_exact else NoTieBreaker
+        return passing, kind(model, partial(_logits_alone, model, passing))
     except UserError:
         raise
     except _MODEL_ERRORS as error:
@@ -59,10 +66,13 @@ def prepare_and_check(model: PreTrainedModel) -> tuple[Pass, TieBreaker]:
         raise _refusal(model, cause) from error
 
 
+def rounding_of(logits_TV: Tensor, dtype: torch.dtype) -> float:
+    """The largest difference from these logits that another order of operations explains."""
+    return max(TOLERANCE, _ROUNDINGS * torch.finfo(dtype).eps) * logits_TV.abs().max().item()
+
+
 def _require_supported(model: PreTrainedModel) -> None:
     """Refuses what a short trial might not show."""
-    if model.device.type == "mps":
-        raise UserError("rollouts need float64, which mps lacks; move the model to the CPU")
     config = model.config.get_text_config()
     if other := sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES):
         raise _refusal(model, f"it has layers of the type {', '.join(other)}")
@@ -114,8 +124,7 @@ def _decoded(
 def _require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> None:
     if not len(wanted_TV):
         return
-    share = max(TOLERANCE, _ROUNDINGS * torch.finfo(model.dtype).eps)
-    allowed, difference = share * wanted_TV.abs().max(), (wanted_TV - got_TV).abs().max()
+    allowed, difference = rounding_of(wanted_TV, model.dtype), (wanted_TV - got_TV).abs().max()
     if not difference <= allowed:
         raise _refusal(
             model,

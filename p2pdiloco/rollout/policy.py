@@ -1,4 +1,4 @@
-"""Validates requests against a model, and replaces its weights."""
+"""Validates requests against a model, and casts and replaces its weights."""
 
 from collections.abc import Mapping
 
@@ -26,9 +26,27 @@ def require_answerable(model: PreTrainedModel, request: Request) -> None:
         )
 
 
+def cast(model: PreTrainedModel, dtype: torch.dtype) -> None:
+    """Casts the weights, also those of an adapter. A weight that has this type or is quantized is
+    not copied, and buffers such as RoPE's frequencies keep their precision."""
+    for parameter in model.parameters():
+        if parameter.is_floating_point():
+            parameter.data = parameter.data.to(dtype)
+
+
 @torch.inference_mode()
 def overwrite(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
     """Gives the model these weights, in place. Raises ValueError if they are of another model."""
+    for name, parameter in _replaced(model, weights).items():
+        parameter.copy_(weights[name].to(parameter.dtype))
+
+
+def require_own(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
+    """Raises ValueError if the weights are of another model."""
+    _replaced(model, weights)
+
+
+def _replaced(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     parameters = dict(model.named_parameters())
     if has_adapter(model):  # the base stays
         parameters = {name: value for name, value in parameters.items() if name in weights}
@@ -38,5 +56,4 @@ def overwrite(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
             f" {sorted(parameters.keys() - weights.keys())[:3]} and add"
             f" {sorted(weights.keys() - parameters.keys())[:3]}"
         )
-    for name, parameter in parameters.items():
-        parameter.copy_(weights[name])
+    return parameters

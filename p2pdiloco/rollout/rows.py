@@ -43,14 +43,15 @@ class Rows:
         return self.num_rows * self.length
 
     def resize(self, num_rows: int, length: int) -> None:
-        """Takes this geometry; what lies within both the old and the new one stays."""
+        """Takes this geometry; what lies within both the old and the new one stays. If memory runs
+        out on the way to a smaller one, the rows are still valid."""
         kept_rows, kept_length = min(num_rows, self.num_rows), min(length, self.length)
+        self.num_rows, self.length = num_rows, length
         for index, (keys, values) in enumerate(self.layers):
             self.layers[index] = (
                 self._resized(keys, num_rows, length, kept_rows, kept_length),
                 self._resized(values, num_rows, length, kept_rows, kept_length),
             )
-        self.num_rows, self.length = num_rows, length
 
     def move(self, source: int, target: int, length: int) -> None:
         """Row `target` becomes a copy of the first `length` slots of row `source`."""

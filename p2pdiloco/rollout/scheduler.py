@@ -14,7 +14,7 @@ class Scheduler:
 
     def __init__(self, cache: Cache, *, num_rows_max: int, num_waiting_max: int) -> None:
         self._cache = cache
-        self._num_rows_max = num_rows_max
+        self.num_rows_max = num_rows_max
         self._num_waiting_max = num_waiting_max
         self.waiting: deque[Running] = deque()
         self.running: list[Running] = []
@@ -32,19 +32,22 @@ class Scheduler:
         is being computed waits for that, and a row is kept free for it."""
         admitted: list[Running] = []
         deferred: list[Running] = []
-        while self.waiting and len(self.running) + len(deferred) < self._num_rows_max:
-            candidate = self.waiting[0]
-            twin = self._twin(candidate)
-            if self._is_coming(candidate, twin):
-                deferred.append(self.waiting.popleft())
-                continue
-            num_held = self._cache.admit(candidate.tokens, candidate.request.length_max, twin)
-            if num_held is None:
-                break
-            candidate.num_held = candidate.num_reused = num_held
-            self.running.append(self.waiting.popleft())
-            admitted.append(candidate)
-        self.waiting.extendleft(reversed(deferred))
+        try:
+            while self.waiting and len(self.running) + len(deferred) < self.num_rows_max:
+                candidate = self.waiting[0]
+                twin = self._twin(candidate)
+                if self._is_coming(candidate, twin):
+                    deferred.append(self.waiting.popleft())
+                    continue
+                num_held = self._cache.admit(candidate.tokens, candidate.request.length_max, twin)
+                if num_held is None:
+                    break
+                candidate.num_held = num_held
+                candidate.num_reused = min(num_held, len(candidate.request.prompt) - 1)
+                self.running.append(self.waiting.popleft())
+                admitted.append(candidate)
+        finally:  # also if memory runs out
+            self.waiting.extendleft(reversed(deferred))
         return admitted
 
     def finish(self, request_id: str) -> Running:
@@ -71,9 +74,16 @@ class Scheduler:
         for running in self.running:
             running.num_held = 0
 
+    def preempt(self) -> None:
+        """Empties the cache. The running sequences wait again, first in line."""
+        self.recompute()
+        self.waiting.extendleft(reversed(self.running))
+        self.running.clear()
+        self._cache.clear()
+
     def _twin(self, candidate: Running) -> int | None:
-        """The first row whose request has the same prompt."""
-        prompt = candidate.request.prompt
+        """The first row whose prompt is all that the candidate has so far."""
+        prompt = tuple(candidate.tokens)
         rows = (i for i, running in enumerate(self.running) if running.request.prompt == prompt)
         return next(rows, None) if self._cache.reuses else None
 

@@ -108,6 +108,16 @@ class TieBreaker:
         self.margin = max(self.margin, SAFETY * error)
 
 
+class NoTieBreaker(TieBreaker):
+    """Takes logits as they were computed, where tokens need not be reproduced exactly."""
+
+    def probe(self) -> None:
+        """Leaves the margin at 0."""
+
+    def verdict(self, position: Position, rounded_V: Tensor) -> Choice:
+        return decide(rounded_V[None], [position.sampling], [position.key], margin=0.0)[0]
+
+
 def settle(
     draft: Sequence[int],
     choices: Sequence[Choice],

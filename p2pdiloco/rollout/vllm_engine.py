@@ -1,84 +1,73 @@
-"""The vLLM backend: vLLM computes the logits, and our rule picks the tokens.
+"""The vLLM backend: vLLM computes logits and drafts, and our rule picks the tokens.
 
 An extra: `[vllm]`. vLLM's sampler knows nothing of noise by (seed, trajectory, position), which
-replays need. So it is left nothing to choose: a logits processor of ours (`_processor`) applies the
-rule (sampling.py) to each row of logits, asks the tie-breaker (verify.py) where their rounding
-leaves the token open, notes the token with its log-probability, and masks all others; the sampler,
-told to be greedy, takes it. The tokens are thus those of `engine`, on any batch. What is different:
+replays need. So it is left nothing to choose: in each row of logits, the token of the rule
+(sampling.py) is made the largest, and the sampler is greedy. It then accepts a draft token exactly
+where the rule gives it, as `engine` does.
 
-- Nothing is drafted: vLLM refuses logits processors together with speculation.
-- A prompt is computed in one step. vLLM samples from unfinished prompts too, and throws that away;
-  the tie-breaker would take such logits for rounding errors.
-- vLLM keeps its own weights, beside those of `model`, which the tie-breaker and replays need.
-- New weights interrupt what runs: it is withdrawn, and submitted anew as far as it has come.
-- Weights are handed over by the names that transformers gives them. A model that vLLM computes
-  otherwise, or cannot load by these names, is refused at once (`ERROR_MAX`).
-- The worker computes in float32, and graphs are not compiled.
+vLLM holds the only copy of the weights, compiles its graphs, and computes replays too. An exact
+backend differs: it is eager and in float32, and keeps `model` for the tie-breaker (verify.py).
 
-vLLM runs in this process, with its first model runner: the second has other logits processors.
+New weights interrupt what runs: it is withdrawn, and submitted anew as far as it has come. A model
+that vLLM computes otherwise than transformers is refused at once.
+
+Shapes: T tokens, N rows of logits, E width, V vocabulary.
 """
 
-import os
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from copy import deepcopy
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import chain, count
-from tempfile import TemporaryDirectory
+from typing import Any
 
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.costs import CostTable
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
+from p2pdiloco.rollout.model_check import rounding_of
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import num_positions
-from p2pdiloco.rollout.policy import overwrite, require_answerable
+from p2pdiloco.rollout.policy import overwrite, require_answerable, require_own
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import require_place, too_long
-from p2pdiloco.rollout.verify import SAFETY, Position, TieBreaker
-
-os.environ.update(
-    VLLM_ENABLE_V1_MULTIPROCESSING="0",
-    VLLM_USE_V2_MODEL_RUNNER="0",
-    VLLM_NO_USAGE_STATS="1",
-    VLLM_CPU_OMP_THREADS_BIND="nobind",
-    VLLM_LOGGING_LEVEL="WARNING",
+from p2pdiloco.rollout.verify import (
+    SAFETY,
+    NoTieBreaker,
+    Position,
+    TieBreaker,
+    logits_in_chunks,
+    plain_logits,
+    settle,
 )
-try:
-    from vllm import EngineArgs, LLMEngine, RequestOutput, SamplingParams
-    from vllm.platforms import current_platform
-    from vllm.sampling_params import RequestOutputKind
-    from vllm.v1.sample.logits_processor import LogitsProcessor
-    from vllm.v1.sample.logits_processor.builtin import process_dict_updates
-except ImportError as error:
-    raise UserError(
-        f"the rollout backend vllm cannot be loaded ({error}); install it with"
-        f" {install_command('vllm>=0.32,<0.34')}, or choose the backend torch"
-    ) from error
+from p2pdiloco.rollout.vllm_runner import Runner, Scheduled
 
-_FREE_SHARE_MIN = 0.01
-"""vLLM refuses to start unless this share of the GPU is free, although the size of its cache is
-given. Its default of 0.9 leaves no room for the learner."""
-ERROR_MAX = 0.25
-"""A greater difference in logits means a different computation, not rounding."""
-_PROBED = 16
-"""Places whose logits are compared with the canonical ones when weights are new."""
-_NAME = "p2pdiloco_request"
+ERROR_MAX = 5e-3
+"""Float32 rounds a logit by far less. With more, the tie-breaker would take most of the time."""
+_PROBED = 32
+"""The tokens whose logits are compared with those of transformers."""
+_LENGTH_MIN = 128
+"""vLLM must take the probes, however short the run's sequences are."""
 _TRIALS = 3
 """Steps that are timed; the fastest counts."""
 
-Choose = Callable[[Sequence[str], Tensor], Sequence[int]]
-"""(names of requests, their logits [N, V]) -> the token of each."""
+
+@dataclass(slots=True)
+class _Replay:
+    """Collects the head's input for a known sequence."""
+
+    name: str
+    parts: list[Tensor] = field(default_factory=list)
+    """[T, E] of each step."""
+    is_done: bool = False
 
 
 class VllmEngine:
     """`backend.Backend` over vLLM. One call at a time; all state is in here and in vLLM."""
-
-    num_drafted = num_held = 0
 
     def __init__(
         self,
@@ -88,41 +77,57 @@ class VllmEngine:
         *,
         length_max: int,
         version: int = 0,
+        is_exact: bool = True,
+        device: str | None = None,
+        dtype: torch.dtype | None = None,
     ) -> None:
-        """Takes the model over. No sequence may grow beyond `length_max` tokens.
+        """Takes the model over. No sequence may grow beyond `length_max` tokens. Unless it
+        `is_exact`, the model may be on the CPU while vLLM computes on `device`, in `dtype` or in
+        the type of its choice.
 
-        Raises UserError if vLLM computes on another kind of device than the model's, or does not
-        compute this model.
+        Raises UserError if vLLM computes on another kind of device, or does not compute this model.
         """
+        if is_exact and has_adapter(model):
+            raise UserError(
+                "vLLM computes adapters in 16 bits, which a run with exact verification does not"
+                " allow; choose the backend torch"
+            )
         self.model = model.eval().requires_grad_(False)
         self.version = version
         self.busy_s = 0.0
+        self.num_drafted = self.num_held = 0
         self.costs = CostTable(widths=(1,))
         self.pace = Pace(self.costs)
+        self._is_exact = is_exact
         self._length_max = min(length_max, num_positions(model))
         self._limits = limits
         self._clock = clock
         self._waiting: deque[Running] = deque()
         self._running: dict[str, Running] = {}
         """Keyed by vLLM's request id, which changes with each resubmission."""
-        self._choices: dict[str, Choice] = {}
-        """The last choice for each of them."""
+        self._choices: dict[str, list[Choice]] = {}
+        """The tokens of the current step."""
+        self._num_computed = self._num_prefilled = 0
+        """The tokens that the current step computes, and those of prompts among them."""
         self._names = map(str, count())
-        self._cancelled: list[Progress] = []
-        self._probe: _Probe | None = None
-        self._vllm = _started(model, limits, self._length_max, self._choose)
-        self._load()
-        self.referee = TieBreaker(model, self._last_logits)
-        error = self.referee.margin / SAFETY
-        if error > ERROR_MAX:
-            raise UserError(
-                f"vLLM does not compute this {type(model).__name__} as transformers does: logits"
-                f" differ by {error:.2g}; choose the backend torch"
-            )
+        self._unreported: list[Progress] = []
+        self._replay: _Replay | None = None
+        where, dtype = torch.device(device or model.device), torch.float32 if is_exact else dtype
+        length = min(max(length_max, _LENGTH_MIN), num_positions(model))
+        self._runner = Runner(model, limits, length, where, dtype, compiles=not is_exact)
+        self._runner.intercept(self._look)
+        self._vllm = self._runner.engine
+        self.dtype: torch.dtype = self._vllm.vllm_config.model_config.dtype
+        self._load(dict(model.named_parameters()))
+        self.referee = (TieBreaker if is_exact else NoTieBreaker)(model, self._own_logits)
+        self._require_same()
+        for name, parameter in () if is_exact else model.named_parameters():
+            if ".lora_" not in name:
+                parameter.data = parameter.new_empty(0)
 
     @property
     def has_work(self) -> bool:
-        return bool(self._waiting or self._running or self._cancelled)
+        return bool(self._waiting or self._running or self._unreported)
 
     @property
     def num_running(self) -> int:
@@ -174,39 +179,44 @@ class VllmEngine:
         else:
             [name] = [name for name, known in self._running.items() if known is running]
             self._vllm.abort_request([name])
-            self._forget(name)
-        self._cancelled.append(Progress(request_id, (), Finish.CANCELLED))
+            del self._running[name]
+        self._unreported.append(Progress(request_id, (), Finish.CANCELLED))
 
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
         """Overwrites the weights in place. Running requests recompute their keys and values."""
-        overwrite(self.model, weights)
+        require_own(self.model, weights)
+        if self._is_exact or has_adapter(self.model):
+            overwrite(self.model, weights)
         self.version = version
-        interrupted = list(self._running.items())
-        self._vllm.abort_request([name for name, _running in interrupted])
-        for name, _running in interrupted:
-            self._forget(name)
-        self._load()
+        interrupted, self._running = self._running, {}
+        self._vllm.abort_request(list(interrupted))
+        self._load(weights)
         self.referee.probe()
-        for _name, running in interrupted:
+        for running in interrupted.values():
             self._hand_over(running)
 
-    @torch.inference_mode()
     def step(self) -> list[Progress]:
-        started = self._clock()
         while self._waiting and len(self._running) < self._limits.num_rows_max:
             self._hand_over(self._waiting.popleft())
-        progress: list[Progress] = []
         if self._running:
-            outputs: list[RequestOutput] = self._vllm.step()
-            num_prompt_tokens = [self._num_prefilled(output) for output in outputs]
-            progress = [self._commit(output) for output in outputs]
-            self._observe(num_prompt_tokens, self._clock() - started)
-        progress += self._cancelled
-        self._cancelled = []
+            self._pass()
+        progress, self._unreported = self._unreported, []
         return progress
 
+    def logits(
+        self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
+    ) -> Iterator[Tensor]:
+        if self._is_exact:
+            return logits_in_chunks(self.model, tokens, places, chunk_size)
+        return map(self._runner.head, self._hidden(tokens)[list(places)].split(chunk_size))
+
+    def shrink(self) -> None:
+        raise UserError(
+            "vLLM ran out of memory, and cannot give up part of its cache; close other programs"
+        )
+
     def learn(self, tokens: Sequence[int]) -> None:
-        """Does nothing, since this backend has no drafts."""
+        self._runner.learn(next(self._names), tokens)
 
     def calibrate(self) -> None:
         """Times steps of many sizes. The engine must be idle."""
@@ -223,98 +233,131 @@ class VllmEngine:
     # ------------------------------------------------------------------ what vLLM is told
 
     def _hand_over(self, running: Running) -> None:
-        name = self._ask(running.tokens, running.num_left, running.request.stop_tokens)
+        name = next(self._names)
+        self._runner.ask(name, running.tokens, running.num_left, running.request.stop_tokens)
         self._running[name] = running
 
-    def _ask(self, tokens: Sequence[int], num_tokens_max: int, stops: frozenset[int]) -> str:
-        name = next(self._names)
-        parameters = SamplingParams(
-            temperature=0.0,
-            max_tokens=num_tokens_max,
-            stop_token_ids=sorted(stops),
-            ignore_eos=True,
-            detokenize=False,
-            output_kind=RequestOutputKind.DELTA,
-            extra_args={_NAME: name},
-        )
-        self._vllm.add_request(name, {"prompt_token_ids": list(tokens)}, parameters)
-        return name
-
-    def _forget(self, name: str) -> Running:
-        self._choices.pop(name, None)
-        running = self._running.pop(name)
-        running.num_held = 0
-        return running
-
-    def _load(self) -> None:
-        """Copies the model's weights to vLLM, and invalidates its cache."""
-        named = self.model.named_parameters(remove_duplicate=False)
-        weights = iter([(name, parameter.detach()) for name, parameter in named])
-        self._vllm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
+    def _load(self, weights: Mapping[str, Tensor]) -> None:
+        """Gives vLLM the weights, or the model's adapter, and invalidates its cache."""
+        if has_adapter(self.model):
+            self._runner.load_adapter(self.model)
+        else:
+            first = {parameter: name for name, parameter in self.model.named_parameters()}
+            named = self.model.named_parameters(remove_duplicate=False)
+            self._runner.load_weights({name: weights[first[each]].detach() for name, each in named})
         assert self._vllm.reset_prefix_cache(), "nothing is running"
 
     # ------------------------------------------------------------------ what it answers
 
-    def _choose(self, names: Sequence[str], logits_NV: Tensor) -> Sequence[int]:
-        """Picks the tokens. vLLM calls it in the middle of a step, with the logits of all that
-        run."""
-        if self._probe is not None:
-            return [self._probe.take(logits_NV[0])]
-        places = [Position.after(self._running[name]) for name in names]
-        choices = decide(
-            logits_NV,
-            [place.sampling for place in places],
-            [place.key for place in places],
-            self.referee.margin,
-        )
-        for name, place, choice, logits_V in zip(names, places, choices, logits_NV, strict=True):
-            certain = choice if choice.certain else self.referee.verdict(place, logits_V)
-            self._choices[name] = certain
-        return [self._choices[name].token for name in names]
+    @torch.inference_mode()
+    def _pass(self) -> None:
+        started = self._clock()
+        self._choices, self._num_computed, self._num_prefilled = {}, 0, 0
+        num_committed = 0
+        for output in self._vllm.step():
+            if self._replay and output.request_id == self._replay.name:
+                self._replay.is_done = True
+            else:
+                self._unreported.append(self._commit(output))
+                num_committed += len(self._unreported[-1].tokens)
+        if not self._replay:
+            self._observe(num_committed, self._clock() - started)
 
-    def _commit(self, output: RequestOutput) -> Progress:
-        name = output.request_id
-        running, choice = self._running[name], self._choices[name]
-        [completion] = output.outputs
-        assert list(completion.token_ids) == [choice.token], "vLLM took a token that was masked"
+    def _look(self, step: Sequence[Scheduled], logits_NV: Tensor) -> None:
+        """Picks the tokens, in the middle of a step."""
+        ready: list[Scheduled] = []
+        for part in step:
+            num_known = len(part.hidden_TE) - len(part.draft)
+            self._num_computed += len(part.hidden_TE)
+            self._num_prefilled += num_known if num_known > 1 else 0
+            if self._replay and part.name == self._replay.name:
+                if not part.start:  # also after vLLM has preempted it
+                    self._replay.parts.clear()
+                self._replay.parts.append(part.hidden_TE.clone())
+            elif part.start + num_known == len(self._running[part.name].tokens):
+                ready.append(part)
+        places = {
+            row: Position.after(self._running[part.name], part.draft[: row - part.rows.start])
+            for part in ready
+            for row in part.rows
+        }
+        if not places:
+            return
+        samplings = [place.sampling for place in places.values()]
+        keys = [place.key for place in places.values()]
+        choices = decide(logits_NV[list(places)], samplings, keys, self.referee.margin)
+        by_row, tokens = dict(zip(places, choices, strict=True)), dict[int, int]()
+        for part in ready:
+            settled = self._choices[part.name] = self._settled(part, by_row, places, logits_NV)
+            tokens |= {row: choice.token for row, choice in zip(part.rows, settled, strict=False)}
+        logits_NV[list(tokens), list(tokens.values())] = torch.finfo(logits_NV.dtype).max
+
+    def _settled(
+        self,
+        part: Scheduled,
+        choices: Mapping[int, Choice],
+        places: Mapping[int, Position],
+        logits_NV: Tensor,
+    ) -> list[Choice]:
+        def verdict(index: int) -> Choice:
+            return self.referee.verdict(places[part.rows[index]], logits_NV[part.rows[index]])
+
+        settled = settle(part.draft, [choices[row] for row in part.rows], verdict)
+        self.num_drafted += len(part.draft)
+        self.num_held += len(settled) - 1
+        return settled
+
+    def _commit(self, output: Any) -> Progress:
+        name, [completion] = output.request_id, output.outputs
+        running, choices = self._running[name], self._choices[name][: len(completion.token_ids)]
+        tokens = [choice.token for choice in choices]
+        assert list(completion.token_ids) == tokens, "vLLM took another token than the rule's"
         if len(running.tokens) == len(running.request.prompt):
             running.num_reused = output.num_cached_tokens or 0
-        finish = running.commit([choice.token])
-        running.num_held = len(running.tokens) - 1
+        finish = running.commit(tokens)
         if finish is not None:
-            self._forget(name)
-        token = Token(choice.token, choice.logprob, self.version)
-        return Progress(running.request.id, (token,), finish, running.num_reused)
+            del self._running[name]
+        new = tuple(Token(choice.token, choice.logprob, self.version) for choice in choices)
+        return Progress(running.request.id, new, finish, running.num_reused)
 
-    def _last_logits(self, tokens: Sequence[int]) -> Tensor:
-        """Logits [N, V] after the last tokens of a sequence alone: a prompt, and steps that decode.
-        Nothing else may be running."""
-        num_probed = min(_PROBED, len(tokens))
-        num_prompt = len(tokens) - num_probed + 1
-        self._probe = probe = _Probe([*tokens[num_prompt:], 0], [])
-        self._ask(tokens[:num_prompt], num_probed, frozenset())
-        while self._vllm.has_unfinished_requests():
-            self._vllm.step()
-        self._probe = None
-        return torch.stack(probe.logits)
+    def _hidden(self, tokens: Sequence[int]) -> Tensor:
+        """The head's input [T, E] for a sequence. Running requests go on meanwhile."""
+        replay = _Replay(next(self._names))
+        self._runner.ask(replay.name, tokens, 1, reuses=False)
+        self._replay = replay
+        while not replay.is_done:
+            self._pass()
+        self._replay = None
+        return torch.cat(replay.parts)[: len(tokens)]
+
+    def _own_logits(self, tokens: Sequence[int]) -> Tensor:
+        return self._runner.head(self._hidden(tokens))
+
+    def _require_same(self) -> None:
+        error, allowed = self.referee.margin / SAFETY, ERROR_MAX
+        if not self._is_exact:
+            vocabulary: int = self.model.config.get_text_config().vocab_size
+            tokens = [i * 7919 % vocabulary for i in range(min(_PROBED, self._length_max - 1))]
+            wanted_TV = plain_logits(self.model, tokens).float().cpu()
+            error = (wanted_TV - self._own_logits(tokens).cpu()).abs().max().item()
+            allowed = max(rounding_of(wanted_TV, each) for each in (self.dtype, self.model.dtype))
+        if not error <= allowed:
+            raise UserError(
+                f"vLLM does not compute this {type(self.model).__name__} as transformers does:"
+                f" logits differ by {error:.2g}; choose the backend torch"
+            )
 
     # ------------------------------------------------------------------ how long it takes
 
-    def _num_prefilled(self, output: RequestOutput) -> int:
-        """Tokens of a prompt that the step computed; 0 if it decoded."""
-        running = self._running[output.request_id]
-        return 0 if running.num_held else len(running.tokens) - (output.num_cached_tokens or 0)
-
-    def _observe(self, num_prompt_tokens: Sequence[int], seconds: float) -> None:
+    def _observe(self, num_committed: int, seconds: float) -> None:
         self.busy_s += seconds
-        if not num_prompt_tokens:
-            return
-        batch = len(num_prompt_tokens)
-        if not any(num_prompt_tokens):
-            self.pace.decoded(batch, batch, seconds)
-            self.costs.observe(batch, batch, seconds)
-        elif all(num_prompt_tokens):
-            self.pace.prefilled(sum(num_prompt_tokens), seconds)
+        if self._num_prefilled == self._num_computed > 0:
+            self.pace.prefilled(self._num_prefilled, seconds)
+        elif num_committed and not self._num_prefilled:
+            batch = len(self._choices)
+            self.pace.decoded(batch, num_committed, seconds)
+            if self._num_computed == batch:
+                self.costs.observe(batch, batch, seconds)
 
     def _decode_seconds(self, batch: int, _width: int) -> float:
         """Times a step that decodes `batch` sequences."""
@@ -341,87 +384,3 @@ class VllmEngine:
             if num_served == len(wanted):
                 seconds.append(self._clock() - started)
         return seconds
-
-
-@dataclass(slots=True)
-class _Probe:
-    """Leads vLLM along a known sequence and keeps the logits."""
-
-    tokens: list[int]
-    """The tokens to force."""
-    logits: list[Tensor]
-    """[V] each; before the first of these tokens, the second, ..."""
-
-    def take(self, logits_V: Tensor) -> int:
-        self.logits.append(logits_V.clone())
-        return self.tokens[len(self.logits) - 1]
-
-
-def _started(model: PreTrainedModel, limits: Limits, length_max: int, choose: Choose) -> LLMEngine:
-    """Starts vLLM's engine for this architecture, with dummy weights."""
-    device: torch.device = model.device
-    if device.type != current_platform.device_type or device.index:
-        raise UserError(
-            f"the installed vLLM computes on the first {current_platform.device_type}, but rollouts"
-            f" are to run on {device}; choose that device, another build of vLLM, or the backend"
-            " torch"
-        )
-    config = deepcopy(model.config)
-    config.architectures = [type(model).__name__]
-    # as a head of its own, which is told new weights: of a tied one vLLM keeps the old, packed ones
-    config.tie_word_embeddings = False
-    with TemporaryDirectory(prefix="p2pdiloco-vllm-") as directory:
-        config.save_pretrained(directory)
-        return LLMEngine.from_engine_args(
-            EngineArgs(
-                model=directory,
-                skip_tokenizer_init=True,
-                generation_config="vllm",
-                load_format="dummy",
-                dtype="float32",
-                enforce_eager=True,
-                max_model_len=length_max,
-                max_num_seqs=limits.num_rows_max,
-                max_num_batched_tokens=max(length_max, limits.chunk_tokens, limits.num_rows_max),
-                kv_cache_memory_bytes=limits.cache_bytes,
-                gpu_memory_utilization=_FREE_SHARE_MIN,
-                enable_chunked_prefill=False,
-                enable_prefix_caching=True,
-                async_scheduling=False,
-                logits_processors=[_processor(choose, model.config.vocab_size)],
-                disable_log_stats=True,
-            )
-        )
-
-
-def _processor(choose: Choose, vocabulary: int) -> type:
-    """A class of logits processors that leave each row the one token that is chosen for it.
-
-    vLLM makes the instance itself, and calls it with the rows of its batch; a request is told by
-    the name in its sampling parameters. Logits beyond the vocabulary are padding.
-    """
-
-    class Chosen(LogitsProcessor):  # type: ignore[misc]
-        def __init__(self, _config: object, _device: torch.device, _is_pinned: bool) -> None:
-            self._names: dict[int, str] = {}
-            """The request names, by row."""
-
-        def is_argmax_invariant(self) -> bool:
-            return False
-
-        def update_state(self, batch_update: object) -> None:
-            process_dict_updates(
-                self._names, batch_update, lambda parameters, *_: parameters.extra_args[_NAME]
-            )
-
-        def apply(self, logits: Tensor) -> Tensor:
-            if not self._names:
-                return logits
-            rows = sorted(self._names)
-            names = [self._names[row] for row in rows]
-            tokens = choose(names, logits[rows, :vocabulary])
-            logits[rows] = -torch.inf
-            logits[rows, list(tokens)] = 0.0
-            return logits
-
-    return Chosen

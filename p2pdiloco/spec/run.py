@@ -270,6 +270,11 @@ class RunSpec(Section):
         return self.inner.autoscale and self.sync.adaptive and self.can_autoscale
 
     @property
+    def rolls_out_exactly(self) -> bool:
+        """Whether tokens are verified to the bit, so that all nodes compute in float32."""
+        return self.rl is not None and not self.rl.is_tolerant
+
+    @property
     def steers_learners(self) -> bool:
         """Whether the draft uses something that protocol 5 does not have."""
         inner = self.inner

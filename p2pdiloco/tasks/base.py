@@ -18,10 +18,12 @@ from p2pdiloco.export import settings
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import base_precision, dtype_of, write_beside_adapter, write_model
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.accelerators import float_type, traits_of
+from p2pdiloco.models.fit import Fit, Precision, product_type
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.rollout.policy import cast
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 
@@ -48,6 +50,12 @@ class Task(ABC):
     def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
         """The run's model, whose trained tensors have yet to be set."""
         return rebuild_model(self.spec, self.files, precision, device).model
+
+    def policy(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
+        """The same to generate with: all that is not quantized has the type of its products."""
+        model = self.model(precision, device if self.spec.adapter else "cpu")
+        cast(model, float_type(product_type(precision, traits_of(device))))
+        return model if self.spec.adapter else model.to(device)
 
     @abstractmethod
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> LocalModel:

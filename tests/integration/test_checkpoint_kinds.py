@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedMod
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
-from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit
+from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit, stored_precision
 from p2pdiloco.models.presets import config_table, parameter_shapes, trained_parameters
 from p2pdiloco.models.probes import measure_footprint, probe_logits
 from p2pdiloco.models.refusals import objection_to_files
@@ -32,7 +32,6 @@ from p2pdiloco.spec.genesis import TensorLayout
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.limits.estimates import stored_precision
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight import trial
 from p2pdiloco_daemon.preflight.launch import TrialRequest

@@ -240,8 +240,6 @@ def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
 
 
 def _preferences(arguments: argparse.Namespace) -> Preferences:
-    if arguments.precision == "4bit" and arguments.rollouts:
-        raise UserError("--rollouts cannot generate with --precision 4bit; leave out one of them")
     if arguments.precision == "4bit" and find_spec("bitsandbytes") is None:
         raise UserError(
             "--precision 4bit needs bitsandbytes, which is not installed: "

@@ -23,6 +23,7 @@ from p2pdiloco.models.fit import (
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding
+from p2pdiloco_daemon.limits.worker_needs import plan_learner, shares_memory
 from p2pdiloco_daemon.system.memory import free_memory_bytes, total_host_bytes
 
 KERNEL_BYTES = 500_000_000
@@ -45,7 +46,7 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
         device = _weakest(device)
         fit, where = _plan_rank(spec, device, wanted, start), "each device"
     else:
-        fit, where = plan_fit(spec, device, wanted, start.num_oom_kills), start.device
+        fit, where = _plan(spec, device, wanted, start), start.device
     planned = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
     limit_memory(start.device, min(max(device.free_bytes, int(planned)), total_host_bytes()))
     if start.num_oom_kills:
@@ -85,4 +86,10 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
     if start.is_sharded:
         saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
-    return plan_fit(spec.model_copy(update={"inner": share}), device, wanted, start.num_oom_kills)
+    return _plan(spec.model_copy(update={"inner": share}), device, wanted, start)
+
+
+def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
+    if start.worker and shares_memory(spec, start.device):
+        return plan_learner(spec, device, wanted, start.worker, start.num_oom_kills)
+    return plan_fit(spec, device, wanted, start.num_oom_kills)

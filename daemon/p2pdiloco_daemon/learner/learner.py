@@ -192,6 +192,7 @@ class LearnerOptions:
     forkserver: Forkserver | None = None
     preferences: Preferences = field(default_factory=Preferences)
     budget_bytes: int = UNLIMITED
+    worker: str = ""
     eval_every_steps: int = 100
     """At least this many steps between evaluations, and at least 19 times the time one takes."""
 
@@ -427,6 +428,7 @@ class Learner(Supervisor[Command, Message]):
             more_devices=",".join(options.more_devices),
             is_sharded=options.is_sharded,
             budget_bytes=options.budget_bytes,
+            worker=options.worker,
         )
 
     async def _deliver(self, child: Connection[Command], message: Message) -> None:

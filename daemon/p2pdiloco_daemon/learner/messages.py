@@ -50,7 +50,9 @@ class Start:
     is_sharded: bool = False
     """Whether those ranks each hold a part of the model (FSDP2) and not all of it (DDP)."""
     budget_bytes: int = UNLIMITED
-    """The host memory that the node's limit leaves for the fit, over all ranks."""
+    """The host memory that the node's limit leaves for all ranks and a rollout worker."""
+    worker: str = ""
+    """The backend of a rollout worker, for which the fit leaves room."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,16 +9,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.compress.codec import expected_bytes
-from p2pdiloco.models.devices import best_traits
+from p2pdiloco.models.devices import CPU, best_traits
 from p2pdiloco.models.fit import (
     TRAINED_BYTES_PER_PARAMETER,
     USABLE_SHARE,
     Fit,
-    Precision,
     Preferences,
+    frozen_bytes,
     learner_bytes,
     smallest_fit,
     state_bytes,
+    stored_precision,
 )
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
@@ -28,13 +29,15 @@ from p2pdiloco.protocol.lineage import ROLLBACK_MAX
 from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards
 from p2pdiloco.strategies.gossip.settings import mixing_bytes_per_parameter
-from p2pdiloco_daemon.limits.backends import trajectory_cache_bytes
+from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.limits.worker_needs import shares_memory, worker_bytes
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
 
 DAEMON_FIXED_BYTES = 500_000_000
 """Daemon, forkserver and p2pd with their libraries, whatever the model."""
 LEARNER_FIXED_BYTES = 250_000_000
+"""A rollout worker takes as much."""
 SCORER_FIXED_BYTES = 500_000_000
 """A process with torch and transformers."""
 
@@ -44,8 +47,8 @@ MOMENTS_BYTES_PER_PARAMETER = 8
 """Adam's moments in the inner checkpoint. Muon takes less."""
 TRANSFER_BYTES_PER_PARAMETER = 4
 """A fragment on its way to or from the learner."""
-ROLLOUTS_BYTES_PER_PARAMETER = 12
-"""In an rl run every node generates: the weights, and both areas of the shared memory."""
+ROLLOUTS_BYTES_PER_PARAMETER = 8
+"""Both areas of the memory that the daemon shares with a rollout worker."""
 REFERENCE_BYTES_PER_PARAMETER = 4
 """The weights of the older policy, where there is a KL term."""
 
@@ -81,15 +84,18 @@ class MemoryEstimate:
     other_bytes: int
     """On the host, whatever the devices."""
     num_ranks_on_host: int
+    worker_bytes: int = 0
+    """On the first device, for a rollout worker there."""
 
     @property
     def host_bytes(self) -> int:
-        return self.other_bytes + self.num_ranks_on_host * self.rank_bytes
+        ranks = self.num_ranks_on_host * self.rank_bytes
+        return self.other_bytes + (ranks + self.worker_bytes if self.num_ranks_on_host else 0)
 
     @property
     def gpu_bytes(self) -> int:
-        """The bytes on each GPU. The ranks are either all on GPUs or all on the host."""
-        return 0 if self.num_ranks_on_host else self.rank_bytes
+        """The bytes on the fullest GPU. The ranks are either all on GPUs or all on the host."""
+        return 0 if self.num_ranks_on_host else self.rank_bytes + self.worker_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,24 +140,42 @@ def _put_off_bytes(spec: RunSpec) -> int:
 
 
 def estimate_memory(
-    spec: RunSpec, devices: Sequence[str], preferences: Preferences, is_sharded: bool
+    spec: RunSpec,
+    devices: Sequence[str],
+    preferences: Preferences,
+    is_sharded: bool,
+    worker: str = "",
 ) -> MemoryEstimate:
-    """Estimates a node with a rank on each of `devices`. Without any, it starts no learner."""
+    """Estimates a node with a rank on each of `devices`. Without any, it starts no learner.
+    `worker` is the backend of its rollout worker, which in an rl run every node has."""
     if not devices:
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
     traits = best_traits(devices[0])  # so that no node is refused that could train
     fit = smallest_fit(spec, preferences, traits)
-    rank = learner_bytes(spec, fit, traits)
+    rank, beside = learner_bytes(spec, fit, traits), 0
     other = DAEMON_FIXED_BYTES + daemon_bytes(spec) + len(devices) * LEARNER_FIXED_BYTES
     if is_sharded:
         rank -= bytes_saved_by_sharding(spec, fit, len(devices))
         other += _gathered_on_host_bytes(spec, fit)
-    return MemoryEstimate(rank, other, len(devices) if traits.shares_host_memory else 0)
+    if worker or spec.rl:
+        other += _worker_host_bytes(spec)
+        if shares_memory(spec, devices[0]):
+            beside = worker_bytes(spec, fit.precision, traits, worker or TORCH)
+        else:
+            other += worker_bytes(spec, fit.precision, CPU, worker or TORCH)
+    return MemoryEstimate(rank, other, len(devices) if traits.shares_host_memory else 0, beside)
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:
-    """The host memory of a whole node that trains on the CPU."""
-    return learner_bytes(spec, fit) + daemon_bytes(spec) + DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
+    """The host memory of a whole node that trains on the CPU, and in an rl run generates."""
+    worker = _worker_host_bytes(spec) + worker_bytes(spec, fit.precision) if spec.rl else 0
+    fixed = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
+    return learner_bytes(spec, fit) + daemon_bytes(spec) + fixed + worker
+
+
+def _worker_host_bytes(spec: RunSpec) -> int:
+    assert spec.genesis
+    return LEARNER_FIXED_BYTES + ROLLOUTS_BYTES_PER_PARAMETER * spec.genesis.num_parameters
 
 
 def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
@@ -163,7 +187,7 @@ def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
     """The weights before they are sharded, or the moments while they are saved."""
     assert spec.genesis
     trained = spec.genesis.num_parameters
-    frozen = state_bytes(spec, fit.precision) - trained * TRAINED_BYTES_PER_PARAMETER
+    frozen = frozen_bytes(spec, fit.precision)
     return max(frozen + trained * VECTOR_BYTES_PER_PARAMETER, trained * MOMENTS_BYTES_PER_PARAMETER)
 
 
@@ -181,7 +205,6 @@ def daemon_bytes(spec: RunSpec) -> int:
         + (sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if num_held and spec.autoscales else 0)
         + num_held * _payload_bytes(spec, sum(sizes))
         + sum(sizes) * _strategy_bytes_per_parameter(spec)
-        + trajectory_cache_bytes(spec)
     )
 
 
@@ -217,18 +240,6 @@ def _audit_input_bytes(payload_bytes: int) -> int:
 def first_files(spec: RunSpec) -> set[RunFile]:
     """The run's files that a node holds when it starts: all but the later shards."""
     return set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
-
-
-def stored_precision(spec: RunSpec) -> Precision:
-    """The precision that holds a frozen language model as it is stored, by the size of its files.
-    Everything else is held in float32."""
-    footprint = spec.footprint
-    if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.traits.rolls_out:
-        return "float32"
-    if footprint.base_is_4bit:
-        return "4bit"
-    num_bytes = sum(file.num_bytes for file in listed(spec, "base/"))
-    return "bf16" if num_bytes < 3 * footprint.num_frozen_parameters else "float32"
 
 
 def scorer_bytes(spec: RunSpec) -> int:
@@ -293,6 +304,5 @@ def _payload_bytes(spec: RunSpec, num_values: int) -> int:
 
 def _strategy_bytes_per_parameter(spec: RunSpec) -> int:
     if spec.rl:
-        reference = REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
-        return ROLLOUTS_BYTES_PER_PARAMETER + reference
+        return REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
     return mixing_bytes_per_parameter(spec)

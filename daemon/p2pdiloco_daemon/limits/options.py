@@ -55,6 +55,10 @@ class NodeOptions:
     say: Callable[[str], None] = lambda _lines: None
     """Shows lines to the person."""
 
+    def worker(self, spec: RunSpec) -> str:
+        """Returns the backend of the node's rollout worker; empty if it has none."""
+        return self.rollout_backend if self.rollouts or spec.traits.rolls_out else ""
+
     def require_suitable(self, spec: RunSpec) -> None:
         """Raises UserError for an option that this run cannot honour."""
         if self.more_devices and spec.traits.rolls_out:
@@ -86,10 +90,17 @@ class NodeOptions:
                 f"{flag} is for the frozen base under an adapter, but the run {spec.name} trains "
                 f"all weights; leave out {flag}"
             )
-        if spec.footprint and spec.footprint.base_is_4bit and not self.attaches:
-            self._require_4bit_base(spec)
+        if spec.footprint and not self.attaches:
+            self._require_base(spec, spec.footprint.base_is_4bit)
 
-    def _require_4bit_base(self, spec: RunSpec) -> None:
+    def _require_base(self, spec: RunSpec, is_4bit: bool) -> None:
+        if not is_4bit:
+            if spec.rl and spec.rl.is_tolerant and self.preferences.precision == "4bit":
+                raise UserError(
+                    f"--precision 4bit changes the base of the run {spec.name}, so other members "
+                    "would refuse this node's rollouts; take --precision bf16"
+                )
+            return
         problem = f"the base of the run {spec.name} is in 4 bits"
         if find_spec("bitsandbytes") is None:
             raise UserError(

@@ -59,7 +59,8 @@ logger = logging.getLogger(__name__)
 
 
 def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
-    return estimate_memory(spec, _devices(options), options.preferences, options.is_sharded)
+    ranks = _devices(options), options.preferences, options.is_sharded
+    return estimate_memory(spec, *ranks, options.worker(spec))
 
 
 async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
@@ -151,7 +152,7 @@ def _advice(spec: RunSpec, options: NodeOptions) -> str:
         least = learner_bytes(spec, smallest_fit(spec, Preferences()))
         if least < learner_bytes(spec, smallest_fit(spec, wanted)):
             ways.append("let the node choose precision, micro-batch and gradient checkpointing")
-        if spec.adapter and wanted.precision != "4bit":
+        if spec.adapter and not spec.rl and wanted.precision != "4bit":
             ways.append("try --precision 4bit")
     return f"{', '.join(ways)}, or join from a larger machine"
 

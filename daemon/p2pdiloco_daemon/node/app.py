@@ -140,7 +140,7 @@ async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) 
 
 async def _train(context: NodeContext, signed: SignedSpec) -> None:
     """Trains in the run until the node is stopped."""
-    generates = bool(context.options.rollouts or signed.spec.traits.rolls_out)
+    generates = bool(context.options.worker(signed.spec))
     context.control.num_workers = 1 + len(context.options.more_devices) + generates
     control, options = context.control, context.options
     context.status.idle_gpus = options.idle_gpus
@@ -219,6 +219,8 @@ async def _generating(
         device=context.options.device,
         threads=context.control.threads,
         backend=context.options.rollout_backend,
+        preferences=context.options.preferences,
+        budget_bytes=_budget(context, run),
         directory=str(context.node_dir.directory),
         forkserver=context.options.forkserver,
     )
@@ -316,12 +318,14 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
         more_devices=context.options.more_devices,
         is_sharded=context.options.is_sharded,
         threads=context.control.threads,
-        budget_bytes=_learner_budget(context, run),
+        budget_bytes=_budget(context, run),
+        worker=context.options.worker(run.signed.spec),
         forkserver=context.options.forkserver,
     )
 
 
-def _learner_budget(context: NodeContext, run: RunContext) -> int:
+def _budget(context: NodeContext, run: RunContext) -> int:
+    """Returns the host memory that the node's limit leaves for learner and rollout worker."""
     if (limit := context.control.limits.memory_bytes) is None:
         return UNLIMITED
     taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.relief.num_bytes

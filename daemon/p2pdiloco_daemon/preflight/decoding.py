@@ -10,7 +10,7 @@ from p2pdiloco.spec import RunSpec
 
 def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
     """Raises UserError if a rollout worker would refuse the model. Leaves it unfit to train."""
-    prepare_and_check(model)
+    prepare_and_check(model, is_exact=spec.rolls_out_exactly)
     if spec.data.sequence_length > num_positions(model):
         raise UserError(
             f"data.sequence_length is {spec.data.sequence_length}, but the rollout engine can give "

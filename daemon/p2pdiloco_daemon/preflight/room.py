@@ -16,11 +16,11 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.learn.mixed_precision import fastest_precision
 from p2pdiloco.models.accelerators import activate
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.fit import USABLE_SHARE, Precision
+from p2pdiloco.models.fit import USABLE_SHARE, Precision, stored_precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.learner.device import choose_device
-from p2pdiloco_daemon.limits.estimates import SCORER_FIXED_BYTES, scorer_bytes, stored_precision
+from p2pdiloco_daemon.limits.estimates import SCORER_FIXED_BYTES, scorer_bytes
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 

@@ -32,6 +32,7 @@ from p2pdiloco.models.fit import (
     learner_bytes,
     plan_fit,
     smallest_fit,
+    stored_precision,
 )
 from p2pdiloco.models.probes import is_untrained_token, require_same_logits
 from p2pdiloco.models.run_model import set_weights
@@ -44,8 +45,8 @@ from p2pdiloco.spec.files import RunFiles, listed, training_shards
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
-from p2pdiloco_daemon.limits.backends import rollout_device
-from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes, stored_precision
+from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes
+from p2pdiloco_daemon.limits.worker_needs import rollout_device
 from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
@@ -155,7 +156,10 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
     difference = require_same_logits(model, task.probe(model), expected)
     step = _take_step(built, task.files, model, room, precision)
     if spec.traits.rolls_out:
-        require_decodable(model.to(rollout_device(room.device)), spec)
+        if room.precision != "float32":
+            del model  # It has no room beside the other.
+            model = task.policy(room.precision, room.device)
+        require_decodable(model.to(rollout_device(spec, room.device)), spec)
     return _Tried(difference, step)
 
 
@@ -169,7 +173,7 @@ def _room_for_base(spec: RunSpec) -> Room:
         fit = Fit(room.precision, 1, gradient_checkpointing=True)
         return learner_bytes(spec, fit, traits_of(room.device))
 
-    return find_room([stored] if spec.traits.rolls_out else precisions, needed_bytes)
+    return find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes)
 
 
 def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:

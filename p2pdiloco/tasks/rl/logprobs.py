@@ -24,6 +24,8 @@ TREE_NODES_MAX = 2048
 """A tree needs a square mask, and attention to all of it."""
 TREE_SHARE_MAX = 0.75
 """A tree with more of the rows' tokens saves too little for that."""
+_ROUNDINGS = 8
+"""The relative difference between a tree and its rows, in epsilons of 16 bits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,14 +65,15 @@ def generated_logprobs(
 
 
 @torch.no_grad()
-def takes_trees(model: torch.nn.Module) -> bool:
+def takes_trees(model: torch.nn.Module, dtype: torch.dtype = torch.float32) -> bool:
     """Whether the model gives a tree what it gives its rows. One that derives positions from the
-    order of its inputs, or has recurrent layers, does not."""
+    order of its inputs, or has recurrent layers, does not. `dtype` is that of its products."""
     device = next(model.parameters()).device
     tokens_BT = torch.tensor([[1, 2, 3, 4, 5, 6], [1, 2, 3, 4, 7, 8]], device=device)
     logprobs = partial(generated_logprobs, model, tokens_BT, (tokens_BT > 4).float(), 1.0)
+    rounding = max(1e-5, _ROUNDINGS * torch.finfo(dtype).eps)
     try:
-        return torch.allclose(logprobs(shares_prefixes=True), logprobs(), atol=1e-4)
+        return torch.allclose(logprobs(shares_prefixes=True), logprobs(), rounding, atol=1e-4)
     except (RuntimeError, ValueError, TypeError, IndexError):
         return False
 

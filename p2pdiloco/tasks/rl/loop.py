@@ -10,8 +10,10 @@ from collections.abc import Sequence
 
 import torch
 
-from p2pdiloco.learn.local_model import LocalModel, StepResult
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.learn.inner_loop import FittedLoop
+from p2pdiloco.learn.local_model import StepResult
+from p2pdiloco.models.fit import BATCH_TOKENS_MAX as BATCH_TOKENS_MAX  # a released name
+from p2pdiloco.models.fit import Fit, rl_micro_batch_size, rl_pass_tokens
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.logprobs import takes_trees
@@ -20,11 +22,6 @@ from p2pdiloco.tasks.rl.packing import batches, batches_by_prompt, totals_of
 from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
 from p2pdiloco.tasks.rl.shares import Part, Shares
 from p2pdiloco.tasks.rl.step import Gradient, accumulate
-
-BATCH_TOKENS_MAX = 8192
-"""Tokens per forward pass of a new model, which is small."""
-GROUP_TOKENS_MAX = 2048
-"""Tokens per forward pass of a pretrained model, counted before prefixes are merged."""
 
 
 def shares_of(spec: RunSpec) -> Shares:
@@ -36,7 +33,7 @@ def shares_of(spec: RunSpec) -> Shares:
     )
 
 
-class RlLoop(LocalModel):
+class RlLoop(FittedLoop):
     """The GRPO loop. Dropout is off, as it was when the episodes were rolled out."""
 
     def __init__(
@@ -48,12 +45,15 @@ class RlLoop(LocalModel):
         device: torch.device | str = "cpu",
         fit: Fit | None = None,
     ) -> None:
-        super().__init__(model, spec.inner, fragments, device)
+        fit = fit or Fit("float32", rl_micro_batch_size(spec))
+        super().__init__(model, spec.inner, fragments, device, fit)
         self.model.eval()
         self.shares = shares
         self._is_pretrained = spec.model.checkpoint is not None
-        self._shares_prefixes = self._is_pretrained and takes_trees(self.model)
-        self._checkpoints = bool(fit and fit.gradient_checkpointing)
+        with self._precision.autocast():
+            dtype = self._precision.dtype
+            self._shares_prefixes = self._is_pretrained and takes_trees(self.model, dtype)
+        self._pass_tokens_max, self._length_max = rl_pass_tokens(spec), spec.data.sequence_length
         self._temperature = rl_of(spec).temperature
         self._loss_rules = loss_rules_of(spec)
         self._reference_steps = rl_of(spec).reference_steps
@@ -73,7 +73,8 @@ class RlLoop(LocalModel):
             self.count_step(part.num_tokens)
             self.shares.record_step(part, None)
             return StepResult(0.0, part.num_tokens)
-        gradient = self._accumulate(part, totals_of(part.chosen, self._num_tokens_max))
+        totals = totals_of(part.chosen, self._num_tokens_max)
+        gradient = self._with_room(lambda: self._accumulate(part, totals), len(part.chosen))
         num_tokens = self._end_step(part.num_tokens)
         if not num_tokens:
             self.count_step(0)
@@ -81,19 +82,18 @@ class RlLoop(LocalModel):
         return StepResult(gradient.loss, num_tokens)
 
     def _accumulate(self, part: Part, totals: Totals) -> Gradient:
-        if self._is_pretrained:
-            parts = batches_by_prompt(part.chosen, GROUP_TOKENS_MAX)
-        else:
-            parts = batches(part.chosen, BATCH_TOKENS_MAX)
+        num_tokens = min(self._pass_tokens_max, self.fit.micro_batch_size * self._length_max)
+        batched = batches_by_prompt if self._is_pretrained else batches
         return accumulate(
             self.model,
-            parts,
+            batched(part.chosen, num_tokens),
             totals,
             self._loss_rules,
             self._temperature,
             self._reference,
             shares_prefixes=self._shares_prefixes,
-            checkpoints=self._checkpoints,
+            checkpoints=self.fit.gradient_checkpointing,
+            precision=self._precision,
         )
 
     def _update_reference(self) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import torch
 
+from p2pdiloco.learn.mixed_precision import MixedPrecision
 from p2pdiloco.tasks.rl.logprobs import generated_logprobs
 from p2pdiloco.tasks.rl.losses import LossRules, Totals, drift, policy_loss
 from p2pdiloco.tasks.rl.packing import Batch
@@ -31,22 +32,25 @@ def accumulate(
     *,
     shares_prefixes: bool = False,
     checkpoints: bool = False,
+    precision: MixedPrecision | None = None,
 ) -> Gradient:
     """Adds the gradient of the loss of all parts to the parameters' `grad`. `temperature` is the
     one at which the tokens were drawn; the policy is held to the `reference`, if there is one."""
     device = next(model.parameters()).device
+    precision = precision or MixedPrecision("float32", device)
     loss = off_policy = 0.0
     num_tokens = 0
     for part in parts:
         tokens_BT, behaviour_BT = part.tokens_BT.to(device), part.behaviour_BT.to(device)
         mask_BT = part.mask_BT.to(device)
         arguments = tokens_BT, mask_BT, temperature
-        logprobs_BT = generated_logprobs(
-            model, *arguments, shares_prefixes=shares_prefixes, checkpoints=checkpoints
-        )
+        with precision.autocast():
+            logprobs_BT = generated_logprobs(
+                model, *arguments, shares_prefixes=shares_prefixes, checkpoints=checkpoints
+            )
         reference_BT = None
         if reference is not None:
-            with torch.no_grad():
+            with torch.no_grad(), precision.autocast():
                 reference_BT = generated_logprobs(
                     reference, *arguments, shares_prefixes=shares_prefixes
                 )
@@ -59,7 +63,7 @@ def accumulate(
             rules,
             reference_BT,
         )
-        share.backward()  # type: ignore[no-untyped-call]
+        precision.backward(share)
         part_tokens = int(part.mask_BT.sum().item())
         loss += share.item()
         off_policy += drift(logprobs_BT, behaviour_BT, mask_BT) * part_tokens

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cache
 from importlib.util import find_spec
 from itertools import count
+from pathlib import Path
 
 import pytest
 import torch
@@ -22,10 +23,17 @@ from rollout_builders import (
 )
 from transformers import PreTrainedModel
 
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.policy import cast
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
-from p2pdiloco.rollout.sampling import Sampling
+from p2pdiloco.rollout.sampling import Sampling, compare, noise_key
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.rollout.verify import plain_logits
+from p2pdiloco.spec import AdapterSpec
 
 LIMITS = Limits(num_rows_max=4, num_waiting_max=10, cache_bytes=1 << 25)
 VLLM = pytest.param(
@@ -256,3 +264,90 @@ def test_its_pace_is_known_once_it_is_calibrated(backend: Backend) -> None:
     expected = [choice.token for choice in tokens_by_the_rule(model_of(0), request)]
     assert tokens_of(generate(backend, [request])) == {request.id: expected}
     assert backend.busy_s > busy_s
+
+
+GAP_MAX = 0.3
+"""Twice the error of a logit of these models in bf16. Another policy's tokens are far beyond."""
+
+
+def adapted(folder: Path, seed: int | None = None) -> PreTrainedModel:
+    """The base in its stored bf16 with a new adapter, or with a seed a trained one in float32."""
+    model = load_checkpoint(str(folder), "bf16" if seed is None else "float32")
+    add_adapter(model, AdapterSpec(rank=4, alpha=8.0), seed=0)
+    generator = torch.Generator().manual_seed(seed or 0)
+    for weight in trained_parameters(model).values() if seed is not None else ():
+        weight.data.normal_(std=0.1, generator=generator)
+    return model.eval()
+
+
+def tolerant(name: str, model: PreTrainedModel) -> Backend:
+    ticks = count()
+    if name == "torch":
+        cast(model, torch.bfloat16)
+        drafter = SuffixDrafter()
+        return Engine(model, LIMITS, lambda: next(ticks) / 1000, drafter=drafter, is_exact=False)
+    from p2pdiloco.rollout.vllm_engine import VllmEngine
+
+    made = VllmEngine(
+        model, LIMITS, lambda: next(ticks) / 1000, length_max=POSITIONS, is_exact=False
+    )
+    assert not any(p.numel() for n, p in model.named_parameters() if ".lora_" not in n)
+    return made
+
+
+@torch.no_grad()
+def largest_gap(model: PreTrainedModel, request: Request, answer: list[int]) -> float:
+    start, sampling = len(request.prompt), request.sampling
+    logits_NV = plain_logits(model, [*request.prompt, *answer[:-1]])[start - 1 :]
+    keys = [noise_key(sampling.seed, request.trajectory, start + i) for i in range(len(answer))]
+    return max(gap for gap, _logprob in compare(logits_NV, sampling, keys, answer))
+
+
+@pytest.mark.parametrize("has_adapter", [False, True])
+@pytest.mark.parametrize("name", ["torch", VLLM])
+def test_in_16_bits_tokens_drafts_and_replays_follow_each_policy(
+    name: str, has_adapter: bool, tmp_path: Path
+) -> None:
+    model_of(0, tied=True).to(torch.bfloat16).save_pretrained(tmp_path)
+    backend = tolerant(name, adapted(tmp_path) if has_adapter else model_of(0, tied=True))
+    policies = [adapted(tmp_path, s) if has_adapter else model_of(s, tied=True) for s in (1, 2)]
+    samplings = (Sampling(seed=1), Sampling(seed=2, temperature=0.7))
+    wanted = requests(6, num_tokens=24, samplings=samplings)
+    wanted[0] = replace(wanted[0], prompt=wanted[0].prompt * 20)  # more than a chunk
+    for version, (policy, other) in enumerate(zip(policies, policies[::-1], strict=True)):
+        backend.swap(trained_parameters(policy), version)
+        for request in wanted:
+            backend.submit(request)
+        begun = backend.step()
+        tokens, places = wanted[0].prompt, [0, 5, 200, 479]
+        with torch.inference_mode():
+            replayed_NV = torch.cat(list(backend.logits(tokens, places, 3))).float()
+            right_NV = plain_logits(policy, tokens)[places]
+        torch.testing.assert_close(replayed_NV, right_NV, rtol=0, atol=GAP_MAX)
+        answers = tokens_of(drain(backend))
+        for progress in begun:
+            answers[progress.id][:0] = [token.token for token in progress.tokens]
+        assert {len(answer) for answer in answers.values()} == {24}
+        assert max(largest_gap(policy, r, answers[r.id]) for r in wanted) < GAP_MAX
+        assert max(largest_gap(other, r, answers[r.id]) for r in wanted) > 3 * GAP_MAX
+    assert (backend.dtype, backend.referee.margin) == (torch.bfloat16, 0)
+    if name == "torch" or find_spec("arctic_inference"):
+        [new] = requests(1, num_tokens=24, seed=8)
+        num_held, known = backend.num_held, tokens_of(generate(backend, [new]))[new.id]
+        backend.learn(known)
+        again = tokens_of(generate(backend, [new]))[new.id]
+        assert largest_gap(policies[1], new, again) < GAP_MAX
+        assert backend.num_held > num_held + 8
+    backend.calibrate()
+    assert backend.pace.prefill_tokens_per_s > 0
+
+
+def test_a_frozen_base_in_16_bits_stays_in_the_pages_of_its_file(tmp_path: Path) -> None:
+    model_of(0, tied=True).to(torch.bfloat16).save_pretrained(tmp_path)
+    model = adapted(tmp_path)
+    frozen = [p for name, p in model.named_parameters() if ".lora_" not in name]
+    before = [p.data_ptr() for p in frozen]
+    engine = tolerant("torch", model)
+    engine.swap(trained_parameters(adapted(tmp_path, 1)), 1)
+    generate(engine, requests(2, num_tokens=4))
+    assert [p.data_ptr() for p in frozen] == before

@@ -5,6 +5,8 @@ Weights travel in shared memory, one float32 vector per fragment. Numeric arrays
 
 from dataclasses import dataclass
 
+from p2pdiloco_daemon.learner.messages import UNLIMITED
+
 # Commands, from the daemon to the worker.
 
 
@@ -19,11 +21,14 @@ class Start:
     threads: int
     rows_max: int
     waiting_max: int
-    cache_bytes: int
     backend: str
     """One of `limits.backends.BACKENDS`."""
     directory: str = ""
     """The node's directory, which holds the run's files."""
+    preferences: str = "{}"
+    """A `p2pdiloco.models.fit.Preferences` as JSON."""
+    budget_bytes: int = UNLIMITED
+    """The host memory that the node's limit leaves for worker and learner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +114,8 @@ class Ready:
     device: str
     chats: bool = False
     """Whether the model has a chat template."""
+    plan: str = ""
+    """Its precision and cache, for the log."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,16 +14,17 @@ import sys
 import time
 from array import array
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import assert_never, get_args
+from typing import TypeVar, assert_never, get_args
 
 import torch
-from transformers import PreTrainedModel
 
-from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.models.accelerators import activate
-from p2pdiloco.models.presets import has_adapter
+from p2pdiloco.errors import P2PDilocoError, UserError, install_command
+from p2pdiloco.learn.inner_loop import is_out_of_memory
+from p2pdiloco.models.accelerators import activate, float_type, limit_memory
+from p2pdiloco.models.fit import USABLE_SHARE, Preferences, stored_precision
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
@@ -33,8 +34,11 @@ from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
+from p2pdiloco_daemon.learner.fitting import KERNEL_BYTES, measure_device
 from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.limits.worker_needs import WorkerPlan, plan_worker
 from p2pdiloco_daemon.rl.user_code.task import OwnTask, code_of
 from p2pdiloco_daemon.rl.worker.detokenizer import Detokenizer, OpenCompletion, detokenizer_of
 from p2pdiloco_daemon.rl.worker.messages import (
@@ -72,6 +76,7 @@ NO_VERSION = -1
 """The policy version before the first weights."""
 
 Clock = Callable[[], float]
+T = TypeVar("T")
 
 
 class WorkerSocket:
@@ -164,7 +169,18 @@ class RolloutProcess:
         if self._engine.has_work:
             self._step()
         if self._turns is not None and self._turns.has_checks:
-            self._turns.check_next()
+            self._with_room(self._turns.check_next)
+
+    def _with_room(self, work: Callable[[], T]) -> T:
+        """Repeats the work with a smaller engine until it has the memory."""
+        while True:
+            try:
+                return work()
+            except (MemoryError, RuntimeError) as error:
+                if not is_out_of_memory(error):
+                    raise
+            self._engine.shrink()
+            self._control.post(Noted("the rollout worker ran out of memory, and now takes less"))
 
     def _handle(self, command: Command) -> None:
         match command:
@@ -235,9 +251,9 @@ class RolloutProcess:
             for slot in fragment.slots
         }
         is_first = self._engine.version == NO_VERSION
-        self._engine.swap(weights, command.version)
+        self._with_room(partial(self._engine.swap, weights, command.version))
         if is_first:
-            self._engine.calibrate()
+            self._with_room(self._engine.calibrate)
         if self._turns is not None:
             self._turns.policy_changed()
         self._report_speeds()
@@ -245,7 +261,7 @@ class RolloutProcess:
 
     def _step(self) -> None:
         started, engine_s = self._clock(), self._engine.busy_s
-        for progress in self._engine.step():
+        for progress in self._with_room(self._engine.step):
             answer = self._answers.get(progress.id)
             if answer is not None:
                 self._report_progress(progress, answer)
@@ -358,20 +374,16 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     spec = task.spec
     fragments = fragments_of(spec)
     activate(start.device, is_exact=True)
-    model = task.model(device=start.device)
-    limits = Limits(
-        cache_bytes=start.cache_bytes,
-        num_rows_max=start.rows_max,
-        num_waiting_max=start.waiting_max,
-    )
-    engine = _backend(start.backend, model, limits, spec.data.sequence_length)
+    engine = _backend(start, task, control)
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
-    detokenizer, turns = detokenizer_of(task, model.generation_config), None
+    detokenizer, turns = detokenizer_of(task, engine.model.generation_config), None
     if spec.rl is not None:
         own = _own_task(spec, files, control) if spec.code_digest else None
         transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
         turns = Turns(engine, partial(rulebook_of, spec, start.run_id, task=own), transcriber.post)
-    control.post(Ready(start.device, detokenizer.chats))
+    dtype = str(engine.dtype).removeprefix("torch.")
+    plan = f"in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
+    control.post(Ready(start.device, detokenizer.chats, plan))
     length_max = spec.data.sequence_length
     return RolloutProcess(control, memory, fragments, engine, detokenizer, length_max, turns)
 
@@ -386,16 +398,41 @@ def _own_task(spec: RunSpec, files: RunFiles, control: WorkerSocket) -> OwnTask:
     return OwnTask(rl_of(spec), code_of(spec, files), tell=note, on_call=note)
 
 
-def _backend(name: str, model: PreTrainedModel, limits: Limits, length_max: int) -> Backend:
-    on_cpu = model.device.type == "cpu"
-    clock = time.process_time if on_cpu else time.perf_counter
-    if name == TORCH:
-        return Engine(model, limits, clock, drafter=SuffixDrafter(), version=NO_VERSION)
-    if has_adapter(model):
-        raise UserError("vLLM cannot follow an adapter here; use --rollout-backend torch")
-    from p2pdiloco.rollout.vllm_engine import VllmEngine  # vLLM is optional.
+def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
+    spec, wanted = task.spec, Preferences.model_validate_json(start.preferences)
+    plan = _plan(start, spec, wanted)
+    limit_memory(start.device, int(plan.total_bytes / USABLE_SHARE) + KERNEL_BYTES)
+    limits = Limits(
+        cache_bytes=plan.cache_bytes, num_rows_max=start.rows_max, num_waiting_max=start.waiting_max
+    )
+    clock = time.process_time if start.device == "cpu" else time.perf_counter
+    is_exact = spec.rolls_out_exactly
+    if start.backend == TORCH:
+        model, drafter = task.policy(plan.precision, start.device), SuffixDrafter()
+        return Engine(model, limits, clock, drafter=drafter, version=NO_VERSION, is_exact=is_exact)
+    if "4bit" in (wanted.precision, stored_precision(spec)):
+        raise UserError("vLLM cannot load a base in 4 bits; use --rollout-backend torch")
+    from p2pdiloco.rollout import vllm_engine, vllm_runner  # vLLM is optional.
 
-    return VllmEngine(model, limits, clock, length_max=length_max, version=NO_VERSION)
+    if not vllm_runner.CAN_DRAFT:
+        control.post(Noted(f"vLLM drafts nothing without {install_command('arctic-inference')}"))
+    return vllm_engine.VllmEngine(
+        task.model(device=start.device) if is_exact else task.model(stored_precision(spec)),
+        limits,
+        clock,
+        length_max=spec.data.sequence_length,
+        version=NO_VERSION,
+        is_exact=is_exact,
+        device=start.device,
+        dtype=wanted.precision and float_type(wanted.precision),
+    )
+
+
+def _plan(start: Start, spec: RunSpec, wanted: Preferences) -> WorkerPlan:
+    device = measure_device(spec, start.device, start.threads)
+    if device.traits.shares_host_memory:
+        device = replace(device, free_bytes=min(device.free_bytes, start.budget_bytes))
+    return plan_worker(spec, device, wanted, start.backend, start.rows_max)
 
 
 if __name__ == "__main__":

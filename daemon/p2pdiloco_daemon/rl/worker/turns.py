@@ -84,7 +84,11 @@ class Turns:
             self._post(_played(completed))
 
     def check_next(self) -> None:
-        command = self._checks.popleft()
+        """Answers the oldest check. It stays queued if memory runs out."""
+        self._check(self._checks[0])
+        self._checks.popleft()
+
+    def _check(self, command: Check) -> None:
         if self._player is None or command.step > self._engine.version:
             self._post(RequestRefused(command.id, _not_yet(command.step), is_busy=True))
             return

@@ -9,14 +9,17 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import get_args
 
 import numpy as np
 
+from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.backends import TORCH, cache_bytes, rollout_device
+from p2pdiloco_daemon.learner.messages import UNLIMITED
+from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.limits.worker_needs import rollout_device
 from p2pdiloco_daemon.rl.worker.interface import (
     RolloutsBusy,
 )
@@ -116,6 +119,8 @@ class RolloutOptions:
     device: str = "cpu"
     threads: int = 1
     backend: str = TORCH
+    preferences: Preferences = field(default_factory=Preferences)
+    budget_bytes: int = UNLIMITED
     forkserver: Forkserver | None = None
     directory: str = ""
     """The node's directory, which holds the run's files."""
@@ -188,13 +193,14 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         return Start(
             spec=self._options.spec.model_dump_json(),
             run_id=self._options.run_id,
-            device=rollout_device(self._options.device),
+            device=rollout_device(self._options.spec, self._options.device),
             threads=self._options.threads,
             rows_max=ROWS_MAX,
             waiting_max=WAITING_MAX + TURNS_MAX,
-            cache_bytes=cache_bytes(self._options.spec),
             backend=self._options.backend,
             directory=self._options.directory,
+            preferences=self._options.preferences.model_dump_json(),
+            budget_bytes=self._options.budget_bytes,
         )
 
     def _on_exit(self, reason: str) -> None:
@@ -218,6 +224,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                 logger.warning("%s", message.text)
             case Ready():
                 child.is_ready, self.chats = True, message.chats
+                logger.info("%s generates on %s, %s", self.name, message.device, message.plan)
             case _:
                 pass
         self._on_message(message)

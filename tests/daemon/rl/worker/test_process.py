@@ -24,6 +24,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
     Installed,
     InstallWeights,
     Message,
+    Noted,
     Progressed,
     RequestRefused,
     Speeds,
@@ -274,3 +275,22 @@ def test_text_is_shown_once_no_stop_can_take_it_back(
 class PlainTokenizer(LetterTokenizer):
     def decode(self, tokens: Sequence[int]) -> str:
         return "".join(map(chr, tokens))
+
+
+def test_a_step_that_runs_out_of_memory_is_repeated_with_less(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def tokens(messages: list[Message]) -> bytes:
+        return b"".join(each.tokens for each in messages if isinstance(each, Progressed))
+
+    def run(works: Sequence[object]) -> object:
+        if next(steps) == 3:
+            raise MemoryError
+        return usual(works)
+
+    stage.play(stage.weights())
+    wanted, usual, steps = tokens(stage.play(submit())), stage.engine.run, itertools.count()
+    monkeypatch.setattr(stage.engine, "run", run)
+    messages = stage.play(submit(2))
+    assert tokens(messages) == wanted
+    assert Noted("the rollout worker ran out of memory, and now takes less") in messages
