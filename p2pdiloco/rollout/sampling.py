@@ -13,6 +13,9 @@ Nobody has z itself: float32 logits differ in the last bits with the shape of th
 takes logits that are within `margin` of z, each, and says of its answer whether every z that close
 gives the same one. The tie-breaker (verify.py) decides uncertain tokens.
 
+A run with tolerant verification has no z: each worker applies the rule to its own logits, with a
+margin of 0, and `compare` measures how far its tokens fall short. Neither needs float64.
+
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
 
@@ -20,7 +23,7 @@ Shapes: N decisions, V tokens in the vocabulary, C contenders among them.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
@@ -76,12 +79,12 @@ def noise_key(seed: int, trajectory: str, position: int) -> int:
     return int.from_bytes(digest, "little", signed=True)
 
 
-def gumbel(keys_N: Tensor, vocabulary: int) -> Tensor:
-    """Standard Gumbel noise [N, V], float64: -log(-log u), u from SplitMix64 at counter key + i.
+def gumbel(keys_N: Tensor, vocabulary: int, dtype: torch.dtype = torch.float64) -> Tensor:
+    """Standard Gumbel noise [N, V]: -log(-log u), u from SplitMix64 at counter key + i.
 
-    52 bits make u; it is never 0 or 1, so the noise is finite.
+    52 bits make u; it is never 0 or 1, so the noise is finite. Float32 gives it to within 1e-5.
     """
-    return _noise(_mixed(keys_N, vocabulary))
+    return _noise(_mixed(keys_N, vocabulary), dtype)
 
 
 def _mixed(keys_N: Tensor, vocabulary: int) -> Tensor:
@@ -91,9 +94,13 @@ def _mixed(keys_N: Tensor, vocabulary: int) -> Tensor:
     return bits_NV.bitwise_xor_(_shifted(bits_NV, 27)).mul_(_MIX_2)
 
 
-def _noise(mixed: Tensor) -> Tensor:
-    uniform = (_shifted(mixed ^ _shifted(mixed, 31), 12).double() + 0.5).mul_(2.0**-52)
-    return uniform.log_().neg_().log_().neg_()
+def _noise(mixed: Tensor, dtype: torch.dtype) -> Tensor:
+    bits = _shifted(mixed ^ _shifted(mixed, 31), 12)
+    log_u = bits.to(dtype).add_(0.5).mul_(2.0**-52).log_()
+    if dtype != torch.float64:  # The loudest noise has a u that would round to 1.
+        rest = ((1 << 52) - bits).to(dtype).sub_(0.5).mul_(2.0**-52)
+        log_u = torch.where(rest < 0.5, rest.neg().log1p_(), log_u)
+    return log_u.neg_().log_().neg_()
 
 
 def _shifted(bits: Tensor, places: int) -> Tensor:
@@ -105,10 +112,44 @@ def decide(
     logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int], margin: float
 ) -> list[Choice]:
     """The token of each row. `certain` holds if no change of the logits by up to `margin` each can
-    change the token; with margin 0 the token is the rule itself, applied to these logits."""
-    num_rows = max(1, _LOGITS_AT_ONCE // logits_NV.shape[1] if logits_NV.is_cpu else len(keys))
-    spans = (slice(first, first + num_rows) for first in range(0, len(keys), num_rows))
-    return [c for s in spans for c in _decide(logits_NV[s].double(), samplings[s], keys[s], margin)]
+    change the token. With margin 0 the token is the rule itself, applied to these logits in their
+    own precision, or at least float32."""
+    dtype = torch.float64 if margin else torch.promote_types(logits_NV.dtype, torch.float32)
+    return [
+        choice
+        for span in _spans(logits_NV)
+        for choice in _decide(logits_NV[span].to(dtype), samplings[span], keys[span], margin)
+    ]
+
+
+def compare(
+    logits_NV: Tensor, sampling: Sampling, keys: Sequence[int], tokens: Sequence[int]
+) -> Iterator[tuple[float, float]]:
+    """Yields the gap and the log-probability of each claimed token, computed in float32.
+
+    The gap is how much its logit would have to rise for the token to win: 0 for the rule's own
+    choice, and at most twice the largest error of a logit for that of an honest worker, at any
+    temperature. With top-k or top-p it is a lower bound, since a rival that falls behind the token
+    may be cut off.
+    """
+    is_cut = sampling.top_k is not None or sampling.top_p < 1
+    keys_N, tokens_N = torch.tensor([keys, tokens], dtype=torch.int64, device=logits_NV.device)
+    for span in _spans(logits_NV):
+        some_NV, claimed_N1 = logits_NV[span].float(), tokens_N[span, None]
+        noise_NV = gumbel(keys_N[span], some_NV.shape[1], torch.float32)
+        scores_NV = noise_NV.mul_(sampling.temperature).add_(some_NV)
+        leads_NV = scores_NV - scores_NV.gather(1, claimed_N1)
+        if is_cut:
+            leads_NV = leads_NV.minimum(some_NV - some_NV.gather(1, claimed_N1))
+        logprobs_NV = (some_NV / (sampling.temperature or 1.0)).log_softmax(dim=1)
+        logprobs_N = logprobs_NV.gather(1, claimed_N1)[:, 0]
+        yield from zip(leads_NV.amax(dim=1).tolist(), logprobs_N.tolist(), strict=True)
+
+
+def _spans(logits_NV: Tensor) -> Iterator[slice]:
+    num_rows, vocabulary = logits_NV.shape
+    at_once = max(1, _LOGITS_AT_ONCE // vocabulary if logits_NV.is_cpu else num_rows)
+    return (slice(first, first + at_once) for first in range(0, num_rows, at_once))
 
 
 def _decide(
@@ -121,7 +162,8 @@ def _decide(
     floor_N = largest_N - cut.temperature_N * (_QUIET_MAX - _NOISE_MIN) - 2 * margin
     tokens_C = _contenders(logits_NV, mixed_NV, floor_N)
     logits_NC = logits_NV[:, tokens_C]
-    scores_NC = _noise(mixed_NV[:, tokens_C]).mul_(cut.temperature_N[:, None]).add_(logits_NC)
+    noise_NC = _noise(mixed_NV[:, tokens_C], logits_NV.dtype)
+    scores_NC = noise_NC.mul_(cut.temperature_N[:, None]).add_(logits_NC)
     if cut.applies:
         scores_NC.masked_fill_(logits_NC < cut.least_kept(logits_NV, margin)[:, None], -math.inf)
     best_N1, winner_N1 = scores_NC.max(dim=1, keepdim=True)
@@ -171,9 +213,9 @@ class _Cut:
         top_p = [s.top_p if s.temperature else 1.0 for s in samplings]
         temperatures = [s.temperature for s in samplings]
         return cls(
-            torch.tensor(temperatures, dtype=torch.float64, device=device),
+            torch.tensor(temperatures, dtype=logits_NV.dtype, device=device),
             torch.tensor(top_k, device=device),
-            torch.tensor(top_p, dtype=torch.float64, device=device),
+            torch.tensor(top_p, dtype=logits_NV.dtype, device=device),
             max(k if k < vocabulary else 0 for k in top_k),
             min(top_p),
         )

@@ -3,8 +3,9 @@ import random
 
 import pytest
 import torch
+from rollout_builders import SAMPLINGS
 
-from p2pdiloco.rollout.sampling import Sampling, decide, gumbel, noise_key
+from p2pdiloco.rollout.sampling import Sampling, compare, decide, gumbel, noise_key
 
 
 def keys(number: int, seed: int = 0) -> list[int]:
@@ -114,6 +115,34 @@ def test_choices_are_those_of_noise_on_every_token(temperature: float) -> None:
     choices = decide(logits_NV, [Sampling(temperature=temperature)] * 40, keys(40), 0.2)
     assert [c.token for c in choices] == best.indices[:, 0].tolist()
     assert [c.certain for c in choices] == (best.values[:, 0] - best.values[:, 1] > 0.4).tolist()
+
+
+def test_float32_gives_the_same_noise_also_where_it_is_loudest() -> None:
+    keys_N = torch.tensor(keys(40))
+    exact_NV = gumbel(keys_N, 50_000)
+    assert exact_NV.max() > 13
+    assert (gumbel(keys_N, 50_000, torch.float32) - exact_NV).abs().max() < 1e-5
+
+
+@pytest.mark.parametrize("sampling", [*SAMPLINGS, Sampling(temperature=2.0)])
+def test_the_gap_of_an_honest_token_is_at_most_twice_the_error(sampling: Sampling) -> None:
+    generator = torch.Generator().manual_seed(4)
+    logits_NV = 2 * torch.randn(2000, 30, generator=generator)
+    rounded_NV = logits_NV + 0.1 * torch.randn(2000, 30, generator=generator).sign()
+    choices = decide(rounded_NV, [sampling] * 2000, keys(2000), 0.0)
+    tokens = [choice.token for choice in choices]
+    gaps, logprobs = zip(*compare(rounded_NV, sampling, keys(2000), tokens), strict=True)
+    assert max(gaps) == 0
+    assert logprobs == pytest.approx([choice.logprob for choice in choices], abs=1e-5)
+    assert 0.1 < max(gap for gap, _ in compare(logits_NV, sampling, keys(2000), tokens)) < 0.2001
+
+
+def test_the_gap_is_the_rise_with_which_a_token_wins() -> None:
+    logits_1V, sampling = torch.linspace(0, 9, 30)[None], Sampling(temperature=0.5)
+    [(gap, _)] = compare(logits_1V, sampling, keys(1), [3])
+    for more, wins in ((-0.01, False), (0.01, True)):
+        raised_1V = logits_1V + (gap + more) * (torch.arange(30) == 3)
+        assert (decide(raised_1V, [sampling], keys(1), 0.0)[0].token == 3) == wins
 
 
 def test_almost_all_choices_are_certain_at_a_small_margin() -> None:
