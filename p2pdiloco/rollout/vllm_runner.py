@@ -29,6 +29,7 @@ os.environ.update(
     VLLM_ENABLE_V1_MULTIPROCESSING="0",
     VLLM_USE_V2_MODEL_RUNNER="0",
     VLLM_NO_USAGE_STATS="1",
+    VLLM_HOST_IP="127.0.0.1",
     VLLM_CPU_OMP_THREADS_BIND="nobind",
     VLLM_LOGGING_LEVEL="WARNING",
     TRITON_F32_DEFAULT="ieee",  # with TF32, one token in twelve would need the tie-breaker

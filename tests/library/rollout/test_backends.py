@@ -165,7 +165,7 @@ def test_cancelled_requests_end_and_the_others_do_not_notice(backend: Backend) -
 
 def test_new_weights_take_over_in_mid_answer(backend: Backend) -> None:
     samplings = (Sampling(seed=1), Sampling(seed=4, temperature=1.3, top_p=0.8))
-    wanted = requests(6, num_tokens=12, samplings=samplings)
+    wanted = requests(6, num_tokens=12, samplings=samplings, seed=9)  # new to any drafter
     for request in wanted:
         backend.submit(request)
     answers: dict[str, list[Token]] = {request.id: [] for request in wanted}

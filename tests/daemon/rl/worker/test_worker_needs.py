@@ -1,5 +1,6 @@
 """The plan of a worker and its learner, for LoRA on a model of the shape of SmolLM2-1.7B."""
 
+import json
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -51,7 +52,7 @@ def run(verification: str | None, model_type: str = "llama", length: int = 1024)
     genesis = GenesisSpec.model_construct(
         num_parameters=ADAPTER,
         tensors=(TensorLayout(name="a", shape=(ADAPTER,)),),
-        config=config.to_dict(),
+        config=json.loads(config.to_json_string(use_diff=False)),
         manifest=manifest,
     )
     return RunSpec.model_construct(
@@ -96,7 +97,7 @@ def test_the_cache_grows_with_the_card_and_both_fit(verification: str | None) ->
         assert taken <= USABLE_SHARE * device.free_bytes
         assert plan.precision == fit.precision == "bf16"
         caches.append(plan.cache_bytes)
-    assert caches[0] < GB < caches[1] <= caches[2] == caches[3]
+    assert 4 * caches[0] < caches[1] <= caches[2] == caches[3]
 
 
 def test_precision_holds_for_both_unless_the_run_is_exact() -> None:
