@@ -20,7 +20,7 @@ from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
-from p2pdiloco.tasks.rl.checks import check_transcript
+from p2pdiloco.tasks.rl.checks import Verdict, check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of
@@ -152,14 +152,14 @@ def test_a_trajectory_is_the_same_at_one_worker_and_at_two() -> None:
 
 
 async def check_them(worker: Worker, episodes: list[bytes]) -> None:
-    assert await worker.rollouts.check(STEP, episodes, range(4)) == [None] * 4
+    assert await worker.rollouts.check(STEP, episodes, range(4)) == [Verdict()] * 4
     unfinished = await worker.rollouts.check(STEP, episodes, ended=False)
-    assert all(refusal and "ends before or after" in refusal for refusal in unfinished)
+    assert all("ends before or after" in verdict.refusal for verdict in unfinished)
     honest = unpack(episodes[0])
     forged = pack(replace(honest, reward=0.5 if honest.reward == 1 else 1.0))
     [believed, refused] = await worker.rollouts.check(STEP, [episodes[1], forged], [0])
-    assert believed is None
-    assert refused is not None and "its reward is another" in refused
+    assert believed == Verdict()
+    assert "its reward is another" in refused.refusal
 
 
 async def move_on(worker: Worker) -> None:
@@ -196,8 +196,8 @@ def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
                     await waiting
             assert not worker.rollouts.is_ready
             await worker.serve(worker.newest or Policy(STEP, []))
-            [refusal] = await worker.rollouts.check(STEP, [b"garbage"])
-            assert refusal is not None and "malformed episode" in refusal
+            [verdict] = await worker.rollouts.check(STEP, [b"garbage"])
+            assert "malformed episode" in verdict.refusal
             assert (await trajectory(0, worker))[0].held.turn.trajectory == 0
 
     asyncio.run(run())

@@ -18,7 +18,7 @@ from p2pdiloco.learn.text import ByteTokenizer
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
-from p2pdiloco.tasks.rl.checks import RolloutConfig, check_transcript
+from p2pdiloco.tasks.rl.checks import Reason, Refusal, RolloutConfig, Verdict, check_transcript
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.share_assignment import ShareRecipient
@@ -78,15 +78,16 @@ def episode_of(step: int, trajectory: int, salt: str = "") -> Episode:
     return conversation.episode
 
 
-def refusal_of(step: int, data: bytes, *, replay: bool, ended: bool) -> str | None:
+def verdict_of(step: int, data: bytes, *, replay: bool, ended: bool) -> Verdict:
     episode = unpack(data)
     if ended and (refusal := check_transcript(episode, rollout_config(step))):
-        return str(refusal)
+        return Verdict.of(refusal)
     if replay:
         truth = episode_of(step, episode.trajectory)
-        if truth.tokens[: len(episode.tokens)] != episode.tokens:
-            return "the policy would not have chosen one of its tokens"
-    return None
+        for position, pair in enumerate(zip(episode.tokens, truth.tokens, strict=False)):
+            if len(set(pair)) > 1:
+                return Verdict.of(Refusal(Reason.WRONG_TOKEN, position))
+    return Verdict()
 
 
 @dataclass
@@ -171,14 +172,14 @@ class Worker:
         replayed: Collection[int],
         *,
         ended: bool = True,
-    ) -> list[str | None]:
+    ) -> list[Verdict]:
         await asyncio.sleep(self.check_s)
         if not self.is_up or step > self.version:
             raise RolloutsBusy("the rollout worker is starting")
         if self.manner == "doubts" and replayed:
-            return ["the policy would not have chosen one of its tokens"] * len(episodes)
+            return [Verdict(Reason.WRONG_TOKEN.value)] * len(episodes)
         return [
-            refusal_of(step, data, replay=i in replayed, ended=ended)
+            verdict_of(step, data, replay=i in replayed, ended=ended)
             for i, data in enumerate(episodes)
         ]
 

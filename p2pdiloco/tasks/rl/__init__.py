@@ -20,4 +20,5 @@ rules           Derives the rules of an rl step from the spec.
 shares          A learner's queue of shares: its portions of each step's episodes.
 step            Accumulates the gradient of one step's episodes.
 task            The task `rl`: GRPO on the episodes that the swarm rolls out.
+tolerance       Tells rounding from cheating, by how far claimed tokens fall short.
 """

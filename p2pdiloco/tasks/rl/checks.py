@@ -6,20 +6,17 @@ the same for a partial episode.
 
 `replay.py` does the rest for a random sample: whether the policy chose these tokens.
 
-An episode that passes both is the one that this policy had to produce for this task. So a peer
-cannot use another model, another temperature, better-looking samples, or invent text or rewards,
-without being seen when it is sampled: of n forged episodes, with a share f re-checked by each of m
-nodes on their own, all go unseen with probability (1 - f)^(n m).
+An episode that passes both is one that this policy could produce for this task: with exact
+verification, the only one. So a peer cannot use another model, another temperature, better-looking
+samples, or invent text or rewards, without being seen when it is sampled.
 
 The checks do not prove that the peer generated the episode rather than copied it, or that it
-withheld none (the dispatcher reassigns those, with the same result). They say nothing of the tokens
-of unsampled episodes, or of near ties beyond the first few. An honest engine with other logits,
-such as bf16, sometimes chooses other tokens and is refused; a mixture of experts is checked more
-loosely. The verifier needs the weights of the version, and trusts its own.
+withheld none (the dispatcher reassigns those). They say nothing of the tokens of unsampled
+episodes. The verifier needs the weights of the version, and trusts its own.
 
 An environment may fail on one machine and not on another, for example by a time limit, and nobody
 is blamed for that. A claimed failure is believed, since it only withholds an episode. Where the
-verifier's own environment fails, the rest of the transcript passes unchecked.
+verifier's own environment fails, the episode is `UNCHECKED` and must not be learnt from.
 """
 
 import math
@@ -52,6 +49,9 @@ class Reason(Enum):
     WRONG_VERSION = "its tokens are of policies that the step does not allow"
     WRONG_TOKEN = "the policy would not have chosen one of its tokens"
     WRONG_LOGPROB = "a log-probability is not that of the policy"
+    BEYOND_ROUNDING = "its tokens or log-probabilities are further off than rounding explains"
+    FAR_OFF = "its tokens or log-probabilities are far from those of the policy"
+    UNCHECKED = "its environment has failed on this machine"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +64,34 @@ class Refusal:
 
     def __str__(self) -> str:
         return f"{self.reason.value} (token {self.position})"
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """A verifier's finding. An episode with a `refusal` must not be learnt from."""
+
+    refusal: str = ""
+    position: int = -1
+    """The first affected token, if that is known."""
+    is_unchecked: bool = False
+    """Whether the refusal is nobody's fault."""
+    is_borderline: bool = False
+    """Whether a verifier that rounds differently might accept the episode."""
+    evidence: float = 0.0
+    """That of the last turn against its worker, from a tolerant replay (tolerance.py)."""
+
+    @classmethod
+    def of(cls, refusal: Refusal | None, evidence: float = 0.0) -> "Verdict":
+        if refusal is None:
+            return cls(evidence=evidence)
+        is_unchecked = refusal.reason is Reason.UNCHECKED
+        is_borderline = refusal.reason is Reason.BEYOND_ROUNDING
+        return cls(str(refusal), refusal.position, is_unchecked, is_borderline, evidence)
+
+    @property
+    def is_invalid(self) -> bool:
+        """Whether this verifier finds a worker at fault."""
+        return bool(self.refusal) and not self.is_unchecked
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +123,7 @@ def check_transcript(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     try:
         played = _played(episode, rules)
     except EnvironmentFailed:
-        return None
+        return Refusal(Reason.UNCHECKED, 0)
     return played if isinstance(played, Refusal) else _end_refusal(episode, played)
 
 
@@ -104,7 +132,7 @@ def check_history(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     try:
         resumed = resume(episode, rules)
     except EnvironmentFailed:
-        return None
+        return Refusal(Reason.UNCHECKED, 0)
     return resumed if isinstance(resumed, Refusal) else None
 
 

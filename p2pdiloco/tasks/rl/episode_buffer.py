@@ -13,6 +13,10 @@ from p2pdiloco.tasks.rl.dispatch.turns import Step, TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 
 
+class OtherHistory(PeerError):
+    """A turn continues another history than the dispatcher's."""
+
+
 @dataclass(frozen=True, slots=True)
 class Grown:
     """An episode with one turn more, as a worker gave it; `data` is its packed form."""
@@ -28,6 +32,12 @@ class Grown:
     @property
     def num_tokens(self) -> int:
         return len(self.episode.tokens)
+
+    def as_failed(self) -> "Grown":
+        """Ends the episode with its last answer, as one whose environment gave no result."""
+        tokens = self.episode.tokens[: self.episode.answers[-1].end]
+        episode = replace(self.episode, tokens=tokens, reward=0.0, is_cut=False, has_failed=True)
+        return Grown(episode, pack(episode), True)
 
 
 @dataclass(slots=True)
@@ -123,7 +133,7 @@ def grown(history: bytes, data: bytes, turn: TurnId, *, is_ended: bool) -> Grown
         before = unpack(history)
         begins = until(episode, turn.turn)
         if (begins.tokens, begins.answers) != (before.tokens, before.answers):
-            raise PeerError(f"the answer to {turn} does not begin with what was before it")
+            raise OtherHistory(f"the answer to {turn} does not begin with what was before it")
     return Grown(episode, data, is_ended)
 
 
@@ -137,4 +147,5 @@ def until(episode: Episode, num_turns: int) -> Episode:
         answers=episode.answers[:num_turns],
         reward=0.0,
         is_cut=False,
+        has_failed=False,
     )

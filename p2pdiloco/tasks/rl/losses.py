@@ -6,9 +6,14 @@ Per generated token, with r = exp(logprob - behaviour logprob), A the advantage 
 
 with r in the first term at most `ratio_max`, and q = exp(reference logprob - logprob). The first
 term is PPO's surrogate (the bound on r of negative advantages is INTELLECT-2's delta), the second
-GRPO's estimate of KL(policy, reference), equation 4. The behaviour is that which the engine
-recorded when it chose the token, so r also corrects for a policy that is some versions older. The
-variants differ in how l is averaged, and in the upper side of the clip:
+GRPO's estimate of KL(policy, reference), equation 4.
+
+The behaviour is what the worker recorded when it chose the token, so r is a truncated importance
+weight. It corrects both for a policy that is some versions older and for the worker's rounding.
+Whatever a worker claims, a token's gradient keeps its direction, and its weight is at most
+1 + clip_high, or `ratio_max` for a negative advantage.
+
+The variants differ in how l is averaged, and in the upper side of the clip:
 
     grpo      mean over trajectories of each one's mean over its tokens, 0.2   arXiv 2402.03300
     dapo      mean over all tokens of the batch, 0.28 ("clip-higher")          arXiv 2503.14476

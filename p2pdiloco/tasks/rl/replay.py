@@ -1,25 +1,32 @@
 """Verifies with one prefill that the policy chose an episode's tokens.
 
-Each token and log-probability must match the policy of its version under the assigned noise. Noise
-is a pure function (rollout/sampling.py), so almost every position has one valid token. A near tie
-in float32 is decided in float64, as in the engine (verify.py); a near tie there passes. `checks.py`
-states what both checks prove together.
+Noise is a pure function (rollout/sampling.py), so the verifier can apply the sampling rule to its
+own logits. `checks.py` states what both checks prove together.
 
-In a mixture of experts, honest machines may choose other experts near a tie (rollout/routing.py).
-A token at such a place passes, and those after it are checked with a wide margin.
+A tolerant replay measures how far each token falls short, and `tolerance.py` judges that. The
+verifier may have any precision.
+
+In an exact replay each token and log-probability must match. A near tie in float32 is decided in
+float64, as in the engine (verify.py); one in float64 passes, as do all beyond the first few. In a
+mixture of experts, honest machines may choose other experts near a tie (rollout/routing.py). A
+token at such a place passes, and those after it are checked with a wide margin.
 """
 
 import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.rollout.routing import RouterTies
-from p2pdiloco.rollout.sampling import Sampling, decide, noise_key
+from p2pdiloco.rollout.sampling import Sampling, compare, decide, noise_key
 from p2pdiloco.rollout.verify import canonical_logits_at, logits_in_chunks
+from p2pdiloco.tasks.rl import tolerance
 from p2pdiloco.tasks.rl.checks import Reason, Refusal, RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode
 
@@ -34,6 +41,9 @@ VERDICTS_MAX = 8
 REROUTED_MARGIN = 0.1
 """The assumed bound on how far other experts at an earlier token move a logit."""
 
+Logits: TypeAlias = Callable[[Sequence[int], Sequence[int], int], Iterator[Tensor]]
+"""`logits_in_chunks` of a policy."""
+
 
 def replay(
     episode: Episode,
@@ -43,12 +53,54 @@ def replay(
 ) -> Refusal | None:
     """Returns a refusal, or None if all tokens of these versions are what the policy chooses.
     Tokens of other versions are not looked at. `margin` is what float32 logits may be wrong by
-    (`TieBreaker.margin`)."""
+    in an exact run (`TieBreaker.margin`)."""
     for version, model in models.items():
         chosen = [(p, logprob) for p, logprob, of in episode.chosen() if of == version]
-        if chosen and (refusal := _replay(episode, rules, model, chosen, margin)):
+        if rules.is_tolerant:
+            refusal, _ = weigh(episode, rules, version, model, partial(logits_in_chunks, model))
+        else:
+            refusal = _replay(episode, rules, model, chosen, margin) if chosen else None
+        if refusal:
             return refusal
     return None
+
+
+def weigh(
+    episode: Episode, rules: RolloutConfig, version: int, model: PreTrainedModel, logits: Logits
+) -> tuple[Refusal | None, float]:
+    """Replays the tokens of this version with a tolerance. Returns the refusal of a turn that
+    exceeds it, and the evidence of the last turn. `model` gives only the architecture."""
+    claims = {p: logprob for p, logprob, of in episode.chosen() if of == version}
+    factor = tolerance.EXPERTS_FACTOR if expert_modules(model) else 1.0
+    shortfalls = {
+        p: tolerance.shortfall(gap, claims[p] - logprob, rules.policy.temperature) / factor
+        for p, gap, logprob in compared(episode, rules, list(claims), logits)
+    }
+    turns = [[p for p in range(a.start, a.end) if p in claims] for a in episode.answers]
+    evidence = tolerance.evidence(shortfalls[p] for p in turns[-1])
+    for reason, limits in ((Reason.FAR_OFF, tolerance.BEYOND_DOUBT), (Reason.BEYOND_ROUNDING, 1.0)):
+        for turn in turns:
+            index = tolerance.first_excess((shortfalls[p] for p in turn), limits)
+            if index is not None:
+                return Refusal(reason, turn[index]), evidence
+    return None, evidence
+
+
+@torch.inference_mode()
+def compared(
+    episode: Episode, rules: RolloutConfig, positions: Sequence[int], logits: Logits
+) -> Iterator[tuple[int, float, float]]:
+    """Yields each of these ascending positions with its token's gap and log-probability."""
+    if not positions:
+        return
+    sampling = rules.policy.sampling(rules.tasks)
+    name = rules.tasks.noise_name(episode.trajectory)
+    chunks = logits(episode.tokens[: positions[-1]], [p - 1 for p in positions], PLACES_AT_ONCE)
+    for index, logits_NV in enumerate(chunks):
+        some = positions[index * PLACES_AT_ONCE :][:PLACES_AT_ONCE]
+        keys = [noise_key(sampling.seed, name, p) for p in some]
+        found = compare(logits_NV, sampling, keys, [episode.tokens[p] for p in some])
+        yield from ((p, gap, logprob) for p, (gap, logprob) in zip(some, found, strict=True))
 
 
 def sampled(episodes: Iterable[Episode], share: float, rng: random.Random) -> list[Episode]:
@@ -120,7 +172,7 @@ def _wrong_logprobs(
     tokens = [episode.tokens[position] for position, _claimed in chosen]
     tokens_N1 = torch.tensor(tokens, dtype=torch.int64, device=logits_NV.device)[:, None]
     logprobs_N = (logits_NV.double() / divisor).log_softmax(dim=1).gather(1, tokens_N1)[:, 0]
-    tolerance = LOGPROB_TOLERANCE + 2 * margin / divisor
+    allowed = LOGPROB_TOLERANCE + 2 * margin / divisor
     for (position, claimed), logprob in zip(chosen, logprobs_N.tolist(), strict=True):
-        if abs(claimed - logprob) > tolerance:
+        if abs(claimed - logprob) > allowed:
             yield Refusal(Reason.WRONG_LOGPROB, position)

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
-from p2pdiloco.tasks.rl.checks import RolloutConfig, check_history, check_transcript
+from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.rl.worker.interface import (
     RolloutsBusy,
@@ -40,10 +40,10 @@ class Checker:
         """Decides at random whether an episode's tokens are recomputed."""
         return self.rng.random() < self.replayed_share
 
-    async def refusals(
+    async def verdicts(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool
-    ) -> Sequence[str | None]:
-        """Returns why each well-formed episode, complete or partial, is invalid, or None."""
+    ) -> Sequence[Verdict]:
+        """Returns the verdict on each well-formed episode, complete or partial."""
         give_up_at = asyncio.get_running_loop().time() + POLICY_WAIT_S
         while (own := self.own()) and own.is_ready:
             try:
@@ -57,7 +57,6 @@ class Checker:
             await asyncio.sleep(RETRY_S)
         return await asyncio.to_thread(self._transcripts, step, episodes, ended)
 
-    def _transcripts(self, step: int, episodes: Sequence[bytes], ended: bool) -> list[str | None]:
+    def _transcripts(self, step: int, episodes: Sequence[bytes], ended: bool) -> list[Verdict]:
         rules, check = self.rulebook_of(step), check_transcript if ended else check_history
-        results = (check(unpack(data), rules) for data in episodes)
-        return [str(result) if result else None for result in results]
+        return [Verdict.of(check(unpack(data), rules)) for data in episodes]

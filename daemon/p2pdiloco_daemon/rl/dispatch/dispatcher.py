@@ -179,11 +179,11 @@ class Dispatcher:
         version, now = rollout.step.number, asyncio.get_running_loop().time()
         if self._redone_version == version or not self._false_alarms.over(peer, now):
             return
-        refusals = await self._checker.refusals(version, episodes, range(len(episodes)), ended=True)
-        for data, refusal in zip(episodes, refusals, strict=True):
-            if refusal is not None:
-                await rollout.reject_episode(data, refusal)
-        if any(refusals):
+        verdicts = await self._checker.verdicts(version, episodes, range(len(episodes)), ended=True)
+        for data, verdict in zip(episodes, verdicts, strict=True):
+            if verdict.is_invalid:
+                rollout.reject_episode(data, verdict)
+        if any(verdict.is_invalid for verdict in verdicts):
             self._redone_version = version
         else:
             self._false_alarms.begin(peer, now)

@@ -9,6 +9,8 @@ counts once, whoever sends it. A restarted learner gets its share again.
 
 The sender checks every transcript, so it is blamed for an invalid one at once. It replays only a
 sample of the tokens, so the first invalid token is reported to it, and the second is blamed on it.
+Nobody is blamed for an episode that cannot be checked here, or that only just fails a tolerant
+replay, which the sender's rounding may have passed. The learner does not get those.
 """
 
 import asyncio
@@ -23,6 +25,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, unpack
 from p2pdiloco_bootstrap.libp2p.serving import sender
 from p2pdiloco_daemon.learner.learner import Learner
@@ -125,10 +128,16 @@ class ShareReceiver:
             new = await asyncio.to_thread(_new, step, episodes, share.trajectories)
             if share is self._share and not new:
                 return
+            unusable: Mapping[int, Verdict] = {}
             if peer != self._swarm.me:
-                await self._verify(peer, share, new)
+                unusable = await self._verify(peer, share, new)
                 self._require_dispatcher(peer, step)
-            part = tuple(new.values())
+            if unusable:
+                self._swarm.note(
+                    f"step {step}: {len(unusable)} of {len(new)} episodes are not learnt from;"
+                    f" the first: {next(iter(unusable.values())).refusal}"
+                )
+            part = tuple(data for trajectory, data in new.items() if trajectory not in unusable)
             share.parts.append(part)
             share.trajectories.update(new)
             self._share = share
@@ -152,45 +161,50 @@ class ShareReceiver:
         if not self._swarm.may_dispatch(peer):
             raise ShareRefused(f"step {step} is dispatched by {dispatcher} as seen from here")
 
-    async def _verify(self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]) -> None:
+    async def _verify(
+        self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]
+    ) -> dict[int, Verdict]:
+        """Returns the episodes that are refused without blame. Raises for any other defect."""
         step = share.step
         try:
             async with asyncio.timeout(CHECK_S):
-                reason, is_token = await self._first_invalid(share, episodes)
+                refused, is_token = await self._refused(share, episodes)
         except TimeoutError as error:
             raise NotYet(f"the checks of a share took more than {CHECK_S:.0f} s") from error
         if self._swarm.version == step and self._swarm.head != share.head:
             raise NotYet("this node has come to another lineage while it looked through a share")
-        if reason is None:
-            return
-        text = f"an episode in the share of {short_id(peer)} is not true: {reason}"
+        defect = next(filter(_is_proven, refused.values()), None)
+        if defect is None:
+            return refused
+        text = f"an episode in the share of {short_id(peer)} is not true: {defect.refusal}"
         if not is_token or self._doubted == (peer, step):
             raise PeerError(text)
         self._doubted = (peer, step)
         raise ShareDoubted(text)
 
-    async def _first_invalid(
+    async def _refused(
         self, share: Share, episodes: Mapping[int, bytes]
-    ) -> tuple[str | None, bool]:
-        """Returns the first defect, and whether it is a token. Resumes after a timeout."""
+    ) -> tuple[dict[int, Verdict], bool]:
+        """Returns the refusals up to the first proven defect, and whether that is a token. Resumes
+        after a timeout."""
         if self._verified[0] != (share.step, share.head):
             self._verified = ((share.step, share.head), {})
         verified = self._verified[1]
         left = {t: data for t, data in episodes.items() if verified.get(t) != data}
-        if reason := await self._first_refusal(share.step, list(left.values()), ()):
-            return reason, False
+        verdicts = await self._checker.verdicts(share.step, list(left.values()), (), ended=True)
+        refused = {t: verdict for t, verdict in zip(left, verdicts, strict=True) if verdict.refusal}
+        if any(map(_is_proven, verdicts)):
+            return refused, False
         for trajectory, data in left.items():
-            replay = self._checker.should_replay()
-            if replay and (reason := await self._first_refusal(share.step, [data], (0,))):
-                return reason, True
-            verified[trajectory] = data
-        return None, False
-
-    async def _first_refusal(
-        self, step: int, episodes: Sequence[bytes], replayed: Collection[int]
-    ) -> str | None:
-        refusals = await self._checker.refusals(step, episodes, replayed, ended=True)
-        return next((refusal for refusal in refusals if refusal is not None), None)
+            if trajectory not in refused and self._checker.should_replay():
+                [verdict] = await self._checker.verdicts(share.step, [data], (0,), ended=True)
+                if verdict.refusal:
+                    refused[trajectory] = verdict
+                if _is_proven(verdict):
+                    return refused, True
+            if trajectory not in refused:
+                verified[trajectory] = data
+        return refused, False
 
     def _send_to_learner(self, step: int, part: Sequence[bytes]) -> None:
         if learner := self._learner():
@@ -251,6 +265,11 @@ def pack_groups(groups: Collection[int]) -> bytes:
 def unpack_groups(body: bytes | bytearray) -> list[int]:
     """Returns the numbers of the accepted groups. Raises PeerError for a malformed body."""
     return _unpacked(_WireGroups, body).groups
+
+
+def _is_proven(verdict: Verdict) -> bool:
+    """Whether an honest dispatcher's check finds the defect too."""
+    return verdict.is_invalid and not verdict.is_borderline
 
 
 def _new(step: int, episodes: Sequence[bytes], known: Collection[int]) -> dict[int, bytes]:

@@ -3,19 +3,25 @@
 One task owns the placement; each placed turn is a task that ends in an event. A result counts only
 if it answers the request, extends its history and has a valid transcript; a random sample is also
 replayed. A worker that fails these checks is suspended, and its turns of this step are regenerated.
+A turn whose transcript cannot be checked here ends its episode as failed.
+
+Unless the run is exact, a turn that is generated twice may differ. The first result counts.
 """
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, assert_never
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerReputation
 from p2pdiloco.tasks.rl.dispatch.trajectories import TrajectoryStage
@@ -38,8 +44,8 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     Withdraw,
     WorkerLost,
 )
-from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, grown, until
-from p2pdiloco.tasks.rl.episodes import pack, unpack
+from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, OtherHistory, grown
+from p2pdiloco.tasks.rl.episodes import Episode, unpack
 from p2pdiloco_daemon.peers.client import Refused
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
@@ -68,6 +74,7 @@ FETCHES_AT_ONCE = 8
 CHECKS_AT_ONCE = 16
 BUSY_S = 0.5
 """The retry delay for a busy worker. The load requests detect one that is gone."""
+_TOO_LATE = "it is another turn's time by now"
 
 logger = logging.getLogger(__name__)
 
@@ -127,14 +134,12 @@ class StepRollout:
                 f" trajectories given up; the last: {self._given_up[-1].reason}"
             )
 
-    async def reject_episode(self, data: bytes, refusal: str) -> None:
+    def reject_episode(self, data: bytes, verdict: Verdict) -> None:
         """Rejects the worker responsible for a finished episode that proved invalid."""
         episode = unpack(data)
         givers = self.buffer.givers(episode.trajectory)
         if len(givers) == len(episode.answers):  # Otherwise it is revoked already.
-            self._reject(
-                await self._first_invalid_sender(Grown(episode, data, True), givers), refusal
-            )
+            self._reject(_at_fault(episode, givers, verdict), verdict.refusal)
 
     def stage_counts(self) -> dict[str, int]:
         counts = Counter({TrajectoryStage.WAITING: self.step.num_trajectories})
@@ -271,19 +276,19 @@ class StepRollout:
 
     async def _run_turn(self, worker: PeerId, turn: TurnId, history: bytes) -> None:
         try:
-            played = await self._request_with_retries(worker, turn, history)
-            self._verifying.add((worker, turn))
-            result = await asyncio.to_thread(_parse, history, played, turn)
+            result, num_reused = await self._request_with_retries(worker, turn, history)
         except PeerError as error:
             self._reject(worker, str(error))
         except Expected as error:
             self._failed(worker, _describe(error))
         else:
-            await self._verify(worker, turn, history, result, played.num_reused)
+            await self._verify(worker, turn, history, result, num_reused)
         finally:
             self._verifying.discard((worker, turn))
 
-    async def _request_with_retries(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
+    async def _request_with_retries(
+        self, worker: PeerId, turn: TurnId, history: bytes
+    ) -> tuple[Grown, int]:
         while True:
             try:
                 return await self._request(worker, turn, history)
@@ -291,27 +296,40 @@ class StepRollout:
                 logger.debug("%s: %s", short_id(worker), error)
             await asyncio.sleep(BUSY_S)
 
-    async def _request(self, worker: PeerId, turn: TurnId, history: bytes) -> Played:
-        """Omits the history at first if the worker should still hold it."""
+    async def _request(self, worker: PeerId, turn: TurnId, history: bytes) -> tuple[Grown, int]:
+        """Returns the result, and its cached tokens. Omits the history at first if the worker
+        should still hold it. It may hold another one, from a request that was repeated."""
         if history and self.buffer.holder(turn.trajectory) == worker:
             try:
-                return await self._worker_of(worker).play(turn, b"")
-            except TurnRefused as error:
+                return await self._play(worker, turn, history, sent=b"")
+            except (TurnRefused, OtherHistory) as error:
+                self._verifying.discard((worker, turn))
                 logger.debug("%s: %s", short_id(worker), error)
-        return await self._worker_of(worker).play(turn, history)
+        return await self._play(worker, turn, history, sent=history)
+
+    async def _play(
+        self, worker: PeerId, turn: TurnId, history: bytes, sent: bytes
+    ) -> tuple[Grown, int]:
+        played = await self._worker_of(worker).play(turn, sent)
+        self._verifying.add((worker, turn))
+        return await asyncio.to_thread(_parse, history, played, turn), played.num_reused
 
     async def _verify(
         self, worker: PeerId, turn: TurnId, history: bytes, result: Grown, num_reused: int
     ) -> None:
         givers = [*self.buffer.givers(turn.trajectory), worker]
-        replay = self._checker.should_replay()
-        refusal = None
+        verdict = Verdict()
+        if self.buffer.history(turn) != history:
+            self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
+            return
         if worker != self._swarm.me:
-            refusal = await self._refusal(result, replay=replay)
-        if refusal is not None:
-            invalid_sender = await self._first_invalid_sender(result, givers) if replay else worker
-            self._inbox.put_nowait(TurnFailed(worker, turn, refusal))
-            self._reject(invalid_sender, refusal)
+            result, verdict = await self._judge(result)
+        if not verdict.refusal and self._reputation.is_convicted_by(worker, verdict.evidence):
+            verdict = Verdict("its turns together are further off than rounding explains")
+        if verdict.refusal:
+            self._inbox.put_nowait(TurnFailed(worker, turn, verdict.refusal))
+            if verdict.is_invalid:
+                self._reject(_at_fault(result.episode, givers, verdict), verdict.refusal)
         elif self.buffer.history(turn) == history and self.buffer.take(result, worker):
             answer = result.episode.answers[-1]
             new_tokens = answer.end - answer.start
@@ -319,27 +337,18 @@ class StepRollout:
             self._inbox.put_nowait(TurnFinished(worker, turn, answer.end, num_reused))
             self._inbox.put_nowait(_next(turn, result))
         else:
-            self._inbox.put_nowait(TurnFailed(worker, turn, "it is another turn's time by now"))
+            self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
 
-    async def _first_invalid_sender(
-        self, result: Grown, givers: Sequence[PeerId | None]
-    ) -> PeerId | None:
-        """Returns the sender of the first turn that fails a replay. That is None for a turn that
-        was taken over, because its holder may have received it from another worker."""
-        if len(set(givers)) > 1:
-            for num_turns in range(1, result.num_turns):
-                part = until(result.episode, num_turns)
-                if await self._refusal(Grown(part, pack(part), False), replay=True):
-                    return givers[num_turns - 1]
-        return givers[-1]
-
-    async def _refusal(self, result: Grown, *, replay: bool) -> str | None:
-        replayed = (0,) if replay else ()
+    async def _judge(self, result: Grown) -> tuple[Grown, Verdict]:
+        """Checks a result. If the environment fails here, checks and returns it as failed."""
+        replayed = (0,) if self._checker.should_replay() else ()
+        check = partial(self._checker.verdicts, self.step.number, replayed=replayed)
         async with self._checks:
-            [refusal] = await self._checker.refusals(
-                self.step.number, [result.data], replayed, ended=result.is_ended
-            )
-        return refusal
+            [verdict] = await check([result.data], ended=result.is_ended)
+            if verdict.is_unchecked:
+                result = await asyncio.to_thread(result.as_failed)
+                [verdict] = await check([result.data], ended=True)
+        return result, verdict
 
     # ---------------------------------------------------------------- taking over
 
@@ -401,15 +410,16 @@ class StepRollout:
                 async with fetches:
                     played = await self._worker_of(worker).held(self.step.number, trajectory)
                     result = await asyncio.to_thread(_parse, b"", played, last)
-                    refusal = await self._refusal(result, replay=self._checker.should_replay())
+                    result, verdict = await self._judge(result)
             except Expected as error:
                 self._unfetched[worker].append(_describe(error))
                 continue
-            if refusal is None:
+            if not verdict.refusal:
                 self.buffer.found(result, worker)
                 kept.setdefault(worker, []).append(_held(last, result))
                 return
-            self._invalid_held[worker].append(refusal)
+            if verdict.is_invalid:
+                self._invalid_held[worker].append(verdict.refusal)
 
     def _log_takeover(self) -> None:
         """Logs once per worker, however many trajectories it claims."""
@@ -431,6 +441,14 @@ def _parse(history: bytes, played: Played, turn: TurnId) -> Grown:
     if holding not in (Holding.READY, Holding.ENDED):
         raise PeerError(f"asked for {turn}, got one that is {holding.value} still")
     return grown(history, played.episode, turn, is_ended=holding is Holding.ENDED)
+
+
+def _at_fault(episode: Episode, givers: Sequence[PeerId | None], verdict: Verdict) -> PeerId | None:
+    """Returns the sender of the turn with the defect. That is None for a turn that was taken over,
+    because its holder may have received it from another worker."""
+    if verdict.position < 0:
+        return givers[-1]
+    return givers[bisect_right([answer.start for answer in episode.answers[1:]], verdict.position)]
 
 
 def _next(turn: TurnId, result: Grown) -> Event:

@@ -178,10 +178,14 @@ class Noted:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """Answers `Check` with what is wrong with the episode; empty if nothing was found."""
+    """Answers `Check` with the fields of a `checks.Verdict`."""
 
     id: int
     refusal: str
+    position: int = -1
+    is_unchecked: bool = False
+    is_borderline: bool = False
+    evidence: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

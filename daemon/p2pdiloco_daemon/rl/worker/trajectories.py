@@ -8,9 +8,10 @@ import asyncio
 from abc import abstractmethod
 from array import array
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from itertools import count
 
+from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_daemon.rl.worker import messages
@@ -137,11 +138,11 @@ class LocalWorker(Worker):
         replayed: Collection[int] = (),
         *,
         ended: bool = True,
-    ) -> list[str | None]:
-        """Returns why each packed episode is invalid, or None; `ended` says whether it must be
+    ) -> list[Verdict]:
+        """Returns the verdict on each packed episode; `ended` says whether it must be
         complete or partial. Episodes at the indices `replayed` are also recomputed, as far as the
         current policy chose their tokens. Raises RolloutsBusy, or TurnRefused outside rl runs."""
-        found: list[str | None] = []
+        found: list[Verdict] = []
         for first in range(0, len(episodes), CHECKS_AT_ONCE):
             part = episodes[first : first + CHECKS_AT_ONCE]
             some = [index - first for index in replayed]
@@ -204,7 +205,7 @@ class LocalWorker(Worker):
 
     async def _check(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], ended: bool
-    ) -> list[str | None]:
+    ) -> list[Verdict]:
         worker, waiting = self._serving_child(), []
         try:
             for index, episode in enumerate(episodes):
@@ -235,10 +236,10 @@ def _played(turn: TurnId, reply: messages.TurnPlayed) -> Played:
     return Played(Held(now, holding, reply.num_tokens), reply.num_reused, reply.episode)
 
 
-def _checked(reply: _Reply) -> str | None:
+def _checked(reply: _Reply) -> Verdict:
     if not isinstance(reply, Checked):
         raise _refusal(reply)
-    return reply.refusal or None
+    return Verdict(*astuple(reply)[1:])
 
 
 def _refusal(reply: _Reply) -> RolloutsBusy | TurnRefused:

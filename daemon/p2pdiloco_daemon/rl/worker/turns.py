@@ -8,17 +8,20 @@ other worker its learner's share.
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import astuple
+from functools import partial
 
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Progress, QueueFull
-from p2pdiloco.tasks.rl.checks import Refusal, RolloutConfig, check_history, check_transcript
+from p2pdiloco.rollout.verify import logits_in_chunks
+from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco.tasks.rl.playing import Player, Turned
-from p2pdiloco.tasks.rl.replay import replay
+from p2pdiloco.tasks.rl.replay import replay, weigh
 from p2pdiloco_daemon.rl.worker.messages import (
     Check,
     Checked,
@@ -90,23 +93,26 @@ class Turns:
             return
         try:
             episode = unpack(command.episode)
-            refusal = self._refusal(command, episode)
+            verdict = self._verdict(command, episode)
         except (PeerError, ValueError) as error:
             self._post(Checked(command.id, str(error)))
             return
-        self._post(Checked(command.id, "" if refusal is None else str(refusal)))
-        if refusal is None and command.ended:
+        self._post(Checked(command.id, *astuple(verdict)))
+        if not verdict.refusal and command.ended:
             for answer in episode.answers:
                 self._engine.learn(episode.tokens[answer.start : answer.end])
 
     @torch.inference_mode()
-    def _refusal(self, command: Check, episode: Episode) -> Refusal | None:
-        rules = self._rulebook(command.step)
+    def _verdict(self, command: Check, episode: Episode) -> Verdict:
+        rules, engine = self._rulebook(command.step), self._engine
         refusal = (check_transcript if command.ended else check_history)(episode, rules)
-        if refusal is None and command.replayed:
-            models = {self._engine.version: self._engine.model}
-            refusal = replay(episode, rules, models, self._engine.referee.margin)
-        return refusal
+        if refusal or not command.replayed:
+            return Verdict.of(refusal)
+        if rules.is_tolerant:
+            logits = partial(logits_in_chunks, engine.model)
+            return Verdict.of(*weigh(episode, rules, engine.version, engine.model, logits))
+        models = {engine.version: engine.model}
+        return Verdict.of(replay(episode, rules, models, engine.referee.margin))
 
 
 def _not_yet(step: int) -> str:

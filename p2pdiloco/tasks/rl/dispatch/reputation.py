@@ -1,12 +1,14 @@
 """Keeps statistics on each worker, and suspends those that misbehave.
 
-A failure causes a short, growing backoff; an invalid turn or a timeout causes a long one.
+A failure causes a short, growing backoff; an invalid turn or a timeout causes a long one. So do
+turns that each pass a tolerant replay, but together fall too short (tolerance.py).
 """
 
 from dataclasses import dataclass, field
 
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.tasks.rl.tolerance import EVIDENCE_MAX
 
 FAILED_S, FAILED_MAX_S = 1.0, 120.0
 """A worker that restarts needs some seconds."""
@@ -29,6 +31,8 @@ class WorkerRecord:
     failures: int = 0
     lies: int = 0
     last_problem: str | None = None
+    evidence: float = 0.0
+    """The running sum over its replayed turns, since its last lie."""
 
 
 @dataclass
@@ -51,6 +55,12 @@ class WorkerReputation:
         record.reused += min(reused, prompt_tokens)
         self._failed.forgive(worker)
 
+    def is_convicted_by(self, worker: PeerId, evidence: float) -> bool:
+        """Adds a turn's evidence, and returns whether the sum is now beyond the limit."""
+        record = self._of(worker)
+        record.evidence = max(0.0, record.evidence + evidence)
+        return record.evidence > EVIDENCE_MAX
+
     def failed(self, worker: PeerId, reason: str, now: float) -> float:
         """Records a failed request, and returns the backoff in seconds."""
         record = self._of(worker)
@@ -69,6 +79,7 @@ class WorkerReputation:
         """Records an invalid turn, and returns the suspension in seconds."""
         record = self._of(worker)
         record.lies += 1
+        record.evidence = 0.0
         record.last_problem = sentence(reason)
         return self._left_alone.begin(worker, now)
 

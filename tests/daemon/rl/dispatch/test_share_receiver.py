@@ -16,6 +16,7 @@ from yarl import URL
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco_bootstrap.libp2p.serving import PLAIN_TCP, Traffic, new_application, serving_on_tcp
 from p2pdiloco_daemon.peers.client import Busy, Exchange, Refused
@@ -111,7 +112,7 @@ def test_a_share_that_takes_long_to_look_through_is_taken_in_the_end() -> None:
             replayed: Collection[int],
             *,
             ended: bool = True,
-        ) -> list[str | None]:
+        ) -> list[Verdict]:
             await asyncio.sleep(0.4 * share_receiver.CHECK_S * len(replayed))
             return await super().check(step, episodes, replayed, ended=ended)
 
@@ -244,7 +245,7 @@ class Gated(Worker):
 
     async def check(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool = True
-    ) -> list[str | None]:
+    ) -> list[Verdict]:
         self.is_asked.set()
         await self.may_look.wait()
         return await super().check(step, episodes, replayed, ended=ended)

@@ -229,8 +229,8 @@ def test_episodes_are_checked_some_at_a_time_in_their_order() -> None:
             worker._on_message(Checked(number, "wrong" if number == 2 else ""))
         found = await checking
         assert worker.sent[-2] == Check(CHECKS_AT_ONCE + 1, 5, b"16", ended=False, replayed=True)
-        assert [index for index, refusal in enumerate(found) if refusal] == [1, 3]
-        assert found[1] == "wrong"
+        assert [index for index, each in enumerate(found) if each.refusal] == [1, 3]
+        assert found[1].refusal == "wrong"
 
     run(scenario)
 

@@ -3,9 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from rl_builders import RULES, so_far
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import Step, TurnId
 from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, grown, until
 from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack, unpack
@@ -108,3 +110,10 @@ def test_an_episode_is_cut_to_how_it_was_handed_on() -> None:
     ended = replace(episode(3), reward=0.5)
     assert until(ended, 3) == ended
     assert until(ended, 1) == episode(1)
+
+
+def test_an_episode_ended_as_failed_is_valid_and_so_are_its_first_turns() -> None:
+    begun = so_far("ab.", "c.")
+    failed = Grown(begun, pack(begun), False).as_failed()
+    assert failed.is_ended and check_transcript(unpack(failed.data), RULES) is None
+    assert until(failed.episode, 1) == so_far("ab.")

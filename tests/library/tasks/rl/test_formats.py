@@ -16,7 +16,13 @@ from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.rollout.prompting import Prompter, end_tokens_of
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import Reason, RolloutConfig, check_history, check_transcript
+from p2pdiloco.tasks.rl.checks import (
+    Reason,
+    Refusal,
+    RolloutConfig,
+    check_history,
+    check_transcript,
+)
 from p2pdiloco.tasks.rl.conversation import Conversation, Limits, Policy
 from p2pdiloco.tasks.rl.environments import Completion, Ended, Failed, Observed, Replied
 from p2pdiloco.tasks.rl.episodes import pack, unpack
@@ -113,8 +119,9 @@ def test_a_failure_costs_one_trajectory_and_nobody_is_blamed(folder: str) -> Non
     works, fails = (rules_of(folder, Scripted([r])) for r in (Ended(-1.0), Failed("too slow")))
     good, failed = (unpack(pack(played(each, "a<end>").episode)) for each in (works, fails))
     assert failed.has_failed and not good.has_failed
-    assert check_transcript(failed, works) is check_transcript(good, fails) is None
-    assert check_history(good, fails) is None
+    assert check_transcript(failed, works) is check_transcript(failed, fails) is None
+    unchecked = Refusal(Reason.UNCHECKED, 0)
+    assert check_transcript(good, fails) == check_history(good, fails) == unchecked
     assert check_transcript(replace(failed, reward=5.0), works)
     selection = select([[good, failed, replace(good, reward=-3.0)]], 0, 1, "dapo")
     assert [each.advantage for each in selection.chosen] == [1.0, -1.0]

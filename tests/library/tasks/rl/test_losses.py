@@ -102,6 +102,30 @@ def test_a_policy_that_is_its_reference_is_pulled_nowhere() -> None:
     torch.testing.assert_close(held, free)
 
 
+def test_the_expected_gradient_is_the_learners_own_however_the_worker_rounds() -> None:
+    logits_V = torch.tensor([0.0, 1.0, 2.0], requires_grad=True)
+    rewards_V = torch.tensor([1.0, -2.0, 0.5])
+    worker_V = (logits_V.detach() + torch.tensor([0.125, -0.0625, 0.0])).log_softmax(0)
+    own_V1, weights_V = logits_V.log_softmax(0)[:, None], worker_V.exp() * rewards_V
+    mean = policy_loss(
+        own_V1, worker_V[:, None], weights_V, torch.ones(3, 1), Totals(1, 1, 1), LossRules()
+    )
+    [wanted_V] = torch.autograd.grad(-logits_V.softmax(0) @ rewards_V, logits_V)
+    assert torch.allclose(torch.autograd.grad(mean, logits_V)[0], wanted_V, atol=1e-6)
+
+
+@pytest.mark.parametrize(("advantage", "most"), [(1.0, 1.28), (-1.0, 4.0)])
+def test_no_claimed_log_probability_turns_or_inflates_a_gradient(
+    advantage: float, most: float
+) -> None:
+    claims_1T = torch.cat([torch.linspace(-8, 0, 200), torch.tensor([-3e38])])[None]
+    own_1T = torch.full_like(claims_1T, -3.0).requires_grad_()
+    arguments = torch.tensor([advantage]), torch.ones_like(claims_1T), Totals(1, 1, 1), LossRules()
+    [gradient_1T] = torch.autograd.grad(policy_loss(own_1T, claims_1T, *arguments), own_1T)
+    weights_1T = -gradient_1T * advantage
+    assert weights_1T.min() == 0 and 0.9 * most < weights_1T.max() <= most
+
+
 def test_what_is_clipped_has_no_gradient() -> None:
     logprobs_BT = at_ratios(RATIOS_BT)
     loss("dapo", logprobs_BT).backward()  # type: ignore[no-untyped-call]
