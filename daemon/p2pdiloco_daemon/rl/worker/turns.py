@@ -9,14 +9,12 @@ other worker its learner's share.
 from collections import deque
 from collections.abc import Callable
 from dataclasses import astuple
-from functools import partial
 
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Progress, QueueFull
-from p2pdiloco.rollout.verify import logits_in_chunks
 from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
@@ -113,8 +111,7 @@ class Turns:
         if refusal or not command.replayed:
             return Verdict.of(refusal)
         if rules.is_tolerant:
-            logits = partial(logits_in_chunks, engine.model)
-            return Verdict.of(*weigh(episode, rules, engine.version, engine.model, logits))
+            return Verdict.of(*weigh(episode, rules, engine.version, engine.model, engine.logits))
         models = {engine.version: engine.model}
         return Verdict.of(replay(episode, rules, models, engine.referee.margin))
 
