@@ -51,12 +51,16 @@ def with_engine(
     calibrated: bool = True,
     reuse: bool = True,
     at_once: int | None = None,
+    is_exact: bool = True,
 ) -> Outcome:
     """The dialogues of a load, so many `at_once`. Calibration is not part of the time, but told;
     without it every draft is tried whole."""
     limits = Limits(num_rows_max=at_once or load, cache_bytes=1 << 28)
     model = copy.deepcopy(policy.model)
-    engine = Engine(model, limits, time.process_time, drafter=drafter and drafter(), reuse=reuse)
+    drafts = drafter and drafter()
+    engine = Engine(
+        model, limits, time.process_time, drafter=drafts, reuse=reuse, is_exact=is_exact
+    )
     started = time.process_time()
     if drafter and calibrated:
         engine.calibrate()

@@ -212,7 +212,14 @@ def _adapted(model: PreTrainedModel) -> dict[str, object]:
             "vLLM cannot follow an adapter of so high a rank, or one on experts, the embedding or"
             " the head; choose the backend torch"
         )
-    return {"model": model.name_or_path, "enable_lora": True, "max_lora_rank": ranks[0]}
+    adapted = (name for name, each in model.named_modules() if hasattr(each, "base_layer"))
+    return {
+        "model": model.name_or_path,
+        "enable_lora": True,
+        "max_lora_rank": ranks[0],
+        # or vLLM adapts the head too, which then takes only the rows of the current step
+        "lora_target_modules": sorted({name.rpartition(".")[2] for name in adapted}),
+    }
 
 
 def _dummy(model: PreTrainedModel, directory: str) -> dict[str, object]:

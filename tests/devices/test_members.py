@@ -9,6 +9,7 @@ from torch import nn
 
 import p2pdiloco
 from benchmarks.harness.daemons import wait_until
+from benchmarks.harness.small_run import SPEC
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 
 pytestmark = [
@@ -32,6 +33,26 @@ def test_a_node_on_the_device_merges_with_one_on_the_cpu(device: str, tmp_path: 
         learner = nodes[0].get()["learner"]
     assert (learner["device"], learner["restarts"]) == (device, 0)
     assert learner["loss"] < 5.5, "chance is ln 256"
+
+
+RL_SPEC = f"""defaults = "0.3"
+{SPEC.replace("sequence_length = 32", "sequence_length = 64")}
+inner_steps = 3
+[rl]
+num_groups = 3
+group_size = 4
+"""
+
+
+@pytest.mark.exhaustive
+def test_a_node_generates_and_learns_on_the_device(device: str, tmp_path: Path) -> None:
+    with Swarm(tmp_path, RL_SPEC) as swarm:
+        node = swarm.join("card", "--device", device, "--precision", "bf16")
+        swarm.wait_for_merges(2)
+        status = node.get()
+    assert f"the rollout worker generates on {device}, in bfloat16" in node.words()
+    assert status["learner"]["fit"]["precision"] == "bf16"
+    assert (status["learner"]["restarts"], status["rollouts"]["restarts"]) == (0, 0)
 
 
 def test_a_script_on_the_device_gets_the_weights_and_merges(device: str, tmp_path: Path) -> None:

@@ -1,15 +1,20 @@
-"""A learner goes on when another program takes the device's memory."""
+"""Learner and rollout engine go on when another program takes the device's memory."""
 
 import socket
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
+from rollout_builders import generate, requests, small_engine, small_model, tokens_of
 
 from benchmarks.harness.stand_in_device import DEVICE, Ledger
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn import inner_loop
-from p2pdiloco_daemon.doctor.comparisons import weights_of
+from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco_daemon.doctor.comparisons import rewarded_episodes, weights_of
 from p2pdiloco_daemon.doctor.sample_runs import SampleRun
 from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.observers import TaskEvaluator
@@ -78,3 +83,61 @@ def test_a_merge_needs_no_room(sample: Sample, ledger: Ledger) -> None:
         trainer.rebase_fragment(p, values, 1.0, steps=0, tokens=0)
     first = np.concatenate(sample("text").first_weights())
     np.testing.assert_array_equal(np.concatenate(weights_of(trainer)), 2 * first)
+
+
+def test_an_rl_step_shrinks_with_the_same_loss(sample: Sample, ledger: Ledger) -> None:
+    roomy, cramped = sample("rl").trainer(DEVICE), sample("rl").trainer(DEVICE)
+    episodes, results = rewarded_episodes(sample("rl")), []
+    for trainer in (roomy, cramped):
+        trainer.shares.set_version(0)
+        trainer.shares.add(0, episodes)
+        trainer.step()  # makes the moments and the reference
+    needed = bytes_taken(ledger, lambda: results.append(roomy.step()))
+    ledger.memory_bytes = ledger.used_bytes + needed * 9 // 10
+    result = cramped.step()
+    assert cramped.fit != roomy.fit
+    assert result.tokens == results[0].tokens
+    assert result.loss == pytest.approx(results[0].loss, abs=1e-5)
+
+
+def engine_on_device() -> Engine:
+    model = torch.nn.Module.to(small_model(), DEVICE)
+    return Engine(model, Limits(), lambda: 0.0, drafter=SuffixDrafter(), is_exact=False)
+
+
+@pytest.mark.parametrize(("at_step", "room_bytes"), [(0, 300_000), (5, 10_000)])
+def test_an_engine_shrinks_with_the_same_tokens_and_grows_again(
+    at_step: int, room_bytes: int, ledger: Ledger
+) -> None:
+    wanted = requests(6, num_tokens=10)
+    wanted += [replace(each, id=f"{each.id} again", trajectory="twin") for each in wanted[:3]]
+    engine, num_shrinks, answers = engine_on_device(), 0, {each.id: [] for each in wanted}
+    num_rows = engine.num_rows_of(64)
+    for request in wanted:
+        engine.submit(request)
+    for step in range(1000):
+        if step == at_step:
+            ledger.memory_bytes = ledger.used_bytes + room_bytes
+        try:
+            for progress in engine.step():
+                answers[progress.id] += [token.token for token in progress.tokens]
+            continue
+        except torch.OutOfMemoryError:
+            num_shrinks += 1
+        engine.shrink()
+    assert num_shrinks and engine.num_rows_of(64) < num_rows
+    assert answers == tokens_of(generate(small_engine(), wanted))
+    for version in range(num_shrinks):
+        engine.swap(dict(small_model().named_parameters()), version)
+    assert engine.num_rows_of(64) == num_rows
+
+
+def test_an_engine_without_any_room_says_what_to_do(ledger: Ledger) -> None:
+    engine = engine_on_device()
+    ledger.memory_bytes = ledger.used_bytes
+    engine.submit(requests(1)[0])
+    with pytest.raises(UserError, match="with one sequence at a time; close other programs"):
+        for _ in range(10):
+            with pytest.raises(torch.OutOfMemoryError):
+                engine.step()
+            engine.shrink()

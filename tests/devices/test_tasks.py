@@ -31,12 +31,15 @@ def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> N
     ("part", "row", "precision"),
     [
         ("text", AMPERE, "bf16"),
-        ("rollout", AMPERE, "float32"),
+        ("rollout", AMPERE, "bf16"),
+        ("rl", VOLTA, "fp16"),
         ("chat", VOLTA, "fp16"),
         *(
             pytest.param(*case, marks=pytest.mark.exhaustive)
             for case in [
                 ("chat", AMPERE, "bf16"),
+                ("rl", AMPERE, "bf16"),
+                ("rollout", VOLTA, "fp16"),
                 ("experts", AMPERE, "bf16"),
                 ("resnet", AMPERE, "bf16"),
                 ("vit", VOLTA, "fp16"),

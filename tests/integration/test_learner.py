@@ -37,7 +37,8 @@ from p2pdiloco_daemon.learner.learner import (
     StepsDone,
     Weights,
 )
-from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME, KERNELS_NAME
+from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
+from p2pdiloco_daemon.system.libraries import KERNELS_NAME
 from p2pdiloco_daemon.system.processes.priority import NICENESS
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 

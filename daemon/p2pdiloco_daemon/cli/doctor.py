@@ -25,6 +25,7 @@ from p2pdiloco_daemon.doctor.device_report import TITLE, report_text
 from p2pdiloco_daemon.doctor.finding import Finding, conclusion, document, is_fine
 from p2pdiloco_daemon.doctor.target import Target, read_target
 from p2pdiloco_daemon.doctor.torch_check import TorchRequest
+from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
@@ -138,6 +139,7 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
         preferences=_preferences(kept),
         is_sharded="shard" in kept,
         attaches="attach" in kept,
+        worker=kept.get("rollout-backend", TORCH if "rollouts" in kept else ""),
     )
 
 

@@ -124,8 +124,8 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
         "--rollout-backend",
         choices=BACKENDS,
         default=TORCH,
-        help="what generates: p2pdiloco's own engine, or vLLM, which needs the extra `vllm`; "
-        "the tokens are the same (default: %(default)s)",
+        help="what generates: p2pdiloco's own engine, or vLLM, which needs the extra `vllm` "
+        "(default: %(default)s)",
     )
     group.add_argument(
         "--pacing-target",
@@ -189,7 +189,7 @@ def _add_fit_options(parser: argparse.ArgumentParser) -> None:
         "--precision",
         choices=("auto", "float32", "bf16", "fp16", "4bit"),
         default="auto",
-        help="of the computation and of a frozen base; 4bit needs a run with an adapter, and "
+        help="of training, of rollouts and of a frozen base; 4bit needs a run with an adapter, and "
         "bitsandbytes",
     )
     group.add_argument(

@@ -40,6 +40,8 @@ class JoinChoices:
     preferences: Preferences
     is_sharded: bool
     attaches: bool
+    worker: str = ""
+    """The backend of the rollout worker, if one is asked for."""
 
 
 def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
@@ -66,7 +68,7 @@ def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
     )
     devices = () if choices.attaches else torch.devices or ("cpu",)
     ranks = devices, choices.preferences, choices.is_sharded
-    needs = estimate_memory(spec, *ranks) if spec else None
+    needs = estimate_memory(spec, *ranks, choices.worker) if spec else None
     yield memory_finding(memory, needs)
     yield _disk(target.directory, spec)
 

@@ -83,19 +83,21 @@ def compare_training(run: SampleRun, device: str, precision: Precision) -> Devia
     return found
 
 
-def compare_rollouts(run: SampleRun, device: str) -> Deviations:
-    """Rolls out a step on both, and lets each verify the other's episodes."""
-    rules, engines = _rules(run), [_engine(run, device), _engine(run, "cpu")]
+def compare_rollouts(run: SampleRun, device: str, precision: Precision) -> Deviations:
+    """Rolls out a step on both, and lets each verify the other's episodes. In float32 they must be
+    the same."""
+    rules, engines = _rules(run), [_engine(run, device, precision), _engine(run, "cpu")]
     own, wanted = (play_step(engine, rules) for engine in engines)
     refusals = [
         replay(episode, rules, {0: engine.model}, engine.referee.margin)
         for engine, episodes in zip(engines, (wanted, own), strict=True)
         for episode in episodes
     ]
-    return {
-        "other episodes": sum(a.tokens != b.tokens for a, b in zip(own, wanted, strict=True)),
-        "refused replays": sum(each is not None for each in refusals),
-    }
+    found: Deviations = {"refused replays": sum(each is not None for each in refusals)}
+    if precision == "float32":
+        pairs = zip(own, wanted, strict=True)
+        found["other episodes"] = sum(a.tokens != b.tokens for a, b in pairs)
+    return found
 
 
 def measure_speed(run: SampleRun, device: str) -> list[Speed]:
@@ -153,11 +155,11 @@ def _rules(run: SampleRun) -> RolloutConfig:
     return rulebook_of(run.task().spec, "doctor", step=0)
 
 
-def _engine(run: SampleRun, device: str) -> Engine:
+def _engine(run: SampleRun, device: str, precision: Precision = "float32") -> Engine:
     activate(device, is_exact=True)
-    model = run.task().model(device=device)
+    model, is_exact = run.task().policy(precision, device), run.spec.rolls_out_exactly
     set_weights(model, run.spec, run.first_weights())
-    return Engine(model, Limits(), time.perf_counter, drafter=SuffixDrafter())
+    return Engine(model, Limits(), time.perf_counter, drafter=SuffixDrafter(), is_exact=is_exact)
 
 
 def _peak_bytes(device: str) -> int:

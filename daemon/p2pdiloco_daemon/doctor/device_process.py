@@ -22,7 +22,6 @@ from p2pdiloco_daemon.doctor.comparisons import (
 )
 from p2pdiloco_daemon.doctor.device_check import ADVICE, TRY_DEVICE, DeviceRequest
 from p2pdiloco_daemon.doctor.finding import Finding, Level
-from p2pdiloco_daemon.limits.backends import rollout_device
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 
@@ -43,21 +42,19 @@ def try_part(part: str, device: str, folder: Path) -> Finding:
     """Builds the part's run in an empty folder, and tries it."""
     if part == "4bit" and find_spec("bitsandbytes") is None:
         return Finding(part, Level.SKIPPED, "bitsandbytes is not installed")
-    if part == "rollout" and rollout_device(device) != device:
-        return Finding(part, Level.SKIPPED, "a node rolls out on the CPU, which has float64")
     run = sample_runs.build(RUNS[part], folder)
     if part == "speed":
         return _speed_finding(measure_speed(run, device))
-    if part == "rollout":
-        return _finding(part, "float32", compare_rollouts(run, device))
     precision = _precision(part, device)
-    return _finding(part, precision, compare_training(run, device, precision))
+    compare = compare_rollouts if part == "rollout" else compare_training
+    return _finding(part, precision, compare(run, device, precision))
 
 
 def _precision(part: str, device: str) -> Precision:
     """Returns a node's choice for a model of real size."""
-    fixed: dict[str, Precision] = {"4bit": "4bit", "rl": "float32"}
-    return fixed.get(part) or fastest_precision(BF16_MIN_PARAMETERS, device, time.process_time)
+    if part == "4bit":
+        return "4bit"
+    return fastest_precision(BF16_MIN_PARAMETERS, device, time.process_time)
 
 
 def _finding(part: str, precision: Precision, found: Deviations) -> Finding:

@@ -36,7 +36,7 @@ from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
 from p2pdiloco_daemon.learner.rank_processes import running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
-from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.priority import work_in_background
@@ -45,10 +45,6 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_
 CHECKPOINT_NAME = "inner.safetensors"
 """The inner checkpoint in the node's directory: Adam's moments, cursor and step count, but no
 weights."""
-
-KERNELS_NAME = "compiled-kernels"
-"""The cache of `--compile` in the node's directory, unless the user has named another."""
-_KERNELS_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +131,7 @@ def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_f
     torch.seed()  # forks, and GPUs that building has seeded, would drop out the same units
     compiled = None
     if Preferences.model_validate_json(start.preferences).compiles:
-        if os.environ.get(_KERNELS_VARIABLE, os.sep) == os.sep:  # the command's stand-in for none
-            os.environ[_KERNELS_VARIABLE] = str(Path(start.directory) / KERNELS_NAME)
+        keep_kernels_in(Path(start.directory))
         compiled = CompiledLayers(trainer.model, start.device)
     return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled)
 

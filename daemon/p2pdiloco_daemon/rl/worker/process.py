@@ -62,7 +62,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
 )
 from p2pdiloco_daemon.rl.worker.transcripts import Transcriber
 from p2pdiloco_daemon.rl.worker.turns import Turns
-from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
@@ -412,6 +412,7 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
         return Engine(model, limits, clock, drafter=drafter, version=NO_VERSION, is_exact=is_exact)
     if "4bit" in (wanted.precision, stored_precision(spec)):
         raise UserError("vLLM cannot load a base in 4 bits; use --rollout-backend torch")
+    keep_kernels_in(Path(start.directory))
     from p2pdiloco.rollout import vllm_engine, vllm_runner  # vLLM is optional.
 
     if not vllm_runner.CAN_DRAFT:
