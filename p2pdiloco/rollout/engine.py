@@ -10,6 +10,7 @@ meets logits in the model's own precision, so rounding decides near ties.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from itertools import count
 
@@ -46,6 +47,9 @@ _TRIALS_S_MAX = 0.04
 """A step that takes longer is timed once, since all that time delays the worker's start."""
 _ADAPTER_SWAPS_PER_PROBE = 16
 """Rounding errors come mostly from the base, which stays, and a probe takes a float64 pass."""
+_NARROW_TOKENS_MAX = 2
+"""oneDNN repacks 16-bit weights for each product. With so few tokens, torch's own kernel is up to
+twice as fast."""
 _HALVINGS_MAX = 6
 """They leave one of 64 rows, and 4 of 256 prompt tokens in a step."""
 
@@ -95,7 +99,7 @@ class Engine:
         Without a drafter nothing is drafted, without `reuse` each prompt is computed whole. Raises
         UserError if the engine cannot compute this model.
         """
-        self._forward, self.referee = prepare_and_check(model, is_exact=is_exact)
+        self._passing, self.referee = prepare_and_check(model, is_exact=is_exact)
         self.model = model
         self.dtype: torch.dtype = model.dtype
         self.costs = CostTable()
@@ -234,7 +238,7 @@ class Engine:
         for work in works:
             end += len(work.segment.tokens)
             wanted += range(end - work.num_wanted, end)
-        return self._forward([w.segment for w in works], self.cache.rows, wanted)
+        return self._forward([w.segment for w in works], wanted)
 
     def postprocess(self, works: Sequence[_Work], logits_NV: Tensor) -> list[Progress]:
         """Commits tokens, keeps finished prefixes, frees finished rows. If memory runs out, nothing
@@ -284,6 +288,15 @@ class Engine:
         self.cache.num_slots_allowed = self.cache.num_slots_max >> num_halvings
         self.scheduler.num_rows_max = max(1, self._limits.num_rows_max >> num_halvings)
 
+    def _forward(self, segments: Sequence[Segment], wanted: Sequence[int]) -> Tensor:
+        is_narrow = sum(len(segment.tokens) for segment in segments) <= _NARROW_TOKENS_MAX
+        with ExitStack() as undo:
+            if is_narrow and self.dtype.itemsize == 2 and self.cache.rows.device.type == "cpu":
+                onednn = torch.backends.mkldnn
+                undo.callback(setattr, onednn, "enabled", onednn.enabled)
+                onednn.enabled = False  # type: ignore[assignment]
+            return self._passing(segments, self.cache.rows, wanted)
+
     def _observe(self, works: Sequence[_Work], num_committed: int, seconds: float) -> None:
         self.busy_s += seconds
         num_tokens = sum(len(work.segment.tokens) for work in works)
@@ -305,14 +318,14 @@ class Engine:
         seconds: list[float] = []
         while len(seconds) < _TRIALS and sum(seconds) < _TRIALS_S_MAX:
             started = self._clock()
-            logits_NV = self._forward(segments, self.cache.rows, range(batch * width))
+            logits_NV = self._forward(segments, range(batch * width))
             decide(logits_NV, samplings, keys, self.referee.margin)
             seconds.append(self._clock() - started)
         return min(seconds)
 
     def _prompt_seconds(self, num_tokens: int) -> float:
         started = self._clock()
-        self._forward([Segment(0, 0, [0] * num_tokens)], self.cache.rows, [num_tokens - 1])
+        self._forward([Segment(0, 0, [0] * num_tokens)], [num_tokens - 1])
         return self._clock() - started
 
     def _decoding(self, decoding: Sequence[tuple[int, Running]]) -> list[_Work]:

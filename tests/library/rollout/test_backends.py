@@ -1,6 +1,6 @@
 """What every backend of the rollout worker must do, whatever computes its logits.
 
-The tests of vLLM run where it is installed: `pip install -e '.[vllm]'`, or a build for CPUs.
+The tests of vLLM run where it is installed (docs/how-to/install.md), also as a build for CPUs.
 """
 
 from collections.abc import Iterator
