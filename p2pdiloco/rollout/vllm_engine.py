@@ -117,7 +117,7 @@ class VllmEngine:
         self._runner = Runner(model, limits, length, where, dtype, compiles=not is_exact)
         self._runner.intercept(self._look)
         self._vllm = self._runner.engine
-        self.dtype: torch.dtype = self._vllm.vllm_config.model_config.dtype
+        self.dtype = self._runner.dtype
         self._load(dict(model.named_parameters()))
         self.referee = (TieBreaker if is_exact else NoTieBreaker)(model, self._own_logits)
         self._require_same()

@@ -119,6 +119,7 @@ class Runner:
             )
             self.engine = LLMEngine.from_engine_args(arguments)
         [self._runner] = self.engine.collective_rpc(lambda worker: worker.model_runner)
+        self.dtype: torch.dtype = self.engine.vllm_config.model_config.dtype
         self._adapter: LoRARequest | None = None
 
     def intercept(self, look: Callable[[Sequence[Scheduled], Tensor], None]) -> None:
@@ -162,7 +163,7 @@ class Runner:
 
     def load_weights(self, weights: Mapping[str, Tensor]) -> None:
         """Takes all weights by transformers' names, those of a tied head too."""
-        named = iter(weights.items())
+        named = ((name, weight.to(self.dtype)) for name, weight in weights.items())
         self.engine.collective_rpc("reload_weights", kwargs={"weights_iterator": named})
 
     def load_adapter(self, model: PreTrainedModel) -> None:
