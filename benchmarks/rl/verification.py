@@ -175,8 +175,8 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
     whole, half = (load_checkpoint(options.model, p).eval() for p in ("float32", "bf16"))
     for parameter in whole.parameters():
         parameter.data *= 1 + 2**-8 * torch.randn_like(parameter)
-    half.load_state_dict(whole.state_dict())
     own, verifiers = engine_of(half), {"float32": whole, "bf16": half}
+    own.swap({name: each.data for name, each in whole.named_parameters()}, version=1)
     tokenizer = AutoTokenizer.from_pretrained(options.model)
     rows = options.questions.read_text().splitlines()[TUNING_QUESTIONS:]
     random.Random(options.seed).shuffle(rows)
