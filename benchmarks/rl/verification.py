@@ -190,7 +190,7 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
         "temperature": replace(sampling, temperature=0.8),
         "other noise": replace(sampling, seed=-1),
     }
-    for worker, share in SHARES.items():
+    for worker, share in sorted(SHARES.items(), key=lambda item: item[1]):
         engine = engine_of(other) if (other := other_weights(worker, options)) else own
         wanted = math.ceil(share * options.turns) * TURN_TOKENS
         found: dict[str, list[Replayed]] = {name: [] for name in verifiers}
@@ -211,7 +211,7 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
                 ]
         result[worker] = {name: figures(tokens[:wanted]) for name, tokens in found.items()}
         print(worker, result[worker], f"after {time.process_time():.0f} CPU s", flush=True)
-    return result
+    return {worker: result[worker] for worker in SHARES}
 
 
 def other_weights(worker: str, options: argparse.Namespace) -> PreTrainedModel | None:

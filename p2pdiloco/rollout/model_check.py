@@ -124,7 +124,10 @@ def _decoded(
 def _require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> None:
     if not len(wanted_TV):
         return
-    allowed, difference = rounding_of(wanted_TV, model.dtype), (wanted_TV - got_TV).abs().max()
+    # In 16 bits, rounding can decide whether an early token becomes an attention sink.
+    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1)
+    difference = (wanted_TV - got_TV).abs().amax(dim=1).topk(1 + num_outliers).values[-1]
+    allowed = rounding_of(wanted_TV, model.dtype)
     if not difference <= allowed:
         raise _refusal(
             model,

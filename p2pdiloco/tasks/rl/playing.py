@@ -1,8 +1,8 @@
 """Plays single turns on an engine: a history in, one turn more out.
 
-Only the engine's prefix cache outlasts a turn, so any worker can continue any trajectory with the
-same result. A history is a packed partial episode (`Conversation.so_far`), empty before the first
-turn. It comes from a peer, so its transcript is checked (checks.py).
+Only the engine's prefix cache outlasts a turn, so any worker can continue any trajectory. A history
+is a packed partial episode (`Conversation.so_far`), empty before the first turn. It comes from a
+peer, so its transcript is checked (checks.py).
 """
 
 from dataclasses import dataclass, field, replace
