@@ -118,6 +118,8 @@ def _decoded(
         logits_TV = passing(segments, rows, range(len(owners))) if owners else ()
         for row, logits_V in zip(owners, logits_TV, strict=True):
             logits[row].append(logits_V)
+    if not all(keys.any() for keys, _values in rows.layers):  # which 16 bits could hide
+        raise _refusal(model, "its layers do not all attend to the engine's cache")
     return [torch.stack(of_row) for of_row in logits]
 
 

@@ -208,7 +208,8 @@ class VllmEngine:
     ) -> Iterator[Tensor]:
         if self._is_exact:
             return logits_in_chunks(self.model, tokens, places, chunk_size)
-        return map(self._runner.head, self._hidden(tokens)[list(places)].split(chunk_size))
+        hidden_NE = self._hidden(tokens)[list(places)]
+        return map(self._runner.head, torch.split(hidden_NE, chunk_size))
 
     def shrink(self) -> None:
         raise UserError(

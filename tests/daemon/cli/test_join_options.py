@@ -15,7 +15,6 @@ from p2pdiloco_daemon.cli.main import build_parser
         (["--data", ".", "--data", "chats.jsonl"], "chats.jsonl: there is no such file"),
         (["--data", ""], "no such file"),
         (["--base", "model"], "model: there is no such folder"),
-        (["--precision", "4bit", "--rollouts"], "leave out one"),
         (["--precision", "4bit"], " -m pip install bitsandbytes"),
         (["--shard"], "--shard needs two devices or more"),
         (["--devices", "2", "--dev", "cpu"], "--device and --devices"),

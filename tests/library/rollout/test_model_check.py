@@ -1,4 +1,5 @@
 from copy import deepcopy
+from pathlib import Path
 
 import pytest
 import torch
@@ -6,11 +7,16 @@ from rollout_builders import VOCABULARY, generate, requests, small_engine
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.rollout import attention
+from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.packed import num_positions
+from p2pdiloco.rollout.policy import cast
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.rollout.verify import canonical_logits, plain_logits
+from p2pdiloco.spec import AdapterSpec
 
 SIZES = {
     "vocab_size": VOCABULARY,
@@ -116,6 +122,45 @@ def test_a_model_whose_context_would_be_lost_is_refused(model_type: str, spread:
     model = model_of(model_type, REFUSED[model_type] | {"initializer_range": spread})
     with pytest.raises(UserError, match=f"cannot generate with this {type(model).__name__}"):
         small_engine(model)
+
+
+def tolerant_engine(model: PreTrainedModel, dtype: torch.dtype) -> Engine:
+    cast(model, dtype)
+    return Engine(model, Limits(), lambda: 0.0, drafter=SuffixDrafter(), is_exact=False)
+
+
+@torch.no_grad()
+def assert_nearly_as(engine: Engine, unmodified: PreTrainedModel, nats: float) -> None:
+    [request] = requests(1, num_tokens=16, samplings=[Sampling()])
+    answer = generate(engine, [request])[request.id]
+    tokens = [*request.prompt, *(token.token for token in answer)]
+    logprobs_TV = plain_logits(unmodified, tokens[:-1])[-16:].log_softmax(dim=1)
+    errors = [abs(t.logprob - row[t.token]) for t, row in zip(answer, logprobs_TV, strict=True)]
+    assert sum(errors) / 16 < nats
+
+
+@pytest.mark.parametrize("model_type", RIGHT)
+def test_the_same_models_generate_in_bf16(model_type: str) -> None:
+    model, unmodified = (model_of(model_type, RIGHT[model_type]) for _ in range(2))
+    assert_nearly_as(tolerant_engine(model, torch.bfloat16), unmodified, 0.1)
+
+
+@pytest.mark.parametrize("model_type", REFUSED)
+def test_bf16_does_not_hide_a_lost_context(model_type: str) -> None:
+    model = model_of(model_type, REFUSED[model_type] | {"initializer_range": 0.02})
+    with pytest.raises(UserError, match="cannot generate with this"):
+        tolerant_engine(model, torch.bfloat16)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_base_in_4_bits_generates_as_it_is(tmp_path: Path) -> None:
+    pytest.importorskip("bitsandbytes")
+    sizes = {"hidden_size": 64, "intermediate_size": 64}
+    model_of("llama", sizes).save_pretrained(tmp_path)
+    model, unmodified = (load_checkpoint(str(tmp_path), "4bit").eval() for _ in range(2))
+    add_adapter(model, AdapterSpec(), seed=0)
+    assert_nearly_as(tolerant_engine(model, torch.float32), unmodified, 0.01)
+    assert any(each.dtype == torch.uint8 for each in model.parameters())
 
 
 @pytest.mark.exhaustive
