@@ -16,12 +16,12 @@ from p2pdiloco.export.origin import stored_tensors
 from p2pdiloco.models.accelerators import activate
 from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.fit import USABLE_SHARE, Precision
+from p2pdiloco.models.fit import USABLE_SHARE, Precision, stored_precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.learner.device import choose_device
 from p2pdiloco_daemon.learner.fitting import measure_device
-from p2pdiloco_daemon.limits.estimates import SCORER_FIXED_BYTES, scorer_bytes, stored_precision
+from p2pdiloco_daemon.limits.estimates import SCORER_FIXED_BYTES, scorer_bytes
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 

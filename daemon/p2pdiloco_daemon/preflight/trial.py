@@ -32,6 +32,7 @@ from p2pdiloco.models.fit import (
     learner_bytes,
     plan_fit,
     smallest_fit,
+    stored_precision,
 )
 from p2pdiloco.models.probes import is_untrained_token, require_same_logits
 from p2pdiloco.models.run_model import set_weights
@@ -45,8 +46,8 @@ from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
 from p2pdiloco_daemon.learner.fitting import measure_device
-from p2pdiloco_daemon.limits.backends import rollout_device
-from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes, stored_precision
+from p2pdiloco_daemon.limits.estimates import disk_bytes, node_bytes
+from p2pdiloco_daemon.limits.worker_needs import rollout_device
 from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
@@ -145,7 +146,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
     if built.original:  # compared on the CPU, where the original was
         model, precision, expected = task.model(), None, built.original.logits
     else:
-        model, precision = load_model(task, room, may_round=not spec.traits.rolls_out)
+        model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
         with without_adapter(model):
             expected = task.probe(model)
         if spec.data_format == "chat":
@@ -154,7 +155,10 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
     difference = require_same_logits(model, task.probe(model), expected)
     step = _take_step(built, task.files, model, room, precision)
     if spec.traits.rolls_out:
-        require_decodable(model.to(rollout_device(room.device)), spec)
+        if room.precision != "float32":
+            del model  # It has no room beside the other.
+            model = task.policy(room.precision, room.device)
+        require_decodable(model.to(rollout_device(spec, room.device)), spec)
     return _Tried(difference, step)
 
 
@@ -168,7 +172,7 @@ def _room_for_base(spec: RunSpec) -> Room:
         fit = Fit(room.precision, 1, gradient_checkpointing=True)
         return learner_bytes(spec, fit, traits_of(room.device))
 
-    return find_room([stored] if spec.traits.rolls_out else precisions, needed_bytes)
+    return find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes)
 
 
 def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
@@ -238,7 +242,7 @@ def _take_step(
 ) -> report.StepFacts:
     """Times a sample of a batch on a CPU, and on a GPU, which is slow at first, a second batch.
     The fit is a member's, in the `precision` of the base if that is settled."""
-    activate(room.device, is_exact=built.spec.traits.rolls_out)
+    activate(room.device, is_exact=built.spec.rolls_out_exactly)
     inner, on_cpu = built.spec.inner, room.device == "cpu"
     size = (
         min(inner.batch_size, TRIAL_IMAGES if built.images else 1) if on_cpu else inner.batch_size
