@@ -1,20 +1,24 @@
-"""`trl.GRPOTrainer` with the model, adapter, optimizer, prompts and reward file of a run."""
+"""`trl.GRPOTrainer` with the model, adapter, optimizer, prompts, tools and rewards of a run."""
 
 import json
-import runpy
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import torch
+from accelerate.utils import extract_model_from_parallel
 from datasets import Dataset
 from peft import LoraConfig
 from transformers import AutoModelForCausalLM, TrainerCallback, set_seed
 from trl import GRPOConfig, GRPOTrainer
 
+from benchmarks.rl.two_nodes import Trained
+from p2pdiloco.models.accelerators import has_native_bf16
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.rules import loss_rules_of, rl_of
+from p2pdiloco_daemon.rl.user_code.conventions import UserCode
 
 
 @dataclass
@@ -31,18 +35,28 @@ class Progress(TrainerCallback):  # type: ignore[misc]
         self.rewards += [logs["reward"]] if "reward" in logs else []
 
 
-def train(spec: RunSpec, folder: Path, reward: str, num_generations: int) -> tuple[Any, Progress]:
-    """A generation has a step's trajectories and H optimizer steps. Returns the merged model."""
+def train(
+    spec: RunSpec, code: Path, prompts: Path, num_generations: int, tokenizer: Any = None
+) -> Trained:
+    """Trains by a resolved spec, in bf16 if the CPU has it. A generation has a step's trajectories
+    and H optimizer steps. Tools need a `tokenizer` with a response template."""
     rl, inner, progress = rl_of(spec), spec.inner, Progress()
-    assert spec.adapter and rl.code and rl.prompts
+    assert spec.adapter
+    in_bf16 = has_native_bf16(torch.device("cpu"))
+    dtype = torch.bfloat16 if in_bf16 else torch.float32
+    module = ModuleType(code.stem)
+    exec(code.read_text(), vars(module))
+    task = UserCode(module)
     set_seed(spec.seed)
     settings = GRPOConfig(
-        output_dir=str(folder / "grpo"),
+        output_dir=str(code.parent / "grpo"),
         max_steps=num_generations * spec.sync.inner_steps,
         per_device_train_batch_size=rl.num_groups * rl.group_size // spec.sync.inner_steps,
         steps_per_generation=spec.sync.inner_steps,
         num_generations=rl.group_size,
-        max_completion_length=rl.answer_tokens_max,
+        max_completion_length=spec.data.sequence_length,  # of all turns, with the tools' results
+        generation_kwargs={"max_new_tokens": rl.answer_tokens_max},
+        max_tool_calling_iterations=rl.turns_max - 1,
         temperature=rl.temperature,
         loss_type=rl.variant,
         epsilon_high=loss_rules_of(spec).clip_high,
@@ -55,17 +69,19 @@ def train(spec: RunSpec, folder: Path, reward: str, num_generations: int) -> tup
         max_grad_norm=inner.clip_norm,
         activation_checkpointing=False,
         use_cpu=True,
-        bf16=False,
+        bf16=in_bf16,
         seed=spec.seed,
         logging_steps=1,
         save_strategy="no",
         report_to="none",
         disable_tqdm=True,
     )
-    rows = map(json.loads, (folder / rl.prompts).read_text().splitlines())
+    rows = map(json.loads, prompts.read_text().splitlines())
     trainer = GRPOTrainer(
-        AutoModelForCausalLM.from_pretrained(spec.model.checkpoint, dtype=torch.float32),
-        reward_funcs=runpy.run_path(str(folder / rl.code))[reward],
+        AutoModelForCausalLM.from_pretrained(spec.model.checkpoint, dtype=dtype),
+        reward_funcs=task.reward_funcs,
+        environment_factory=task.factory,
+        processing_class=tokenizer,
         args=settings,
         train_dataset=Dataset.from_list(list(rows)),
         peft_config=LoraConfig(
@@ -77,4 +93,7 @@ def train(spec: RunSpec, folder: Path, reward: str, num_generations: int) -> tup
         callbacks=[progress],
     )
     trainer.train()
-    return trainer.model.merge_and_unload(), progress
+    cpu_s = progress.cpu_s[spec.sync.inner_steps - 1 :: spec.sync.inner_steps]
+    model = extract_model_from_parallel(trainer.model, keep_fp32_wrapper=False)  # drops autocast
+    model = model.float().merge_and_unload()
+    return Trained(model, num_generations, progress.rewards, dict(enumerate(cpu_s, 1)))

@@ -10,114 +10,45 @@ Both final models answer the same new questions with `transformers` generate, at
 
 import argparse
 import tempfile
-import time
-from collections import defaultdict
-from contextlib import suppress
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import psutil
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
-from benchmarks.harness.swarm import Swarm, running_swarm
-from benchmarks.rl import grpo_baseline
-from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.optim.fragments import fragments_of
+from benchmarks.harness.reporting import RESULTS, read_json, table, write
+from benchmarks.harness.swarm import running_swarm
+from benchmarks.rl import grpo_baseline, two_nodes
+from benchmarks.rl.two_nodes import Trained
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles, sha256_of
-from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rl_of
 from p2pdiloco_daemon.demo import reading
 from p2pdiloco_daemon.demo.reading_rewards import names_the_color
-from p2pdiloco_daemon.export.checkpoint import newest_states
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
 
 OUTPUT = RESULTS / "rl_reading"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-NODES = ("node-1", "node-2")
 NUM_QUESTIONS, QUESTIONS_AT_ONCE = 128, 32
 QUESTION_SEED = 1
-POLL_S = 1.0
-STEP_TIMEOUT_S = 600.0
 
 Result = dict[str, Any]
 
 
 def swarm_arm(spec: RunSpec, num_steps: int) -> Result:
     with running_swarm(spec, reading.write_reading_task) as swarm:
-        consent = ("--allow-code", sha256_of(swarm.root / reading.CODE_FILE))
-        for name in NODES:
-            swarm.join(name, *consent)
-        cpu_s, rewards = _watch(swarm, num_steps)
-        swarm.leave()
-        model, version = _model_of(swarm.root)
-        signed = swarm.first.spec
-    first, last = min(cpu_s), max(cpu_s)
-    step_cpu_s = (cpu_s[last] - cpu_s[first]) / (last - first)
-    return _result(spec, model, version, step_cpu_s, rewards) | {"spec": signed}
+        return _result(spec, two_nodes.train(swarm, num_steps)) | {"spec": swarm.first.spec}
 
 
 def trl_arm(spec: RunSpec, num_steps: int) -> Result:
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
         reading.write_reading_task(Path(folder))
-        model, seen = grpo_baseline.train(spec, Path(folder), names_the_color.__name__, num_steps)
-    step_cpu_s = (seen.cpu_s[-1] - seen.cpu_s[spec.sync.inner_steps - 1]) / (num_steps - 1)
-    return _result(spec, model, num_steps, step_cpu_s, seen.rewards)
+        code, prompts = Path(folder, reading.CODE_FILE), Path(folder, reading.PROMPTS_FILE)
+        return _result(spec, grpo_baseline.train(with_defaults(spec), code, prompts, num_steps))
 
 
-def _watch(swarm: Swarm, num_steps: int) -> tuple[dict[int, float], list[float]]:
-    """The CPU time at which each version appeared, and the mean reward of each step."""
-    cpu_s: dict[int, float] = {}
-    rewards: dict[int, dict[str, float]] = defaultdict(dict)
-    deadline = time.monotonic() + num_steps * STEP_TIMEOUT_S
-    while max(cpu_s, default=0) < num_steps:
-        assert time.monotonic() < deadline, f"not within {STEP_TIMEOUT_S:.0f} s a step"
-        time.sleep(POLL_S)
-        for node in swarm.nodes.values():
-            assert node.is_alive, node.words()
-            if status := node.status():
-                for step, reward in status["reward_curve"]:
-                    rewards[step][node.name] = reward
-                version = max((each["version"] for each in status["fragments"]), default=0)
-                if version > max(cpu_s, default=0):
-                    cpu_s[version] = _children_cpu_s()
-                    print(f"version {version}, {cpu_s[version]:.0f} core-seconds", flush=True)
-    return cpu_s, [fmean(rewards[step].values()) for step in sorted(rewards)]
-
-
-def _children_cpu_s() -> float:
-    total = 0.0
-    for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
-            total += sum(process.cpu_times()[:4])
-    return total
-
-
-def _model_of(directory: Path) -> tuple[Any, int]:
-    signed = read_signed_spec(directory / "boot")
-    assert signed
-    spec = signed.spec
-    states = (newest_states(spec, fragments_of(spec), directory / name)[0] for name in NODES)
-    state = max(states, key=lambda each: each.version)
-    model = open_task(spec, RunFiles.in_directory(directory / "boot")).model()
-    set_weights(model, spec, [state.anchor])
-    return model, state.version
-
-
-def _result(
-    spec: RunSpec, model: Any, num_steps: int, step_cpu_s: float, rewards: list[float]
-) -> Result:
-    per_step = rl_of(spec).num_groups * rl_of(spec).group_size
-    return {
-        "machine": machine(),
-        "samples": num_steps * per_step,
-        "samples_per_core_s": per_step / step_cpu_s,
-        "rewards": rewards,
-        "unseen": _unseen_reward(spec, model),
-    }
+def _result(spec: RunSpec, trained: Trained) -> Result:
+    return trained.figures(spec) | {"unseen": _unseen_reward(spec, trained.model)}
 
 
 @torch.inference_mode()

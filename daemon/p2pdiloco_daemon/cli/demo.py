@@ -27,13 +27,14 @@ from p2pdiloco_daemon.cli.drafts import checkpoint_of, data_of, pretrained_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.cli.numbers import count_of, positive_number_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
-from p2pdiloco_daemon.demo import reading
+from p2pdiloco_daemon.demo import orders, reading
 from p2pdiloco_daemon.demo.digits import write_digits
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, claim_demo_directory
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.outcome import all_is_well
 from p2pdiloco_daemon.demo.processes import Home
 from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
+from p2pdiloco_daemon.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_problems
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
@@ -103,14 +104,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--task",
-        choices=("text", "chat", "vision", "rl"),
+        choices=("text", "chat", "vision", "rl", "agent"),
         help="what a new demo learns: text; chat, which fine-tunes a pretrained model with LoRA; "
-        "vision, to read handwritten digits; or rl, which teaches a pretrained model from rewards "
-        "to answer questions about a text (default: text)",
+        "vision, to read handwritten digits; rl, which teaches a pretrained model from rewards to "
+        "answer questions about a text; or agent, which teaches it to chain tool calls, from a few "
+        "demonstrations and then from rewards (default: text)",
     )
     model = parser.add_mutually_exclusive_group()
     model.add_argument(
-        "--model", help=f"for --task chat or rl (default: {CHAT_MODEL}, 269 MB), or vision"
+        "--model", help=f"for --task chat, rl or agent (default: {CHAT_MODEL}, 269 MB), or vision"
     )
     model.add_argument(
         "--preset",
@@ -137,9 +139,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     for port in range(arguments.port, arguments.port + arguments.nodes):
         require_free("127.0.0.1", port, "--port")
-    work, is_temporary = _prepare_directory(arguments.dir, _draft(arguments)), arguments.dir is None
+    display, is_temporary = Display(), arguments.dir is None
+    work = _prepare_directory(arguments, display)
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # as `join` has it
-    display = Display()
     try:
         with running_forkserver(COMMANDS) as forkserver:
             options = DemoOptions(
@@ -195,6 +197,8 @@ def _learnt(outcome: JsonObject) -> list[str]:
     if outcome["reward_after"] is not None:
         rewards = f"{outcome['reward_before']:.3f} -> {outcome['reward_after']:.3f}"
         line, chance = f"reward         {rewards} on unseen tasks", outcome["reward_by_chance"]
+        if (toolless := outcome["reward_without_tools"]) is not None:
+            return [f"{line}, from the warm start; without tools at most {toolless:.3f}"]
         return [line if chance is None else f"{line}; chance is {chance:.3f}"]
     losses = f"{outcome['loss_before']:.3f} -> {outcome['loss_after']:.3f}"
     if outcome["accuracy_after"] is None:
@@ -225,6 +229,8 @@ def _input(outcome: JsonObject) -> str:
 def _prompt(outcome: JsonObject) -> str:
     if outcome["sample"].startswith(SAMPLE_QUESTION):
         return SAMPLE_QUESTION
+    if outcome["reward_without_tools"] is not None:
+        return orders.SAMPLE_QUESTION
     if reading.INSTRUCTION in outcome["sample"]:
         return reading.SAMPLE_QUESTION
     return "And God said" if outcome["reward_after"] is None else outcome["sample"].split("\n")[0]
@@ -236,13 +242,13 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     if task == "vision" or (task is None and preset in VISION_PRESETS):
         data = data_of([arguments.data], None) if arguments.data else _DIGITS
         return _with(vision_draft("demo", arguments.model, preset, data, None, None), strategy)
-    if preset and (task == "chat" or preset in VISION_PRESETS):
+    if preset and (task in ("chat", "agent") or preset in VISION_PRESETS):
         raise UserError(f"--preset {preset} is not for --task {task}; leave out one of the two")
     if task == "chat":
         data = data_of([arguments.data], None) if arguments.data else _WORD_PROBLEMS
         draft = pretrained_draft("demo", arguments.model or CHAT_MODEL, data, AdapterSpec(), None)
         return _with(draft.model_copy(update={"task": "chat"}), strategy)
-    if task == "rl":
+    if task in ("rl", "agent"):
         return _rl_draft(arguments)
     if arguments.model or arguments.data:
         raise UserError("--model and --data are for --task chat or vision")
@@ -252,10 +258,13 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
 
 
 def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
+    task = f"--task {arguments.task}"
     if arguments.strategy not in (None, "quorum"):
-        raise UserError(f"--task rl is learnt with --strategy quorum, got {arguments.strategy}")
+        raise UserError(f"{task} is learnt with --strategy quorum, got {arguments.strategy}")
     if arguments.data:
-        raise UserError("--data is not for --task rl; for prompts of your own, see `new --task rl`")
+        raise UserError(f"--data is not for {task}; for prompts of your own, see `new --task rl`")
+    if arguments.task == "agent":
+        return orders.orders_draft()
     if arguments.preset:
         return GUESSING.model_copy(update={"model": ModelSpec(preset=arguments.preset)})
     return reading.reading_draft(checkpoint_of(arguments.model or CHAT_MODEL, None))
@@ -266,8 +275,10 @@ def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
     return draft.model_copy(update={"sync": sync})
 
 
-def _prepare_directory(directory: Path | None, draft: RunSpec | None) -> Path:
+def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
     """Creates the demo's directory, by default a temporary one, and its spec if it has none."""
+    directory: Path | None = arguments.dir
+    draft = _draft(arguments)
     try:
         work = directory or data_directory() / "demo"
         work.mkdir(parents=True, exist_ok=True)
@@ -279,14 +290,19 @@ def _prepare_directory(directory: Path | None, draft: RunSpec | None) -> Path:
             )
         if continues and draft:
             raise UserError(f"{work} holds a demo already; --strategy and --task are for a new one")
+        if arguments.task == "agent":  # first, so that Ctrl-C leaves the directory empty
+            checkpoint = checkpoint_of(arguments.model or CHAT_MODEL, None)
+            display.say(f"warm start: learning to write calls from {NUM_DEMONSTRATIONS} chats ...")
+            write_warm_start(checkpoint, work / orders.WARM_START)
+            orders.write_orders_task(work)
+        elif draft and draft.task_code:
+            reading.write_reading_task(work)
         if not continues:
             write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo"))
         if draft and draft.data.paths == _WORD_PROBLEMS.paths:
             write_word_problems(work / draft.data.paths[0])
         if draft and draft.data.paths == _DIGITS.paths:
             write_digits(work / draft.data.paths[0])
-        if draft and draft.task_code:
-            reading.write_reading_task(work)
         claim_demo_directory(work, NODES_MAX)
     except OSError as error:
         raise UserError(

@@ -14,7 +14,7 @@ from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.demo import reading
+from p2pdiloco_daemon.demo import orders, reading
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, replacing_checkpoint
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
@@ -58,6 +58,8 @@ class Findings(BaseModel, frozen=True):
     """The same, with the exported checkpoint."""
     reward_by_chance: float | None = None
     """That of answers drawn without reading, where the demo knows it."""
+    reward_without_tools: float | None = None
+    """That of the best policy that calls no tool; None unless the task is agent."""
     accuracy_before: float | None = None
     """The held-out accuracy with the genesis weights; None unless the task is vision."""
     accuracy_after: float | None = None
@@ -139,6 +141,7 @@ class _Scores(TypedDict, total=False):
     reward_before: float
     reward_after: float
     reward_by_chance: float | None
+    reward_without_tools: float | None
     accuracy_before: float
     accuracy_after: float
     accuracy_by_chance: float
@@ -201,12 +204,15 @@ def _rewards(task: "Task", models: "Iterable[Module]") -> _Scores:
         reward_before=before.reward,
         reward_after=after.reward,
         reward_by_chance=_chance(spec),
+        reward_without_tools=orders.TOOLLESS_REWARD if orders.is_orders(spec) else None,
         sample=after.sample,
     )
 
 
 def _chance(spec: RunSpec) -> float | None:
     assert spec.rl
+    if orders.is_orders(spec):
+        return orders.CHANCE_REWARD
     if spec.rl.code:
         return reading.BLIND_REWARD if reading.is_reading(spec) else None
     is_guessing = (spec.rl.environment, spec.rl.turns_max) == ("guess", 4)

@@ -1,0 +1,216 @@
+"""Does a swarm learn to chain tool calls, and at what cost beside `trl.GRPOTrainer`?
+
+    python -m benchmarks.rl.agent FOLDER ARM ... [--seed 0] [--steps N]
+
+The run is that of `p2pdiloco demo --task agent`. FOLDER keeps its warm start, from which all arms
+and seeds begin. Each arm is stored with its seed, beside those measured before.
+
+    start        the checkpoint and the warm start
+    swarm        two real daemons
+    trl          `GRPOTrainer` on one thread, with the same file of tools, rows and settings
+    low, high    the time of a step on two daemons, with 4 and 48 trajectories for each
+    low-plain, high-plain    the same without drafts and placement (`timed_node.py`)
+
+All models play the same held-out tasks on our engine, at temperature 1. Costs and times leave out
+the first step. Core-seconds include every process of the swarm. Times are those of the clock, so
+they need two idle cores.
+"""
+
+import argparse
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from benchmarks.harness.launchers import EXECUTED, Executed
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.swarm import Swarm
+from benchmarks.rl import timed_node, two_nodes
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import ModelSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks.rl.rules import rl_of
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.cli.new import write_draft
+from p2pdiloco_daemon.demo import orders
+from p2pdiloco_daemon.demo.rewards import play_unseen
+from p2pdiloco_daemon.demo.warm_start import write_warm_start
+from p2pdiloco_daemon.preflight.signing import prepare_run
+from p2pdiloco_daemon.rl.user_code.contents import TRAINING
+
+OUTPUT = RESULTS / "rl_agent"
+LEARNING_ARMS = ("swarm", "trl")
+NUM_GROUPS = {"low": 2, "high": 24}
+PLAIN = "-plain"
+TIMED_ARMS = tuple(load + ending for load in NUM_GROUPS for ending in ("", PLAIN))
+NUM_STEPS = {"swarm": 12, "trl": 12, "low": 7, "high": 3}
+NUM_TASKS = 128
+
+RESPONSE_TEMPLATE = {
+    "defaults": {"role": "assistant"},
+    "start_anchor": "<|im_start|>assistant\n",
+    "fields": {
+        "tool_calls": {
+            "open_pattern": r"@\s*(?P<name>[\w.-]+)\s*(?=\{)",
+            "close_pattern": r"(?<=\})",
+            "repeats": True,
+            "content": "json",
+            "transform": {
+                "type": "function",
+                "function": {"name": "{name}", "arguments": "{content}"},
+            },
+        },
+        "content": {"close": "<|im_end|>", "content": "text"},
+    },
+}
+"""The calls of the warm start's chat template, for TRL, which cannot derive their syntax."""
+
+Result = dict[str, Any]
+
+
+class Bench:
+    """The warm start, and a run that is built from it to tell training rows from held-out ones."""
+
+    def __init__(self, folder: Path, seed: int, num_tasks: int) -> None:
+        self._warm_start = folder.resolve() / orders.WARM_START
+        if not self._warm_start.exists():
+            write_warm_start(CHAT_MODEL, self._warm_start)
+        orders.write_orders_task(folder)
+        owner, draft = Identity.load_or_create(folder / "owner.key"), orders.orders_draft()
+        self._run = prepare_run(with_defaults(draft), owner, folder / "run", folder).spec
+        self._files, self._num_tasks = RunFiles.in_directory(folder / "run"), num_tasks
+        model = ModelSpec(checkpoint=str(self._warm_start))
+        self._draft = draft.model_copy(update={"seed": seed, "model": model})
+
+    def start(self) -> Result:
+        sources = {"checkpoint": CHAT_MODEL, "warm_start": str(self._warm_start)}
+        rewards = {name: self._unseen(load_checkpoint(each)) for name, each in sources.items()}
+        return rewards | {"spec": self._run}
+
+    def swarm(self, num_steps: int) -> Result:
+        with _running(self._draft) as swarm:
+            return self._learnt(two_nodes.train(swarm, num_steps)) | {"spec": swarm.first.spec}
+
+    def trl(self, num_steps: int) -> Result:
+        from benchmarks.rl import grpo_baseline  # the other arms need no TRL
+
+        spec, tokenizer = with_defaults(self._draft), load_tokenizer(str(self._warm_start))
+        tokenizer.response_template = RESPONSE_TEMPLATE
+        prompts = self._files.task / f"{TRAINING}.jsonl"
+        with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
+            code = Path(shutil.copy(self._files.code, folder))
+            trained = grpo_baseline.train(spec, code, prompts, num_steps, tokenizer)
+        return self._learnt(trained) | {"spec": spec}
+
+    def timed(self, arm: str, num_steps: int) -> Result:
+        """A step is timed from the end of the rollouts before it to the end of its own."""
+        load, is_plain = arm.removesuffix(PLAIN), arm.endswith(PLAIN)
+        rl = rl_of(self._draft).model_copy(update={"num_groups": NUM_GROUPS[load]})
+        node = (sys.executable, "-m", timed_node.__name__, "plain" if is_plain else "ours")
+        with _running(self._draft.model_copy(update={"rl": rl})) as swarm:
+            trained = two_nodes.train(swarm, num_steps, Executed(node))
+            assert not (is_plain and trained.has_drafted)
+            spans = timed_node.spans_in("".join(each.words() for each in swarm.nodes.values()))
+            spec = swarm.first.spec
+        steps = range(1, num_steps)
+        return {
+            "machine": machine(),
+            "trajectories": rl.num_groups * rl.group_size,
+            "has_drafted": trained.has_drafted,
+            "rollouts_s": [spans[step][1] - spans[step][0] for step in steps],
+            "step_s": [spans[step][1] - spans[step - 1][1] for step in steps],
+            "step_cpu_s": [trained.step_cpu_s],
+            "spec": spec,
+        }
+
+    def _learnt(self, trained: two_nodes.Trained) -> Result:
+        return trained.figures(self._draft) | {"unseen": self._unseen(trained.model)}
+
+    def _unseen(self, model: Any) -> float:
+        return play_unseen(self._run, self._files, model, self._num_tasks).reward
+
+
+@contextmanager
+def _running(draft: RunSpec) -> Iterator[Swarm]:
+    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
+        write_draft(Path(name, "run.toml"), draft)
+        orders.write_orders_task(Path(name))
+        with Swarm(Path(name), spec=None, launcher=EXECUTED) as swarm:
+            yield swarm
+
+
+def report(results: dict[str, Result]) -> str:
+    return (
+        f"# Learning to chain tool calls\n\n{_rewards_table(results)}\n\n"
+        "A step with drafts and placement, and without. The gain is the ratio of their means.\n\n"
+        f"{_times_table(results)}"
+    )
+
+
+def _rewards_table(results: dict[str, Result]) -> str:
+    rewards = {
+        "chance": orders.CHANCE_REWARD,
+        "the best policy that calls no tool": orders.TOOLLESS_REWARD,
+        "the best policy that ignores what is asked": orders.UNGUIDED_REWARD,
+    }
+    if start := results.get("start"):
+        rewards |= {"the checkpoint": start["checkpoint"], "the warm start": start["warm_start"]}
+    rows = [[name, "", f"{reward:.3f}", "", ""] for name, reward in rewards.items()]
+    for name, each in sorted(results.items()):
+        if name.startswith(LEARNING_ARMS):
+            curve = " ".join(f"{reward:.2f}" for reward in each["rewards"])
+            speed = f"{each['samples_per_core_s']:.2f}"
+            rows.append([name, each["samples"], f"{each['unseen']:.3f}", speed, curve])
+    unseen, speed = "reward on unseen tasks", "samples per core-second"
+    return table(("policy", "samples", unseen, speed, "training reward by step"), rows)
+
+
+def _times_table(results: dict[str, Result]) -> str:
+    columns = {"rollouts_s": "rollouts, s", "step_s": "whole step, s", "step_cpu_s": "core-seconds"}
+    rows = []
+    for name, ours in sorted(results.items()):
+        if plain := results.get(name.replace(",", f"{PLAIN},")) if "," in name else None:
+            means = [(fmean(ours[key]), fmean(plain[key])) for key in columns]
+            cells = [f"{one:.1f}, {other:.1f}: gain {other / one:.2f}" for one, other in means]
+            rows.append([name, ours["trajectories"], *cells])
+    return table(("load", "trajectories", *columns.values()), rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("arms", nargs="+", choices=("start", *LEARNING_ARMS, *TIMED_ARMS))
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--steps", type=int, help=f"at least 2 (default: {NUM_STEPS})")
+    parser.add_argument("--tasks", type=int, default=NUM_TASKS, help="unseen tasks to play")
+    parser.add_argument("--output", type=Path, default=OUTPUT)
+    given = parser.parse_args()
+    if given.steps is not None and given.steps < 2:
+        parser.error("--steps must be at least 2, since the first is not timed")
+    torch.set_num_threads(1)
+    bench = Bench(given.folder, given.seed, given.tasks)
+    for arm in given.arms:
+        part, settings = f"{arm}, seed {given.seed}", {"tasks": given.tasks}
+        if arm == "start":
+            part, found = arm, bench.start()
+        else:
+            steps = settings["steps"] = given.steps or NUM_STEPS[arm.removesuffix(PLAIN)]
+            found = bench.timed(arm, steps) if arm in TIMED_ARMS else getattr(bench, arm)(steps)
+        settings["spec"] = found.pop("spec")
+        results = read_json(given.output) | {part: found}
+        write(given.output, results, report(results), settings, part)
+
+
+if __name__ == "__main__":
+    main()

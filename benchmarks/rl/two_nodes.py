@@ -1,0 +1,98 @@
+"""Trains a run that has code of its own on two real daemons, and counts their core-seconds."""
+
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any
+
+import psutil
+
+from benchmarks.harness.launchers import Launcher
+from benchmarks.harness.reporting import machine
+from benchmarks.harness.swarm import Swarm
+from benchmarks.rl.swarm import Curve
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.rl.rules import rl_of
+from p2pdiloco_daemon.export.checkpoint import newest_states
+
+NODES = ("node-1", "node-2")
+POLL_S = 1.0
+STEP_TIMEOUT_S = 600.0
+
+
+@dataclass(frozen=True)
+class Trained:
+    model: Any
+    num_steps: int
+    rewards: list[float]
+    """The mean of each step."""
+    cpu_s: dict[int, float]
+    """The core-seconds that had been spent after so many steps."""
+    has_drafted: bool = False
+    """Whether any worker has tried a speculative draft."""
+
+    @property
+    def step_cpu_s(self) -> float:
+        """The mean from the end of the first step to the end of the last."""
+        first, last = min(self.cpu_s), max(self.cpu_s)
+        return (self.cpu_s[last] - self.cpu_s[first]) / (last - first)
+
+    def figures(self, spec: RunSpec) -> dict[str, Any]:
+        per_step = rl_of(spec).num_groups * rl_of(spec).group_size
+        return {
+            "machine": machine(),
+            "samples": self.num_steps * per_step,
+            "samples_per_core_s": per_step / self.step_cpu_s,
+            "rewards": self.rewards,
+        }
+
+
+def train(swarm: Swarm, num_steps: int, launcher: Launcher | None = None) -> Trained:
+    """Lets two nodes join, and leave after these steps. Fails if one is blamed."""
+    spec = swarm.first.spec
+    assert spec.code_digest
+    for name in NODES:
+        swarm.join(name, "--allow-code", spec.code_digest, "--threads=1", launcher=launcher)
+    curve, cpu_s, has_drafted = _watch(swarm, num_steps)
+    swarm.leave()
+    assert not curve.blamed, curve.accusations()
+    directories = [swarm.nodes[name].directory for name in NODES]
+    states = (newest_states(spec, fragments_of(spec), each)[0] for each in directories)
+    state = max(states, key=lambda each: each.version)
+    model = open_task(spec, RunFiles.in_directory(swarm.first.directory)).model()
+    set_weights(model, spec, [state.anchor])
+    rewards = [fmean(curve.rewards[step].values()) for step in sorted(curve.rewards)]
+    return Trained(model, state.version, rewards, cpu_s, has_drafted)
+
+
+def _watch(swarm: Swarm, num_steps: int) -> tuple[Curve, dict[int, float], bool]:
+    """Returns what was seen, the CPU time at which each version appeared, and `has_drafted`."""
+    curve, started, has_drafted = Curve(), time.monotonic(), False
+    cpu_s: dict[int, float] = {}
+    while max(cpu_s, default=0) < num_steps:
+        time.sleep(POLL_S)
+        now_s = time.monotonic() - started
+        assert now_s < num_steps * STEP_TIMEOUT_S, f"not within {STEP_TIMEOUT_S:.0f} s a step"
+        for node in swarm.nodes.values():
+            assert node.is_alive, node.words()
+            if status := node.status():
+                curve.look(now_s, node.name, status)
+                has_drafted |= (status["rollouts"] or {}).get("draft_acceptance") is not None
+        if curve.versions and (version := curve.versions[-1][1]) not in cpu_s:
+            cpu_s[version] = _children_cpu_s()
+            shares = list(curve.rewards.get(version - 1, {}).values())
+            print(f"version {version}, {cpu_s[version]:.0f} core-seconds, {shares}", flush=True)
+    return curve, cpu_s, has_drafted
+
+
+def _children_cpu_s() -> float:
+    total = 0.0
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            total += sum(process.cpu_times()[:4])
+    return total
