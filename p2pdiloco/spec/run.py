@@ -40,7 +40,8 @@ POLICY_PROTOCOL_VERSION = 5
 """The same for an rl run that knows end tokens, or has an adapter or a task of its own."""
 
 STEERING_PROTOCOL_VERSION = 6
-"""The same for a run whose rates decay towards its end, or that scales its settings."""
+"""The same for a run whose rates decay towards its end, that scales its settings, or whose
+rollouts are verified with a tolerance."""
 
 
 class RunSpec(Section):
@@ -269,6 +270,11 @@ class RunSpec(Section):
         return self.inner.autoscale and self.sync.adaptive and self.can_autoscale
 
     @property
+    def rolls_out_exactly(self) -> bool:
+        """Whether tokens are verified to the bit, so that all nodes compute in float32."""
+        return self.rl is not None and not self.rl.is_tolerant
+
+    @property
     def steers_learners(self) -> bool:
         """Whether the draft uses something that protocol 5 does not have."""
         inner = self.inner
@@ -301,7 +307,7 @@ class RunSpec(Section):
             version = ORDERS_PROTOCOL_VERSION
         if genesis.manifest and genesis.manifest.end_tokens is not None:
             version = POLICY_PROTOCOL_VERSION
-        if self.steers_learners:
+        if self.steers_learners or (self.rl and self.rl.is_tolerant):
             version = STEERING_PROTOCOL_VERSION
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         return RunSpec(**dict(self) | completed)
