@@ -52,7 +52,7 @@ LEARNING_ARMS = ("swarm", "trl")
 NUM_GROUPS = {"low": 2, "high": 24}
 PLAIN = "-plain"
 TIMED_ARMS = tuple(load + ending for load in NUM_GROUPS for ending in ("", PLAIN))
-NUM_STEPS = {"swarm": 12, "trl": 12, "low": 7, "high": 3}
+NUM_STEPS = {"swarm": 16, "trl": 16, "low": 7, "high": 3}
 NUM_TASKS = 128
 
 RESPONSE_TEMPLATE = {

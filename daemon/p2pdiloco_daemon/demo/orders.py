@@ -15,13 +15,15 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.records import Message
 from p2pdiloco.recipes import fine_tuning, for_rl
-from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, RunSpec
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.demo import orders_tools
 from p2pdiloco_daemon.demo.orders_tools import FIELDS, WORDS, Shop
 
 CODE_FILE, PROMPTS_FILE, WARM_START = "tools.py", "prompts.jsonl", "warm-start"
 SEQUENCE_LENGTH = 256
+LEARNING_RATE = 1.2e-3
+"""Above that of new runs, so that a CPU shows the result within minutes."""
 DEMONSTRATED_ORDERS, ASKED_ORDERS = range(1000, 2000), range(2000, 10_000)
 """Each asked order is one row, so those that the run holds out occur nowhere in training."""
 
@@ -49,10 +51,12 @@ UNGUIDED_REWARD = 1 / len(QUESTIONS)
 
 
 def orders_draft() -> RunSpec:
-    """The model is the folder WARM_START, beside the spec."""
+    """The model is the folder WARM_START, beside the spec. Many small groups put every kind of
+    question into each step."""
     draft = fine_tuning("demo", WARM_START, DataSpec(), AdapterSpec(), SEQUENCE_LENGTH)
     files = {"code": CODE_FILE, "prompts": PROMPTS_FILE}
-    return for_rl(draft, **files, num_groups=12, group_size=4, turns_max=3, answer_tokens_max=20)
+    draft = for_rl(draft, **files, num_groups=12, group_size=4, turns_max=3, answer_tokens_max=20)
+    return draft.model_copy(update={"inner": InnerSpec(learning_rate=LEARNING_RATE)})
 
 
 def is_orders(run: RunSpec) -> bool:

@@ -27,6 +27,7 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
     with open_rl_task(spec, files, held_out=True) as task:
         rules = rulebook_of(files.localized(spec), "evaluation", 0, task)
         rules = replace(rules, tasks=replace(rules.tasks, num_groups=num_tasks, group_size=1))
-        engine = Engine(model.eval(), Limits(num_waiting_max=num_tasks), time.monotonic)
+        limits = Limits(num_waiting_max=num_tasks)
+        engine = Engine(model.eval(), limits, time.monotonic, is_exact=spec.rolls_out_exactly)
         episodes = play_step(engine, rules)
     return Played(fmean(e.reward for e in episodes), rules.tokenizer.decode(episodes[0].tokens))
