@@ -124,10 +124,16 @@ def test_the_chat_demo_fine_tunes_a_checkpoint(tmp_path: Path) -> None:
     assert outcome["anchors_identical"] is True
 
 
+@pytest.mark.parametrize(
+    ("task", "chance", "without_tools", "words"),
+    [("rl", 0.1, None, "What color is the"), ("agent", 0.025, 0.1, "get_order(id)")],
+)
 @pytest.mark.exhaustive
-def test_the_rl_demo_runs_its_reward_file_and_names_chance(tmp_path: Path) -> None:
+def test_an_rl_demo_runs_its_reward_file_and_names_chance(
+    tmp_path: Path, task: str, chance: float, without_tools: float | None, words: str
+) -> None:
     model, port = str(write_checkpoint(tmp_path / "model")), free_ports(2)
-    command = cli_command("demo", "--task", "rl", "--json")
+    command = cli_command("demo", "--task", task, "--json")
     where = ["--model", model, "--nodes", "2", "--dir", str(tmp_path / "demo"), "--port", str(port)]
     with subprocess.Popen([*command, *where], stdout=subprocess.PIPE, text=True) as demo:
         try:
@@ -136,7 +142,8 @@ def test_the_rl_demo_runs_its_reward_file_and_names_chance(tmp_path: Path) -> No
             demo.send_signal(signal.SIGINT)
         outcome = json.loads(demo.communicate(timeout=PATIENCE_S)[0].splitlines()[-1])
     assert demo.returncode == 0 and outcome["anchors_identical"]
-    assert outcome["reward_by_chance"] == 0.1 and "What color is the" in outcome["sample"]
+    assert outcome["reward_by_chance"] == chance and words in outcome["sample"]
+    assert outcome["reward_without_tools"] == without_tools
     assert not any("not true" in log.read_text() for log in (tmp_path / "demo").glob("*.log"))
 
 

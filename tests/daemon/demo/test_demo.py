@@ -174,6 +174,8 @@ def test_the_report_of_a_run_that_learns_from_rollouts_tells_the_reward() -> Non
     text = "\n".join(report(told))
     assert "0.020 -> 0.500 on unseen tasks" in text
     assert "unseen tasks; chance is 0.100" in "\n".join(report(told | {"reward_by_chance": 0.1}))
+    of_agent = "\n".join(report(told | {"reward_without_tools": 0.1}))
+    assert "from the warm start; without tools at most 0.100" in of_agent
     assert "--prompt 'Guess 0 to 9.'" in text
 
 
