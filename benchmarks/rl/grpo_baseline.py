@@ -8,7 +8,6 @@ from types import ModuleType
 from typing import Any
 
 import torch
-from accelerate.utils import extract_model_from_parallel
 from datasets import Dataset
 from peft import LoraConfig
 from transformers import AutoModelForCausalLM, TrainerCallback, set_seed
@@ -94,6 +93,6 @@ def train(
     )
     trainer.train()
     cpu_s = progress.cpu_s[spec.sync.inner_steps - 1 :: spec.sync.inner_steps]
-    model = extract_model_from_parallel(trainer.model, keep_fp32_wrapper=False)  # drops autocast
+    model = trainer.accelerator.unwrap_model(trainer.model, keep_fp32_wrapper=False)  # no autocast
     model = model.float().merge_and_unload()
     return Trained(model, num_generations, progress.rewards, dict(enumerate(cpu_s, 1)))

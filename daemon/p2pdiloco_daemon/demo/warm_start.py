@@ -105,7 +105,8 @@ def _imitate(model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase", in_
     optimizer = torch.optim.AdamW(parameters, LEARNING_RATE, betas=(0.8, 0.95), weight_decay=0)
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, NUM_STEPS)
     as_tree = takes_trees(model.eval())
-    for tokens, mask in zip(tokens_BT.split(BATCH_SIZE), mask_BT.split(BATCH_SIZE), strict=True):
+    batches = (torch.split(each, BATCH_SIZE) for each in (tokens_BT, mask_BT))
+    for tokens, mask in zip(*batches, strict=True):
         with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):
             logprobs = generated_logprobs(model, tokens, mask.float(), 1.0, shares_prefixes=as_tree)
         torch.autograd.backward(-logprobs.sum() / mask.sum())
