@@ -117,7 +117,7 @@ class VllmEngine:
         self._runner = Runner(model, limits, length, where, dtype, compiles=not is_exact)
         self._runner.intercept(self._look)
         self._vllm = self._runner.engine
-        self.dtype: torch.dtype = self._vllm.vllm_config.model_config.dtype
+        self.dtype = self._runner.dtype
         self._load(dict(model.named_parameters()))
         self.referee = (TieBreaker if is_exact else NoTieBreaker)(model, self._own_logits)
         self._require_same()
@@ -208,7 +208,8 @@ class VllmEngine:
     ) -> Iterator[Tensor]:
         if self._is_exact:
             return logits_in_chunks(self.model, tokens, places, chunk_size)
-        return map(self._runner.head, self._hidden(tokens)[list(places)].split(chunk_size))
+        hidden_NE = self._hidden(tokens)[list(places)]
+        return map(self._runner.head, torch.split(hidden_NE, chunk_size))
 
     def shrink(self) -> None:
         raise UserError(
