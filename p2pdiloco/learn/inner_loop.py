@@ -5,7 +5,7 @@ Shapes: B sequences, S tokens.
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Generic, Protocol, TypeVar
 
 import numpy as np
@@ -20,6 +20,7 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import batch_loss
 from p2pdiloco.learn.packing import Batch, Row, collate, objection_to_packing, pack
+from p2pdiloco.models.accelerators import is_out_of_memory as is_out_of_memory
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
@@ -147,9 +148,14 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         """One inner step; a step with a gradient that is not finite is skipped, not counted."""
         examples = self._draw()
         self._begin_step()
-        loss = self._with_room(lambda: self._accumulate(examples), len(examples))
-        loss = self.parallelism.combine(self._parameters.values(), loss)
-        tokens = self._end_step(self._num_targets(examples))
+        passes = partial(self._accumulate, examples)
+        if self.parallelism.is_alone:  # no other rank has used the gradient, so it can start again
+            loss, is_finite = self._with_room(lambda: (passes(), self._clip()), len(examples))
+        else:
+            own_loss = self._with_room(passes, len(examples))
+            loss = self.parallelism.combine(self._parameters.values(), own_loss)
+            is_finite = self._clip()
+        tokens = self._update(self._num_targets(examples)) if is_finite else 0
         return StepResult(
             loss, tokens, self._batch_factor, self._dealt.begun if self._dealt else ()
         )
@@ -235,14 +241,6 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     def _num_targets(self, examples: Sequence[Row]) -> int:
         return sum(example.num_targets for row in examples for example in row)
-
-
-def is_out_of_memory(error: Exception) -> bool:
-    """Whether an error is an OOM. Only CUDA has a type for it; the other allocators say it in
-    words."""
-    words = ("can't allocate memory", "out of memory", "std::bad_alloc")
-    is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
-    return is_typed or any(word in str(error) for word in words)
 
 
 def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[Example]:

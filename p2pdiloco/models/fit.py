@@ -169,7 +169,7 @@ def frozen_bytes(spec: RunSpec, precision: Precision) -> int:
 
 def stored_precision(spec: RunSpec) -> Precision:
     """The precision that holds a frozen language model as it is stored, by the size of its files.
-    Everything else is held in float32."""
+    So bf16 stands for fp16 too. Everything else is held in float32."""
     footprint = spec.footprint
     if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.rolls_out_exactly:
         return "float32"
