@@ -8,6 +8,8 @@ its defaults and packing, so it takes 8 rows of 1,024 tokens at once. It also ru
 which needs the least memory and is about as many tokens as a step of the node.
 
 The clock runs from the end of the first step to the end of the last; the node merges meanwhile.
+It also evaluates once after two minutes, which SFTTrainer does not, and which is a large part of a
+short run. So the speed of the median step is given too.
 """
 
 import argparse
@@ -15,8 +17,12 @@ import math
 import multiprocessing
 import os
 import time
+from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
+from itertools import pairwise
+from operator import truediv
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -43,17 +49,23 @@ STEP_TIMEOUT_S = 1800.0
 
 def node_cost(swarm: Swarm, steps: int) -> JsonObject:
     node = swarm.join("node")
-    first, *_, last = [_after(node, step + 1) for step in range(steps + 1)]
+    statuses = [_after(node, step + 1) for step in range(steps + 1)]
     peak_mb = _peak_mb(wait_until("the learner", node.learner).pid)
     node.leave()
-    processed = last["tokens"]["processed"] - first["tokens"]["processed"]
+    last = statuses[-1]
     return {
         "peer_id": last["peer_id"],
         "fit": last["learner"]["fit"]["words"],
-        "tokens": processed // len(last["fragments"]),
-        "seconds": last["uptime_s"] - first["uptime_s"],
+        "tokens": _differences(
+            each["tokens"]["processed"] // len(last["fragments"]) for each in statuses
+        ),
+        "seconds": _differences(each["uptime_s"] for each in statuses),
         "peak_mb": peak_mb,
     }
+
+
+def _differences(values: Iterable[float]) -> list[float]:
+    return [round(later - earlier, 2) for earlier, later in pairwise(values)]
 
 
 def _after(node: NodeProcess, step: int) -> JsonObject:
@@ -83,8 +95,7 @@ def baseline_cost(first: Path, node_key: str, steps: int, rows: int) -> JsonObje
     training_step, trainer.training_step = trainer.training_step, counted_step
     trainer.add_callback(Timing())
     trainer.train()
-    seconds = ends[-1] - ends[0]
-    return {"tokens": sum(tokens[1:]), "seconds": seconds, "peak_mb": _peak_mb(os.getpid())}
+    return {"tokens": tokens[1:], "seconds": _differences(ends), "peak_mb": _peak_mb(os.getpid())}
 
 
 def _peak_mb(pid: int) -> float:
@@ -102,9 +113,13 @@ def measure(work: Path, steps: int, row_counts: list[int]) -> JsonObject:
 
 
 def _row(node: JsonObject, sft: JsonObject) -> list[str]:
-    ours, theirs = node["tokens"] / node["seconds"], sft["tokens"] / sft["seconds"]
+    overall = [sum(each["tokens"]) / sum(each["seconds"]) for each in (node, sft)]
+    medians = [median(map(truediv, each["tokens"], each["seconds"])) for each in (node, sft)]
     return [
-        f"{ours:.1f} / {theirs:.1f} = {ours / theirs:.2f}",
+        *(
+            f"{ours:.1f} / {theirs:.1f} = {ours / theirs:.2f}"
+            for ours, theirs in (overall, medians)
+        ),
         f"{node['peak_mb']:.0f} / {sft['peak_mb']:.0f} = {node['peak_mb'] / sft['peak_mb']:.2f}",
     ]
 
@@ -124,7 +139,7 @@ def main() -> None:
         found = measure(Path(work), arguments.steps, arguments.rows)
     settings = {"spec": found.pop("spec"), "steps": arguments.steps}
     rows = [[count, *_row(found["node"], sft)] for count, sft in found["sft"].items()]
-    columns = ["SFTTrainer's rows", "answer tokens/s, node / SFTTrainer"]
+    columns = ["SFTTrainer's rows", "answer tokens/s, node / SFTTrainer", "in the median step"]
     report = table([*columns, "peak MB, learner / SFTTrainer"], rows)
     name = Path(arguments.model).name.replace(".", "_")
     output = OUTPUT if arguments.model == CHAT_MODEL else Path(f"{OUTPUT}_{name}")
