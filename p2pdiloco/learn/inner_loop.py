@@ -20,7 +20,7 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import batch_loss
 from p2pdiloco.learn.packing import Batch, Row, collate, objection_to_packing, pack
-from p2pdiloco.models.accelerators import is_out_of_memory as is_out_of_memory
+from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import torch
 from transformers import PreTrainedModel
 
-from p2pdiloco.learn.inner_loop import is_out_of_memory
+from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.rollout.prefixes import BLOCK_TOKENS, PrefixTree
 from p2pdiloco.rollout.rows import LENGTH_STEP, Rows
 

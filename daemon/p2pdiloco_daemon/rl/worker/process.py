@@ -22,8 +22,7 @@ from typing import TypeVar, assert_never, get_args
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, UserError, install_command
-from p2pdiloco.learn.inner_loop import is_out_of_memory
-from p2pdiloco.models.accelerators import activate, float_type, limit_memory
+from p2pdiloco.models.accelerators import activate, float_type, is_out_of_memory, limit_memory
 from p2pdiloco.models.fit import USABLE_SHARE, Preferences, stored_precision
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
