@@ -126,7 +126,7 @@ def _require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> 
     if not len(wanted_TV):
         return
     # In 16 bits, rounding can decide whether an early token becomes an attention sink.
-    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1)
+    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1 and got_TV.isfinite().all())
     difference = (wanted_TV - got_TV).abs().amax(dim=1).topk(1 + num_outliers).values[-1]
     allowed = rounding_of(wanted_TV, model.dtype)
     if not difference <= allowed:

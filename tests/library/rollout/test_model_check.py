@@ -1,3 +1,5 @@
+import math
+from contextlib import nullcontext
 from copy import deepcopy
 from pathlib import Path
 
@@ -9,7 +11,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.rollout import attention
+from p2pdiloco.rollout import attention, model_check
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.policy import cast
@@ -177,3 +179,25 @@ def test_longrope_is_served_only_where_it_does_not_depend_on_the_batch() -> None
     rope = {"rope_type": "longrope", "short_factor": [1.0] * 4, "long_factor": [2.0] * 4}
     options = GROUPED | {"rope_parameters": rope, "original_max_position_embeddings": 64}
     assert num_positions(model_of("phi3", options)) == 64
+
+
+@pytest.mark.parametrize(
+    ("dtype", "errors", "passes"),
+    [
+        (torch.bfloat16, [1.0], True),
+        (torch.float16, [1.0], True),
+        (torch.bfloat16, [1.0, 1.0], False),
+        (torch.float16, [math.nan], False),
+        (torch.float16, [math.inf], False),
+        (torch.float32, [1.0], False),
+    ],
+    ids=str,
+)
+def test_one_position_may_differ_in_16_bits_by_a_finite_amount(
+    dtype: torch.dtype, errors: list[float], passes: bool
+) -> None:
+    wanted_TV = torch.ones(5, VOCABULARY, dtype=dtype)
+    got_TV = wanted_TV.clone()
+    got_TV[: len(errors), 0] += torch.tensor(errors)
+    with nullcontext() if passes else pytest.raises(UserError, match="differ from those of"):
+        model_check._require_same(model_of("llama", {}).to(dtype), wanted_TV, got_TV)
