@@ -124,7 +124,7 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
         "--rollout-backend",
         choices=BACKENDS,
         default=TORCH,
-        help="what generates: p2pdiloco's own engine, or vLLM, which needs the extra `vllm` "
+        help="what generates: p2pdiloco's own engine, or vLLM, which is installed apart "
         "(default: %(default)s)",
     )
     group.add_argument(

@@ -7,7 +7,7 @@ from p2pdiloco.errors import UserError, install_command
 TORCH = "torch"
 """`rollout.engine`."""
 VLLM = "vllm"
-"""`rollout.vllm_engine`, which needs the extra `vllm`."""
+"""`rollout.vllm_engine`, which needs vLLM."""
 BACKENDS = (TORCH, VLLM)
 
 
@@ -16,5 +16,6 @@ def require_backend(backend: str) -> None:
     if backend == VLLM and find_spec("vllm") is None:
         raise UserError(
             "--rollout-backend vllm needs vLLM, which is not installed: "
-            + install_command("vllm>=0.32,<0.34")
+            f"{install_command('vllm>=0.32,<0.34')}; that downgrades transformers, so then run "
+            f"{install_command('transformers>=5.24,<6')}"
         )
