@@ -7,19 +7,23 @@ from pathlib import Path
 import pytest
 import torch
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
+from transformers import PreTrainedModel
 
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.learn import mixed_precision
+from p2pdiloco.models.accelerators import float_type
+from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
 from p2pdiloco.models.fit import Fit, plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.spec import AdapterSpec, DataSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.doctor import sample_runs
 from p2pdiloco_daemon.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.preflight import room, trial
+from p2pdiloco_daemon.preflight.decoding import require_decodable
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 
@@ -125,3 +129,30 @@ def test_an_export_goes_without_a_score_if_a_learner_fills_the_card(
     gc.collect()
     ledger.memory_bytes = ledger.used_bytes
     assert "lacks the memory" in describe_held_out(run.task(), run.first_weights(), None)
+
+
+@pytest.mark.parametrize("stored", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("row", [AMPERE, VOLTA], ids=["ampere", "volta"])
+@pytest.mark.usefixtures("large_on_card")
+def test_check_decodes_in_the_precision_of_a_member(
+    stored: torch.dtype, row: DeviceTraits, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def decode(model: PreTrainedModel, spec: RunSpec) -> None:
+        require_decodable(model, spec)
+        dtypes.update(each.dtype for each in model.parameters())
+
+    dtypes: set[torch.dtype] = set()
+    monkeypatch.setattr(trial, "require_decodable", decode)
+    draft = with_defaults(sample_runs.rl(tmp_path))
+    load_checkpoint(draft.model.checkpoint).to(stored).save_pretrained(draft.model.checkpoint)
+    with imitating(row):
+        try_draft(TrialRequest(draft=draft, directory=tmp_path / "first"))
+    assert dtypes == {float_type(row.precision)}
+
+
+@pytest.mark.usefixtures("large_on_card")
+def test_an_owner_s_fallback_to_4_bits_is_not_what_members_need(
+    sample: Callable[[str], sample_runs.SampleRun],
+) -> None:
+    spec = sample("rl").spec
+    assert trial._needs(spec, "4bit") == trial._needs(spec, "bf16")

@@ -24,6 +24,7 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate, is_out_of_memory, traits_of
 from p2pdiloco.models.adapters import without_adapter
+from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.fit import (
     Device,
     Fit,
@@ -155,9 +156,10 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
     difference = require_same_logits(model, task.probe(model), expected)
     step = _take_step(built, task.files, model, room, precision)
     if spec.traits.rolls_out:
-        if room.precision != "float32":
+        if (held := precision if precision in HALVES else room.precision) != "float32":
             del model  # It has no room beside the other.
-            model = task.policy(room.precision, room.device)
+            gc.collect()
+            model = task.policy(held, room.device)
         require_decodable(model.to(rollout_device(spec, room.device)), spec)
     return _Tried(difference, step)
 
@@ -325,8 +327,10 @@ def _model_facts(
 
 
 def _needs(spec: RunSpec, precision: Precision) -> report.NodeNeeds:
-    """The usual memory is that of a node which computes in the precision of the trial."""
-    roomy = plan_fit(spec, Device(sys.maxsize, precision, cpu_threads=1), Preferences())
+    """The usual memory is that of a node which computes in the precision of the trial. No
+    member falls back to 4 bits, as the trial may."""
+    fastest = "bf16" if precision == "4bit" else precision
+    roomy = plan_fit(spec, Device(sys.maxsize, fastest, cpu_threads=1), Preferences())
     file_bytes = sum(file.num_bytes for file in listed(spec))
     later_bytes = sum(shard.num_bytes for shard in training_shards(spec)[1:])
     state_bytes = sum(packed_state_bytes(p.size, spec.stores_momentum) for p in fragments_of(spec))
