@@ -37,6 +37,7 @@ from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
 from p2pdiloco_daemon.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_problems
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 
 NODES_MAX = 16
@@ -64,6 +65,7 @@ CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 _WORD_PROBLEMS = DataSpec(source="files", paths=("word-problems.jsonl",))
 _DIGITS = DataSpec(source="files", paths=("digits",))
+_UNFINISHED = ".unfinished-warm-start-"
 _SPEC_FILE = "run.toml"
 
 
@@ -283,6 +285,7 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
         work = directory or data_directory() / "demo"
         work.mkdir(parents=True, exist_ok=True)
         work = work.resolve() if directory else Path(tempfile.mkdtemp(prefix="run-", dir=work))
+        remove_killed_scratch(work, _UNFINISHED)
         continues = (work / _SPEC_FILE).exists()
         if not continues and any(work.iterdir()):
             raise UserError(
@@ -290,11 +293,8 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
             )
         if continues and draft:
             raise UserError(f"{work} holds a demo already; --strategy and --task are for a new one")
-        if arguments.task == "agent":  # first, so that Ctrl-C leaves the directory empty
-            checkpoint = checkpoint_of(arguments.model or CHAT_MODEL, None)
-            display.say(f"warm start: learning to write calls from {NUM_DEMONSTRATIONS} chats ...")
-            write_warm_start(checkpoint, work / orders.WARM_START)
-            orders.write_orders_task(work)
+        if arguments.task == "agent":
+            _write_agent_task(arguments, work, display)
         elif draft and draft.task_code:
             reading.write_reading_task(work)
         if not continues:
@@ -309,3 +309,19 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
             f"{error.filename}: cannot be used for the demo ({error.strerror}); name another --dir"
         ) from error
     return work
+
+
+def _write_agent_task(arguments: argparse.Namespace, work: Path, display: Display) -> None:
+    """Writes the warm start and the task. Until both are whole, a new demo can take `work`."""
+    try:
+        checkpoint = checkpoint_of(arguments.model or CHAT_MODEL, None)
+        display.say(f"warm start: learning to write calls from {NUM_DEMONSTRATIONS} chats ...")
+        with locked_scratch(work, _UNFINISHED) as scratch:
+            write_warm_start(checkpoint, scratch / orders.WARM_START)
+            orders.write_orders_task(scratch)
+            for path in list(scratch.iterdir()):
+                path.rename(work / path.name)
+    except BaseException:
+        if arguments.dir is None:
+            shutil.rmtree(work)
+        raise

@@ -1,6 +1,8 @@
 """The task of `demo --task agent`: what it rewards, and that only the tools lead there."""
 
+import shutil
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,10 +11,12 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.demo import orders, orders_tools
+from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.orders_tools import FIELDS, WORDS, Shop
 from p2pdiloco_daemon.demo.warm_start import NUM_DEMONSTRATIONS
 from p2pdiloco_daemon.rl.user_code.attempt import Attempt
 from p2pdiloco_daemon.rl.user_code.conventions import UserCode
+from p2pdiloco_daemon.storage.files import locked_scratch
 
 CODE = UserCode(orders_tools)
 ROWS: list[Any] = list(orders.questions())
@@ -79,3 +83,42 @@ def test_no_order_is_in_two_rows_or_in_a_row_and_a_demonstration() -> None:
 def test_options_of_other_demos_are_refused(option: str) -> None:
     with pytest.raises(UserError, match="--task agent"):
         demo._draft(build_parser().parse_args(["demo", "--task", "agent", option]))
+
+
+def prepare(monkeypatch: pytest.MonkeyPatch, *options: str, error: BaseException | None) -> Path:
+    """Prepares the agent demo with a warm start that meets the error while it saves."""
+
+    def write(_checkpoint: str, folder: Path) -> None:
+        folder.mkdir()
+        (folder / "config.json").touch()
+        if error:
+            raise error
+
+    monkeypatch.setattr(demo, "write_warm_start", write)
+    arguments = build_parser().parse_args(["demo", "--task", "agent", *options])
+    return demo._prepare_directory(arguments, Display())
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), UserError("no space left on device")])
+def test_a_warm_start_that_is_broken_off_leaves_nothing(
+    error: BaseException, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(demo, "data_directory", lambda: tmp_path)
+    for options in ((), ("--dir", str(tmp_path / "demo"))):
+        with pytest.raises(type(error)):
+            prepare(monkeypatch, *options, error=error)
+        assert not list((tmp_path / "demo").iterdir())
+
+
+def test_a_demo_starts_where_a_warm_start_was_killed_but_not_where_one_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.mkdir()
+    with locked_scratch(first, demo._UNFINISHED):
+        shutil.copytree(first, second)  # as a kill leaves it: nobody holds the lock
+        with pytest.raises(UserError, match="is not empty"):
+            prepare(monkeypatch, "--dir", str(first), error=None)
+    work = prepare(monkeypatch, "--dir", str(second), error=None)
+    assert (work / orders.WARM_START / "config.json").exists()
+    assert (work / orders.CODE_FILE).exists() and not list(work.glob(f"{demo._UNFINISHED}*"))
