@@ -144,10 +144,11 @@ def estimate_memory(
     devices: Sequence[str],
     preferences: Preferences,
     is_sharded: bool,
-    worker: str = "",
+    worker: str | None = "",
 ) -> MemoryEstimate:
     """Estimates a node with a rank on each of `devices`. Without any, it starts no learner.
-    `worker` is the backend of its rollout worker, which in an rl run every node has."""
+    `worker` is the backend of its rollout worker, which in an rl run every node has. None leaves
+    it out."""
     if not devices:
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
     traits = best_traits(devices[0])  # so that no node is refused that could train
@@ -157,7 +158,7 @@ def estimate_memory(
     if is_sharded:
         rank -= bytes_saved_by_sharding(spec, fit, len(devices))
         other += _gathered_on_host_bytes(spec, fit)
-    if worker or spec.rl:
+    if worker or (spec.rl and worker is not None):
         other += _worker_host_bytes(spec)
         if shares_memory(spec, devices[0]):
             beside = worker_bytes(spec, fit.precision, traits, worker or TORCH)

@@ -7,6 +7,7 @@ import asyncio
 import logging
 import shutil
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import NoneType
 
@@ -22,7 +23,7 @@ from p2pdiloco.models.fit import (
     plan_fit,
     smallest_fit,
 )
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import STEERING_PROTOCOL_VERSION, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
@@ -39,6 +40,7 @@ from p2pdiloco_daemon.limits.estimates import (
     scratch_bytes,
 )
 from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.limits.worker_needs import former_worker_bytes
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
@@ -63,14 +65,27 @@ def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
     return estimate_memory(spec, *ranks, options.worker(spec))
 
 
+def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
+    """What a node must have. Before protocol 6 its worker counts only as in 0.2.0, so that an
+    upgrade locks no member out."""
+    if spec.protocol_version >= STEERING_PROTOCOL_VERSION:
+        return memory_to_join(spec, options)
+    needs = estimate_memory(spec, _devices(options), options.preferences, options.is_sharded, None)
+    worker = former_worker_bytes(spec) if spec.rl else 0
+    return replace(needs, other_bytes=needs.other_bytes + worker)
+
+
 async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
-    needs, advice = memory_to_join(spec, options), _advice(spec, options)
+    needs, advice = memory_to_admit(spec, options), _advice(spec, options)
+    whole = memory_to_join(spec, options)
     for gpu in (each for each in _devices(options) if not best_traits(each).shares_host_memory):
         free = await free_gpu_bytes(gpu)
         logger.info("%s", _require(f"memory on {gpu}", needs.gpu_bytes, free, advice))
+        _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, free)
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
     logger.info("%s", _require("memory", needs.host_bytes, free, advice))
+    _warn_of_worker("memory", whole.host_bytes, free)
     if figures := await asyncio.to_thread(_require_disk, spec, options.directory.absolute()):
         logger.info("%s", figures)
 
@@ -125,6 +140,13 @@ def _require(what: str, needed: int, free: int, advice: str = "") -> str:
     if needed > free:
         raise UserError(f"{figures}; {advice}" if advice else figures)
     return figures
+
+
+def _warn_of_worker(what: str, needed: int, free: int) -> None:
+    if needed > free:
+        logger.warning(
+            "with its rollout worker, this node may need %s of %s", decimal(needed), what
+        )
 
 
 def _require_disk(spec: RunSpec, directory: Path) -> str | None:

@@ -104,6 +104,14 @@ def worker_bytes(
     return weights + logits + CACHED_TRAJECTORIES * _trajectory_bytes(spec, precision, traits)
 
 
+def former_worker_bytes(spec: RunSpec) -> int:
+    """What 0.2.0 counted on the host for the worker of an rl run: three copies of what is trained,
+    and the least cache."""
+    assert spec.genesis
+    cache = CACHED_TRAJECTORIES * _trajectory_bytes(spec, "float32", CPU)
+    return 3 * 4 * spec.genesis.num_parameters + cache
+
+
 def _trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
     """The keys and values of the longest sequence; 0 for a preset, where they are few."""
     shape = config_sizes(spec)

@@ -31,6 +31,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.estimates import DiskRelief
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.resources import (
+    memory_to_admit,
     memory_to_join,
     relief_to_join,
     require_resources_to_join,
@@ -99,7 +100,7 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
                 require_attachable(signed.spec, options)
-                if await control.allows_memory(memory_to_join(signed.spec, options).host_bytes):
+                if await control.allows_memory(memory_to_admit(signed.spec, options).host_bytes):
                     await require_resources_to_join(signed.spec, options)
                     await _train(context, signed)
     return control.comes_back and not signalled.is_set()

@@ -1,5 +1,6 @@
 """The plan of a worker and its learner, for LoRA on a model of the shape of SmolLM2-1.7B."""
 
+import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,6 +24,7 @@ from p2pdiloco.spec import (
     SyncSpec,
     TensorLayout,
 )
+from p2pdiloco_daemon.limits import resources
 from p2pdiloco_daemon.limits.backends import TORCH, VLLM
 from p2pdiloco_daemon.limits.estimates import estimate_memory
 from p2pdiloco_daemon.limits.options import NodeOptions
@@ -135,3 +137,23 @@ def test_a_member_may_not_quantize_a_base_whose_rollouts_are_verified(tmp_path: 
     options.require_suitable(run(None))
     with pytest.raises(UserError, match="other members would refuse this node's rollouts"):
         options.require_suitable(run("tolerant"))
+
+
+@pytest.mark.parametrize("verification", ["exact", None])
+def test_a_member_of_a_released_run_is_warned_of_its_worker_and_not_locked_out(
+    verification: str | None,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    wanted = Preferences(precision="float32")
+    options = NodeOptions(
+        directory=tmp_path, listen=("127.0.0.1", 0), device="cpu", preferences=wanted, rollouts=True
+    )
+    old, new = (run(verification).model_copy(update={"protocol_version": n}) for n in (5, 6))
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: 10 * GB)  # one base fits, not two
+    monkeypatch.setattr(resources, "_require_disk", lambda *_: None)
+    asyncio.run(resources.require_resources_to_join(old, options))
+    assert "with its rollout worker, this node may need" in caplog.text
+    with pytest.raises(UserError, match="this run needs about"):
+        asyncio.run(resources.require_resources_to_join(new, options))
