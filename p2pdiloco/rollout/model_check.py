@@ -12,8 +12,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.learn.inner_loop import is_out_of_memory
-from p2pdiloco.models.accelerators import traits_of
+from p2pdiloco.models.accelerators import is_out_of_memory, traits_of
 from p2pdiloco.rollout.fused_llama import Pass, lean_pass
 from p2pdiloco.rollout.packed import (
     ATTENTION,
@@ -127,7 +126,7 @@ def _require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> 
     if not len(wanted_TV):
         return
     # In 16 bits, rounding can decide whether an early token becomes an attention sink.
-    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1)
+    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1 and got_TV.isfinite().all())
     difference = (wanted_TV - got_TV).abs().amax(dim=1).topk(1 + num_outliers).values[-1]
     allowed = rounding_of(wanted_TV, model.dtype)
     if not difference <= allowed:
