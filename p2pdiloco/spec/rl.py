@@ -26,8 +26,8 @@ class RlSpec(Section):
     `calculator`: add two below ten thousand with a tool; `sums:9`, `calculator:99`: the same with
     that largest number; `reasoning-gym:NAME`: questions from that generator of the package, in
     version 0.1.25. These test the machinery: a new model learns little of them. A trajectory that a
-    limit cuts off gets 0. `calculator` allows four calls such as `calc: 12+34`, which needs
-    answer_tokens_max = 16 with bytes."""
+    limit cuts off gets 0. `calculator` allows four calls such as `calc: 12+34`, for which
+    answer_tokens_max must be 16 with bytes."""
     code: str | None = added(None, min_length=1)
     """In place of an environment: a Python file with reward functions, tools or a class with reset
     and step, relative to this file (docs/how-to/rl.md). Each member must agree to run it."""
