@@ -198,6 +198,8 @@ class Node:
         match event:
             case events.Woke():
                 pass
+            case events.ClockRead(unix_s):
+                state.clock_offset_s = unix_s - state.now
             case events.MessageArrived(sender, message):
                 if sender != state.me:
                     self._receive(sender, message)

@@ -15,7 +15,7 @@ from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco_bootstrap.membership import certificate, gate
-from p2pdiloco_bootstrap.membership.identity import Identity, verify
+from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
 from p2pdiloco_daemon.rl.dispatch import turn_wire
 
 OWNER, MEMBER, INVITE_KEY, FIRST_PEER = (Identity.from_secret(bytes([n]) * 32) for n in range(4))
@@ -32,6 +32,9 @@ class MemberSigner:
 
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool:
         return verify(peer, data, signature)
+
+    def verify_with_key(self, public_key: str, data: bytes, signature: bytes) -> bool:
+        return verify_with_key(public_key, data, signature)
 
 
 def empty_log() -> orders.OrderLog:

@@ -110,6 +110,24 @@ class DropProof:
 
 
 @dataclass(frozen=True, slots=True)
+class KeepFallback:
+    """Keep the present state of every fragment on disk until DropFallback. Meanwhile this node's
+    own answer to FetchRecords is that lineage, and a restart begins from it. Answer: FallbackKept.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class DropFallback:
+    """The state that the replica holds is to stay."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScoreModel:
+    """Measure the held-out loss of the replica's model, on the same batches each time. Answer:
+    ModelScored."""
+
+
+@dataclass(frozen=True, slots=True)
 class SaveOrders:
     """The log of orders has grown; write it to disk."""
 
@@ -287,7 +305,9 @@ class BlendValues:
 
 ContributionAction = PrepareContribution | DropContribution | PullContribution
 AuditAction = ScreenContributions | AuditMerge | DropProof
-QuorumAction = ContributionAction | AuditAction | MergeRound | MergeGroup | DropRound | CommitRecord
+CheckAction = KeepFallback | DropFallback | ScoreModel
+MergeAction = MergeRound | MergeGroup | DropRound | CommitRecord
+QuorumAction = ContributionAction | AuditAction | CheckAction | MergeAction
 MixAction = OpenMix | FetchMix | CutRound | FinishRound | TakeValues | BlendValues
 LearnerAction = InstallFragment | DealBlocks | PauseLearner | AmendLearner | SteerLearner
 Action = (

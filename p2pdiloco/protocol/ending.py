@@ -38,10 +38,11 @@ class Progress(Protocol):
     def is_behind(self) -> bool: ...
 
 
-def rank_of(heads: Sequence[Head]) -> tuple[int, int, list[str]]:
-    """Orders whole models by their tokens, and in gossip by their rounds."""
+def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:
+    """Orders whole models like lineages, and in gossip by their rounds."""
+    epoch, witnessed = sum(h.epoch for h in heads), sum(h.tokens_witnessed for h in heads)
     tokens, versions = sum(h.tokens_total for h in heads), sum(h.version for h in heads)
-    return tokens, versions, [h.digest for h in heads]
+    return epoch, witnessed, tokens, versions, [h.digest for h in heads]
 
 
 class Ending:

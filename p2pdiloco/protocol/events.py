@@ -176,6 +176,30 @@ class AuditFailed:
 
 
 @dataclass(frozen=True, slots=True)
+class FallbackKept:
+    """Answers KeepFallback. With a `failure`, nothing is kept."""
+
+    failure: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelScored:
+    """Answers ScoreModel, for the heads with these digests. `loss` is infinite for a model that has
+    diverged, and None if the run has no held-out loss or there is a `failure`."""
+
+    loss: float | None
+    digests: tuple[str, ...] = ()
+    failure: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ClockRead:
+    """The wall clock, in seconds since 1970: at the start, and after it has jumped or slept."""
+
+    unix_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class OrdersFound:
     """Orders have reached this node other than by gossip. They need not be new or valid."""
 
@@ -348,11 +372,11 @@ LearnerEvent = StepsDone | BatchesSeen | LearnerStarted | LearnerStopped | Fragm
 CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
 ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
 AuditEvent = MergeAudited | AuditFailed
-QuorumEvent = (
-    ContributionEvent | AuditEvent | RoundMerged | GroupMerged | MergeFailed | DispatcherIdle
-)
+CheckEvent = FallbackKept | ModelScored
+MergeEvent = RoundMerged | GroupMerged | MergeFailed
+QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | DispatcherIdle
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
 PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened
-LocalEvent = Woke | MachineMeasured | OrdersFound | SettleAsked | LeaveAsked
+LocalEvent = Woke | ClockRead | MachineMeasured | OrdersFound | SettleAsked | LeaveAsked
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

@@ -13,6 +13,7 @@ from p2pdiloco.protocol.wire import (
     NO_HEAD,
     Head,
     Heartbeat,
+    head_of,
     tag_of_peer,
 )
 
@@ -137,13 +138,16 @@ class Heartbeats:
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
             batches_tag=state.batches_tag,
+            is_checking=any(r.checked or r.awaits_check for r in state.registers),
         )
 
     def _head(self, register: FragmentProgress) -> Head:
         """Returns a fragment's head, the same object while unchanged, since receivers keep
         heartbeats."""
         kept, chain = self._heads[register.index], register.chain
+        if register.checked:
+            return register.checked
         if chain and (kept.version, kept.digest) != (chain.version, chain.digest):
-            kept = Head(chain.version, chain.digest, chain.tokens_total)
+            kept = head_of(chain)
             self._heads[register.index] = kept
         return kept

@@ -3,8 +3,7 @@
 A merge record is the signed statement that one version of a fragment was made. Each names the
 digest of the record before it, so the records of a fragment form a chain down to the genesis
 weights, whose digest is part of the run spec. After a partition there can be two chains; everybody
-adopts the one with more merged tokens, then the one with the smaller digest. Nothing
-here fetches or applies anything.
+adopts the heavier one; see `Weight`. Nothing here fetches or applies anything.
 """
 
 import enum
@@ -20,6 +19,7 @@ import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord, bytes_to_sign, tag_of
 from p2pdiloco.protocol.ids import (
     OMITTED_IF_EMPTY,
@@ -52,6 +52,17 @@ class Signer(Protocol):
 
     def sign(self, data: bytes) -> bytes: ...
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool: ...
+    def verify_with_key(self, public_key: str, data: bytes, signature: bytes) -> bool: ...
+
+
+class Weight(NamedTuple):
+    """Ranks lineages: the heavier wins. The first two are 0 unless the run counts by invite."""
+
+    epoch: int = 0
+    tokens_witnessed: int = 0
+    tokens_total: int = 0
+    tie_break: int = 0
+    """The smaller digest wins."""
 
 
 class Attestation(NamedTuple):
@@ -71,6 +82,18 @@ class Contributor:
     steps: Annotated[int, Field(ge=1, lt=2**40)]
     attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
     """Every contributor of a robust run has one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Voucher:
+    """What two members have signed for the last witnessed merge of a lineage. It proves the
+    lineage's weight to a node that lacks that record."""
+
+    parent: Digest
+    synchronizer: PeerText
+    tokens_attested: Count
+    witnesses: tuple[Contributor, Contributor]
+    credentials: tuple[Credential, Credential]
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +155,16 @@ class Record:
     """The length that the merge was clipped to, which follows from its parent; 0 is no limit."""
     discounted: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """Claimed tokens that do not count, because the other contributions make them implausible."""
+    epoch: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """The number of the owner's rollback order that the lineage follows."""
+    credentials: Annotated[tuple[Credential, ...], Field(max_length=3), OMITTED_IF_EMPTY] = ()
+    """In a run that counts by invite: the synchronizer's, then those that show the `witnesses`."""
+    tokens_attested: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """The tokens of the witnessed merges before this one, as its contributors have signed them."""
+    voucher: Annotated[Voucher | None, OMITTED_IF_EMPTY] = None
+    """A lone merge has one if a witnessed merge came before it."""
+    made_at_ms: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """In a run that counts by invite, the synchronizer's clock, since 1970."""
 
     @cached_property
     def signed_part(self) -> bytes:
@@ -151,9 +184,27 @@ class Record:
         return period_of(self.contributors)
 
     @property
-    def weight(self) -> tuple[int, int]:
-        """The lineage's weight: the heavier of two heads wins."""
-        return self.tokens_total, -int(self.digest, 16)
+    def weight(self) -> Weight:
+        return Weight(self.epoch, self.tokens_witnessed, self.tokens_total, -int(self.digest, 16))
+
+    @cached_property
+    def witnesses(self) -> tuple[Credential, ...]:
+        """Two contributors of different invites, or none: then the merge is *lone*."""
+        merged = {part.peer for part in self.contributors}
+        by_invite = {each.invite: each for each in self.credentials if each.peer in merged}
+        return tuple(by_invite.values())[:2] if len(by_invite) > 1 else ()
+
+    @property
+    def invite(self) -> str:
+        """The synchronizer's, in a run that counts by invite."""
+        return self.credentials[0].invite if self.credentials else ""
+
+    @property
+    def tokens_witnessed(self) -> int:
+        """What two members have signed of the lineage. Lone merges add nothing to it."""
+        if self.witnesses:
+            return self.tokens_attested
+        return self.voucher.tokens_attested if self.voucher else 0
 
     @property
     def num_members(self) -> int:
@@ -269,8 +320,8 @@ class Chain:
         return self.records[-1].tokens_total if self.records else 0
 
     @property
-    def weight(self) -> tuple[int, int]:
-        return self.records[-1].weight if self.records else (0, 0)
+    def weight(self) -> Weight:
+        return self.records[-1].weight if self.records else Weight()
 
     def record(self, version: int) -> Record | None:
         index = version - self.base - 1

@@ -33,6 +33,19 @@ NORM_FALL, NORM_RISE = 0.8, 2.0
 NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
 
 
+def subject(fragment: int, parent: str, epoch: int, tokens_attested: int, leader: str) -> str:
+    """Stands for the parent in the attestations of a run that counts by invite."""
+    return f"{fragment}/{parent}/{epoch}/{tokens_attested}/{leader}"
+
+
+def subject_of(record: Record) -> str:
+    if not record.credentials:
+        return record.parent
+    return subject(
+        record.fragment, record.parent, record.epoch, record.tokens_attested, record.synchronizer
+    )
+
+
 def attest(
     signer: Signer, run_id: str, parent: str, part: Contributor, digest: str, num_bytes: int
 ) -> Attestation:
@@ -105,7 +118,8 @@ def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | 
         return "it counts more tokens than its contributors can have"
     if record.norm > record.norm_limit > 0:
         return "it is larger than its limit"
-    if signer and not all(is_attested(signer, config.run_id, record.parent, p) for p in parts):
+    signed = subject_of(record)
+    if signer and not all(is_attested(signer, config.run_id, signed, p) for p in parts):
         return "it lists counters that their contributor has not signed"
     return None
 

@@ -7,7 +7,7 @@ from typing_extensions import TypeVar
 
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Record
+from p2pdiloco.protocol.lineage import Chain, Record, Weight
 from p2pdiloco.protocol.wire import ContributionReady, Head
 
 RoundT = TypeVar("RoundT", default=Any)
@@ -111,12 +111,16 @@ class FragmentProgress(Generic[RoundT]):
     void_from: int | None = None
     """While the lineage is being rolled back, its first version that may not stand."""
     void_until: float = 0.0
+    checked: Head | None = None
+    """While the chain ends in lone work that has not passed its check: the head before that."""
+    awaits_check: bool = False
+    """Whether lone work is on offer that will be fetched once the check is ready for it."""
 
     @property
     def version(self) -> int:
         return self.chain.version if self.chain else -1
 
-    def gains_from(self, weight: tuple[int, int]) -> bool:
+    def gains_from(self, weight: Weight) -> bool:
         """Whether it is worth asking for a lineage of this weight."""
         if self.chain is None or self.void_from:
             return True

@@ -26,12 +26,12 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
 from p2pdiloco.protocol.wire import (
-    NO_HEAD,
     PROTOCOL_VERSION,
     THRIFTY_PROTOCOL_VERSION,
     Head,
     Message,
     Reading,
+    head_of,
 )
 
 ROUNDS_KEPT = 20
@@ -86,6 +86,10 @@ class NodeConfig:
     follows_progress: bool = False
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
     is_robust: bool = False
+    by_invite: bool = False
+    """Whether all keys of an invite are one member, whose lone work the others check."""
+    owner: str = ""
+    """The owner's public key, in hex."""
     deck: Deck | None = None
     """If this is set, the training data is dealt out."""
     step_tokens_max: int = TOKENS_MAX
@@ -172,6 +176,8 @@ class CoreState:
     out: list[Action] = field(default_factory=list)
     _whole: bool = False
     """Whether we have held every fragment; a state may be replaced, but is never dropped."""
+    clock_offset_s: float = 0.0
+    """The wall clock's seconds since 1970, less `now`."""
     plan: RoundPlan | None = None
     """In an adaptive run, from the first step of any learner on."""
     stepped_at: float = float("-inf")
@@ -212,8 +218,7 @@ class CoreState:
 
     @property
     def heads(self) -> tuple[Head, ...]:
-        chains = (register.chain for register in self.registers)
-        return tuple(Head(c.version, c.digest, c.tokens_total) if c else NO_HEAD for c in chains)
+        return tuple(head_of(register.chain) for register in self.registers)
 
     @property
     def is_confirmed(self) -> bool:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Annotated, Literal, NamedTuple
 
 import msgpack
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import Field, PlainSerializer, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord
@@ -25,7 +25,7 @@ from p2pdiloco.protocol.ids import (
     Sentence,
     sentence,
 )
-from p2pdiloco.protocol.lineage import Attestation, Record
+from p2pdiloco.protocol.lineage import Attestation, Chain, Record, Weight
 from p2pdiloco.protocol.orders import Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
@@ -67,14 +67,25 @@ class Head(NamedTuple):
     version: Annotated[int, Field(ge=-1, lt=2**53)]
     digest: Digest
     tokens_total: Count
+    tokens_witnessed: Count = 0
+    epoch: Count = 0
 
     @property
-    def weight(self) -> tuple[int, int]:
-        """Comparable with `Record.weight`."""
-        return self.tokens_total, -int(self.digest, 16) if self.tokens_total else 0
+    def weight(self) -> Weight:
+        tie_break = -int(self.digest, 16) if self.tokens_total else 0
+        return Weight(self.epoch, self.tokens_witnessed, self.tokens_total, tie_break)
 
 
 NO_HEAD = Head(-1, "0" * 64, 0)
+_ShortHead = Annotated[Head, PlainSerializer(lambda head: head[: 5 if any(head[3:]) else 3])]
+"""Only runs that count by invite know the last two fields."""
+
+
+def head_of(chain: Chain | None) -> Head:
+    if chain is None:
+        return NO_HEAD
+    epoch, tokens_witnessed, tokens_total, _ = chain.weight
+    return Head(chain.version, chain.digest, tokens_total, tokens_witnessed, epoch)
 
 
 class Sighting(NamedTuple):
@@ -124,7 +135,7 @@ class Heartbeat:
     step_s: Seconds
     tokens_per_s: Seconds
     local_steps: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)]
-    heads: Annotated[tuple[Head, ...], Field(max_length=FRAGMENTS_MAX)]
+    heads: Annotated[tuple[_ShortHead, ...], Field(max_length=FRAGMENTS_MAX)]
     sightings: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)]
     attempts: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
@@ -155,6 +166,8 @@ class Heartbeat:
     reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
     batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """Scripts with the same tag have begun with the same batches. Earlier releases ignore it."""
+    is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender is checking lone work. Its heads are those that it has checked."""
 
     @property
     def number(self) -> tuple[int, int]:

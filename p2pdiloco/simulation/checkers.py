@@ -33,9 +33,11 @@ SAMPLED = 16
 COPIES = "copies of a merge served by its synchronizer"
 
 
-def _weight(head: Record | None) -> tuple[int, int]:
-    """More merged tokens win, then the smaller digest. This does not rely on the core's code."""
-    return (head.tokens_total, -int(head.digest, 16)) if head else (0, 0)
+def _weight(head: Record | None) -> tuple[int, ...]:
+    """States the order of lineages once more, so as not to rely on the core's."""
+    if head is None:
+        return ()
+    return head.epoch, head.tokens_witnessed, head.tokens_total, -int(head.digest, 16)
 
 
 def sight_of(machine: Machine, now: float) -> Sight:
@@ -73,7 +75,7 @@ class PromiseBroken(AssertionError):
 class _Position:
     """A machine's head of one fragment at the last check."""
 
-    weight: tuple[int, int]
+    weight: tuple[int, ...]
     version: int
     digest: str
 

@@ -35,6 +35,14 @@ class KeyedSigner:
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool:
         return KeyedSigner(peer).sign(data) == signature
 
+    def verify_with_key(self, public_key: str, data: bytes, signature: bytes) -> bool:
+        return sign_with_key(public_key, data) == signature
+
+
+def sign_with_key(key: str, data: bytes) -> bytes:
+    """Signs as the owner or an invite."""
+    return hashlib.blake2b(key.encode() + data).digest()
+
 
 @dataclass
 class Clock:

@@ -278,6 +278,8 @@ class World(DataPlane):
                 self.audits.audit(machine, action)
             case actions.DropProof(digest):
                 machine.disk.proofs.pop(digest, None)
+            case actions.KeepFallback() | actions.DropFallback() | actions.ScoreModel():
+                raise AssertionError(action)
             case actions.SaveOrders():
                 self._save_orders(machine)
             case actions.PauseLearner(is_paused):

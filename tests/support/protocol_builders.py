@@ -27,6 +27,7 @@ from p2pdiloco.protocol.wire import (
     Message,
     RoundOpened,
 )
+from p2pdiloco.simulation.machine import sign_with_key
 
 A, B, C, D, BOOT = (PeerId(name) for name in ("anna", "bert", "cleo", "dora", "boot"))
 OWNER = PeerId("owner")
@@ -51,6 +52,9 @@ class FakeSigner:
 
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool:
         return FakeSigner(peer).sign(data) == signature
+
+    def verify_with_key(self, public_key: str, data: bytes, signature: bytes) -> bool:
+        return sign_with_key(public_key, data) == signature
 
 
 def signed(record: Record) -> Record:

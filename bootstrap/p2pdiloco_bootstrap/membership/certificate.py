@@ -18,8 +18,18 @@ import msgpack
 from pydantic import Field, TypeAdapter
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.ids import PeerId, PeerText
-from p2pdiloco.protocol.orders import InviteKey
+from p2pdiloco.protocol.credentials import NEVER as NEVER
+from p2pdiloco.protocol.credentials import Credential as Credential
+from p2pdiloco.protocol.credentials import Grant as Grant
+from p2pdiloco.protocol.credentials import (
+    Signature,
+    Time,
+    credential_bytes,
+    grant_bytes,
+    is_signed,
+    signed_bytes,
+)
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
 
 LINKS_MAX = 8
@@ -27,13 +37,6 @@ LINKS_MAX = 8
 
 CERTIFICATE_BYTES_MAX = 3072
 """A link has 340 bytes."""
-
-NEVER = 2**36 - 1
-"""The expiry of the first peer's grant, in the year 4147."""
-
-Time = Annotated[int, Field(ge=0, le=NEVER)]
-"""Seconds since 1970."""
-Signature = Annotated[bytes, Field(min_length=64, max_length=64)]
 
 
 class Refusal(enum.Enum):
@@ -53,22 +56,6 @@ class CertificateError(PeerError):
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(refusal.value)
         self.refusal = refusal
-
-
-class Grant(NamedTuple):
-    """The owner's permission for whoever holds the private half of `invite` to join."""
-
-    invite: InviteKey
-    expires_at: Time
-    signature: Signature
-
-
-class Credential(NamedTuple):
-    """Ties a peer id to an invite."""
-
-    peer: PeerText
-    grant: Grant
-    signature: Signature
 
 
 class Countersignature(NamedTuple):
@@ -121,12 +108,12 @@ _CERTIFICATE = TypeAdapter(Certificate)
 
 
 def make_grant(owner: Identity, run_id: str, invite: str, expires_at: int) -> Grant:
-    return Grant(invite, expires_at, owner.sign(_grant_bytes(run_id, invite, expires_at)))
+    return Grant(invite, expires_at, owner.sign(grant_bytes(run_id, invite, expires_at)))
 
 
 def make_certificate(run_id: str, grant: Grant, invite: Identity, peer: str) -> Certificate:
     """Returns a newcomer's certificate, which nobody has countersigned yet."""
-    signature = invite.sign(_credential_bytes(run_id, peer, grant))
+    signature = invite.sign(credential_bytes(run_id, peer, grant))
     return Certificate(run_id, (ChainLink(Credential(PeerId(peer), grant, signature)),))
 
 
@@ -154,7 +141,7 @@ def check_certificate(certificate: Certificate, run_id: str, owner: str, peer: s
     if certificate.credential.peer != peer:
         raise CertificateError(Refusal.COPIED)
     links = certificate.links
-    if not all(_is_credential_signed(link.credential, run_id, owner) for link in links):
+    if not all(is_signed(link.credential, run_id, owner, verify_with_key) for link in links):
         raise CertificateError(Refusal.FORGED)
     if len(links) == 1 and certificate.admitted_at is None:
         return
@@ -165,14 +152,8 @@ def check_certificate(certificate: Certificate, run_id: str, owner: str, peer: s
 
 
 def is_granted(grant: Grant, run_id: str, owner: str) -> bool:
-    signed = _grant_bytes(run_id, grant.invite, grant.expires_at)
+    signed = grant_bytes(run_id, grant.invite, grant.expires_at)
     return verify_with_key(owner, signed, grant.signature)
-
-
-def _is_credential_signed(credential: Credential, run_id: str, owner: str) -> bool:
-    peer, grant, signature = credential
-    signed = _credential_bytes(run_id, peer, grant)
-    return is_granted(grant, run_id, owner) and verify_with_key(grant.invite, signed, signature)
 
 
 def _is_countersigned(link: ChainLink, run_id: str, owner: str, sponsor: str | None) -> bool:
@@ -188,19 +169,5 @@ def _is_countersigned(link: ChainLink, run_id: str, owner: str, sponsor: str | N
     return verify(sponsor, signed, signature)
 
 
-def _grant_bytes(run_id: str, invite: str, expires_at: int) -> bytes:
-    return _signed_bytes("grant", run_id, invite, expires_at)
-
-
-def _credential_bytes(run_id: str, peer: str, grant: Grant) -> bytes:
-    return _signed_bytes("credential", run_id, peer, grant.invite, grant.expires_at)
-
-
 def _admission_bytes(run_id: str, credential: Credential, admitted_at: int) -> bytes:
-    return _signed_bytes("admission", run_id, credential.peer, credential.signature, admitted_at)
-
-
-def _signed_bytes(domain: str, *fields: object) -> bytes:
-    """Returns the bytes to sign. The domain keeps a signature from being valid for anything
-    else."""
-    return f"p2pdiloco {domain}\0".encode() + bytes(msgpack.packb(fields))
+    return signed_bytes("admission", run_id, credential.peer, credential.signature, admitted_at)

@@ -7,6 +7,7 @@ answers its action. Any other error ends the daemon with a traceback.
 
 import asyncio
 import logging
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
@@ -29,7 +30,7 @@ there is at most one for each action, and the learner's steps come one at a time
 SENDS_PER_PEER_MAX = 16
 """Further messages to a slow peer are dropped; the next heartbeat repeats what matters."""
 NOTES_KEPT = 200
-
+CLOCK_JUMP_S = 1.0
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +80,7 @@ class NodeShell:
                     event = await self._inbox.get()
             except TimeoutError:
                 pass
+            self._read_clock(loop.time())
             for action in self.node.handle(event, loop.time()):
                 self._carry_out(action)
             if isinstance(event, events.StateReached) and event.record is None:
@@ -89,6 +91,13 @@ class NodeShell:
                 self.finished.clear()
             await asyncio.sleep(0)  # a full inbox must not keep the loop from its transfers
         self._gone.set()
+
+    def _read_clock(self, now: float) -> None:
+        """Tells the core at once, since the monotonic clock stops while the machine sleeps."""
+        state, unix_s = self.node.state, time.time()
+        if state.config.by_invite and abs(unix_s - now - state.clock_offset_s) > CLOCK_JUMP_S:
+            for action in self.node.handle(events.ClockRead(unix_s), now):
+                self._carry_out(action)
 
     async def leave(self, timeout_s: float) -> None:
         """Tells the peers, waits up to `timeout_s` for the messages, and cancels all handlers."""

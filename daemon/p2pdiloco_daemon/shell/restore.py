@@ -45,6 +45,9 @@ class _Signer:
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool:
         return identities.verify(peer, data, signature)
 
+    def verify_with_key(self, public_key: str, data: bytes, signature: bytes) -> bool:
+        return identities.verify_with_key(public_key, data, signature)
+
 
 def restore_node(
     storage: NodeStorage,
@@ -95,6 +98,7 @@ def restore_node(
         is_observer=is_observer,
         wants_credit=wants_credit,
         is_robust=spec.security.robust,
+        owner=signed.owner,
         step_tokens_max=spec.step_tokens_max,
         deck=deck_of(spec, identity.peer_id),
         end_tokens=spec.end_tokens,

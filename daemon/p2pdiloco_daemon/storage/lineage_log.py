@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from p2pdiloco.errors import PeerError, StoreError
 from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, verify_digest
@@ -25,6 +24,7 @@ from p2pdiloco.protocol.lineage import (
     Chain,
     Record,
     Signer,
+    Weight,
     check_record,
     describe,
     unpack_record,
@@ -33,9 +33,6 @@ from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, Allowance, Clock
-
-Weight: TypeAlias = tuple[int, int]
-"""The weight of a lineage at a version, as in `Record.weight`."""
 
 SPARSE_SNAPSHOT_PERIODS = (4, 8, 16, 32)
 """Merges between snapshots. Each divides the next, so donors agree while payload sizes vary."""
@@ -125,7 +122,7 @@ class LineageLog:
     ) -> None:
         """Switches to the lineage of `NodeStorage.load` once it outweighs the one on disk."""
         p, records = state.fragment, {record.version: record for record in vouching}
-        weight = vouching[-1].weight if vouching else (0, 0)
+        weight = vouching[-1].weight if vouching else Weight()
         if before and (adopting := self._adopting.get(p)):
             before = max(before, adopting.before)
         if before is None or weight > before:
@@ -138,7 +135,7 @@ class LineageLog:
     ) -> None:
         """Switches to a lighter lineage at once. If the disk refuses, each merge tries again."""
         records = {record.version: record for record in vouching}
-        self._adopting[state.fragment] = Adopting((0, 0), records)
+        self._adopting[state.fragment] = Adopting(Weight(), records)
         self._restart(state, records, following)
 
     def extend(

@@ -165,18 +165,19 @@ def prepared(node: QuorumState, event: events.ContributionPrepared) -> Contribut
     report = ContributionReady(
         event.round, offer.opening, event.steps, event.tokens, event.num_bytes, node.step_s
     )
-    offer.report = attested(node, report, offer.parent, event.payload_digest)
+    subject = node.subject(register.index, offer.parent, offer.synchronizer)
+    offer.report = attested(node, report, subject, event.payload_digest)
     return offer.report
 
 
 def attested(
-    node: QuorumState, report: ContributionReady, parent: str, payload_digest: str
+    node: QuorumState, report: ContributionReady, subject: str, payload_digest: str
 ) -> ContributionReady:
     """Signs the report if the run is robust."""
     if not node.config.is_robust:
         return report
     part, run_id = Contributor(node.me, report.tokens, report.steps), node.config.run_id
-    attestation = attest(node.signer, run_id, parent, part, payload_digest, report.num_bytes)
+    attestation = attest(node.signer, run_id, subject, part, payload_digest, report.num_bytes)
     return replace(report, attestation=attestation)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from p2pdiloco.pacing import adaptive, scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
+from p2pdiloco.protocol import witnesses
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
@@ -63,6 +64,18 @@ class QuorumState(CoreState):
     takes_last_step: bool = False
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
+
+    @property
+    def epoch(self) -> int:
+        """The number of the rollback order under which merges are made; 0 before any."""
+        return 0
+
+    def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
+        """What the contributors attest in a round that `leader` has opened on `parent`."""
+        chain = self.registers[fragment].chain
+        if not (self.config.by_invite and chain and chain.digest == parent):
+            return parent
+        return witnesses.subject_after(chain, fragment, self.epoch, leader)
 
     def replan(self) -> None:
         """Adapts the rounds to the newest measurements."""

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import Chain, Record, describe
+from p2pdiloco.protocol.lineage import Chain, Record, Weight, describe
 
 Plan = tuple[SnapshotInfo | None, tuple[Record, ...]]
 """Load the snapshot, if any, then apply the merges of these records in order."""
@@ -32,7 +32,7 @@ def plan_catch_up(
     for version 0) vouches for; or rather the one that was `begun`, as long as it is on offer: over
     a slow link a newer one would be begun for ever. Raises PeerError if there is none.
     """
-    weight = records[-1].weight if records else (0, 0)
+    weight = records[-1].weight if records else Weight()
     if chain and (weight < chain.weight or (weight == chain.weight and not distrusted)):
         return None
     vouched = [s for s in snapshots if _vouched(s, records, genesis_digest)]

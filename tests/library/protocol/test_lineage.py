@@ -26,6 +26,7 @@ from p2pdiloco.protocol.lineage import (
     Record,
     Refused,
     Verdict,
+    Weight,
     check_links,
     check_record,
     unpack_record,
@@ -171,7 +172,7 @@ def test_a_chain_stands_on_its_newest_record() -> None:
 
 def test_an_empty_chain_stands_on_genesis() -> None:
     chain = make_chain()
-    assert (chain.version, chain.head, chain.weight) == (0, None, (0, 0))
+    assert (chain.version, chain.head, chain.weight) == (0, None, Weight())
     assert chain.digest_at(0) == chain.digest
 
 

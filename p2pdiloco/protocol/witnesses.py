@@ -1,0 +1,119 @@
+"""Tells merges that two members made from those that one made alone.
+
+In a run that counts by invite, a contributor signs the *subject* of its round: the parent, the
+weight of the lineage, and the synchronizer that it takes to be elected. A merge with such
+attestations from two invites is *witnessed*. One of the two is honest, so the record proves its
+weight and, by its parent's digest, every record before it. Only its own merge rests on the
+synchronizer's word. Any other merge is *lone*, and adds no weight against a witnessed lineage.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import credentials
+from p2pdiloco.protocol.credentials import Credential
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer, Voucher, describe
+from p2pdiloco.protocol.merge_limits import is_attested, subject, subject_of
+from p2pdiloco.protocol.state import NodeConfig
+
+CREDENTIALS_KEPT = 4096
+"""So many need not be verified again, which is more than a full view has."""
+
+_is_signed = lru_cache(maxsize=CREDENTIALS_KEPT)(credentials.is_signed)
+
+
+def tokens_attested_after(parent: Record | None, epoch: int) -> int:
+    """Counts at least one, so that a witnessed merge outweighs a lone one with the same parent. A
+    rollback begins the count anew."""
+    if parent is None or parent.epoch != epoch:
+        return 1
+    return parent.tokens_witnessed + (parent.tokens if parent.witnesses else 1)
+
+
+def subject_after(chain: Chain, fragment: int, epoch: int, leader: PeerId) -> str:
+    """Returns what is attested in the round that `leader` has opened on the chain's head."""
+    return subject(fragment, chain.digest, epoch, tokens_attested_after(chain.head, epoch), leader)
+
+
+def voucher_after(parent: Record | None, epoch: int) -> Voucher | None:
+    """Returns the voucher of a lone merge."""
+    if parent is None or parent.epoch != epoch:
+        return None
+    if not parent.witnesses:
+        return parent.voucher
+    first, second = parent.witnesses
+    parts = {part.peer: part for part in parent.contributors}
+    attested = parts[first.peer], parts[second.peer]
+    return Voucher(
+        parent.parent, parent.synchronizer, parent.tokens_attested, attested, (first, second)
+    )
+
+
+def credentials_to_show(
+    synchronizer: PeerId,
+    parts: Sequence[Contributor],
+    credential_of: Callable[[PeerId], Credential | None],
+) -> tuple[Credential, ...]:
+    """Returns the fewest that make the record witnessed, after the synchronizer's."""
+    own = credential_of(synchronizer)
+    assert own, "a node of such a run holds a credential"
+    peers = sorted((part.peer for part in parts), key=lambda peer: peer != synchronizer)
+    by_invite: dict[str, Credential] = {}
+    for each in filter(None, map(credential_of, peers)):
+        by_invite.setdefault(each.invite, each)
+    witnesses = list(by_invite.values())[:2] if len(by_invite) > 1 else []
+    return tuple(dict.fromkeys([own, *witnesses]))
+
+
+def check_successor(parent: Record | None, record: Record) -> None:
+    """Raises PeerError unless the record's weight follows from its parent."""
+    voucher = None if record.witnesses else voucher_after(parent, record.epoch)
+    if (record.tokens_attested, record.voucher) != (
+        tokens_attested_after(parent, record.epoch),
+        voucher,
+    ):
+        raise PeerError(f"the weight of {describe(record)} does not follow from its parent")
+
+
+def check_proof(records: Sequence[Record], config: NodeConfig, signer: Signer) -> None:
+    """Raises PeerError unless contiguous records prove their weight and their makers. Those before
+    the newest witnessed one need no check."""
+    for record in reversed(records):
+        if not record.credentials or record.credentials[0].peer != record.synchronizer:
+            raise PeerError(f"{describe(record)} does not show its synchronizer's invite")
+        _check_credentials(record.credentials, config, signer)
+        if record.witnesses:
+            peers = {each.peer for each in record.witnesses}
+            parts = [part for part in record.contributors if part.peer in peers]
+            _check_attestations(parts, subject_of(record), config, signer)
+            return
+    if records and (voucher := records[-1].voucher):
+        _check_voucher(records[-1], voucher, config, signer)
+
+
+def _check_voucher(record: Record, voucher: Voucher, config: NodeConfig, signer: Signer) -> None:
+    first, second = voucher.credentials
+    peers = tuple(part.peer for part in voucher.witnesses)
+    if first.invite == second.invite or peers != (first.peer, second.peer):
+        raise PeerError(f"the voucher of {describe(record)} is not of two members")
+    _check_credentials(voucher.credentials, config, signer)
+    signed = subject(
+        record.fragment, voucher.parent, record.epoch, voucher.tokens_attested, voucher.synchronizer
+    )
+    _check_attestations(voucher.witnesses, signed, config, signer)
+
+
+def _check_credentials(shown: Sequence[Credential], config: NodeConfig, signer: Signer) -> None:
+    if len({each.peer for each in shown}) < len(shown):
+        raise PeerError("a merge record that shows two invites for one key")
+    if not all(_is_signed(c, config.run_id, config.owner, signer.verify_with_key) for c in shown):
+        raise PeerError("a merge record with a false credential")
+
+
+def _check_attestations(
+    parts: Sequence[Contributor], signed: str, config: NodeConfig, signer: Signer
+) -> None:
+    if not all(is_attested(signer, config.run_id, signed, part) for part in parts):
+        raise PeerError("a merge record whose witnesses have not signed it")
