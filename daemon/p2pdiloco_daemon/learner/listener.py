@@ -25,6 +25,8 @@ from p2pdiloco_daemon.system.processes.channel import pack
 
 LOOK_S = 0.2
 """The interval at which the node's state is polled for a waiting script."""
+LEAVING_S = 1.0
+"""A script is refused only after this long: the one before may have left without our notice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,8 @@ class ScriptListener:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 connection, _ = await loop.sock_accept(listening)
+                if serving:
+                    await asyncio.wait([serving], timeout=LEAVING_S)
                 if serving is None or serving.done():
                     serving = tasks.create_task(self._serve(connection), name="attached script")
                     continue

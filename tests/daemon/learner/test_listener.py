@@ -53,6 +53,30 @@ def test_a_script_waits_for_the_model_and_a_second_is_refused(name: str, tmp_pat
     assert not path.exists()
 
 
+@pytest.mark.parametrize("has_model", [False, True])
+def test_a_script_that_has_just_left_does_not_keep_the_next_out(
+    has_model: bool, tmp_path: Path
+) -> None:
+    async def serve(script: socket.socket) -> None:
+        script.setblocking(False)
+        await asyncio.get_running_loop().sock_recv(script, 1)
+        await asyncio.sleep(0.05)
+
+    async def scene() -> None:
+        listener = ScriptListener(lambda: "Fetching.", "http://127.0.0.1:1/")
+        listener.opening = Opening(0, lambda: has_model, serve)
+        async with listening_for_scripts(tmp_path, listener):
+            for _ in range(2):
+                with socket.socket(socket.AF_UNIX) as script:
+                    script.connect(str(socket_path(tmp_path)))
+                    message, fds = await greeting(script)
+                    for fd in fds:
+                        os.close(fd)
+                    assert isinstance(message, Welcome if has_model else Waiting)
+
+    asyncio.run(scene())
+
+
 @pytest.mark.parametrize(
     ("spec", "options", "message"),
     [
