@@ -13,7 +13,15 @@ from typing import Any
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
-from p2pdiloco.protocol import events, learner, order_gossip, standstill, steering, verdicts
+from p2pdiloco.protocol import (
+    events,
+    invites,
+    learner,
+    order_gossip,
+    standstill,
+    steering,
+    verdicts,
+)
 from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
@@ -200,10 +208,11 @@ class Node:
                 pass
             case events.ClockRead(unix_s):
                 state.clock_offset_s = unix_s - state.now
-            case events.MessageArrived(sender, message):
-                if sender != state.me:
+            case events.MessageArrived(sender, message, credential):
+                if sender != state.me and invites.admits(state, sender, credential):
                     self._receive(sender, message)
-            case events.PeersFound(peers):
+            case events.PeersFound(peers, credentials):
+                invites.discovered(state, credentials)
                 self._peers_found(peers)
             case events.StepsDone():
                 self._steps_done(event)

@@ -28,10 +28,12 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.credentials import NEVER, Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.certificate import make_certificate, make_grant
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, verify
 from p2pdiloco_daemon.node.assembly import handlers_of
 from p2pdiloco_daemon.shell.interface import Shell
@@ -64,6 +66,8 @@ class Member:
     """The node knows it as if it had measured it; 0 is unknown and unlimited."""
     has_genesis: bool = True
     """Whether version 0 is put on its disk. If not, it fetches what its directory lacks."""
+    invite: str = ""
+    """Members with the same label share an invite. Without one it has its own."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -156,6 +160,7 @@ class VirtualSwarm:
         self.nodes: dict[str, VirtualNode] = {}
         self.links = self.network.links
         self._names: dict[str, str] = {}
+        self._credentials: dict[str, Credential] = {}
         self._lives: dict[str, asyncio.Task[None]] = {}
 
     def play(self, scenario: Callable[[], Awaitable[T]]) -> T:
@@ -244,9 +249,12 @@ class VirtualSwarm:
         self._names[identity.peer_id] = member.name
         no_first_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
         orders, is_observer = self.order_log(), member.trainer is None
-        node = restore_node(
-            storage, self._signed, identity, no_first_peer, now, orders, is_observer
-        )
+        invite = self.owner if is_observer else self.identity(f"{member.invite or member.name}'s")
+        run_id, peer = self._signed.run_id, identity.peer_id
+        grant = make_grant(self.owner, run_id, invite.public_key, NEVER)
+        self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
+        restore = partial(restore_node, credential=self._credentials[peer])
+        node = restore(storage, self._signed, identity, no_first_peer, now, orders, is_observer)
         node.state.rng.seed(identity.peer_id)
         rate = member.uplink_mbit_s * 1e6 / 8
         node.state.uplink_mb_s = min(CAPACITY_MAX, GOODPUT * rate) / 1e6
@@ -255,6 +263,7 @@ class VirtualSwarm:
 
     async def _run(self, member: Member, node: VirtualNode) -> None:
         shell = node.shell
+        shell.credential_of = self._credentials.get
         member.tamper(shell)
         if member.trainer:
             on_event, autoscales = shell.strategy.on_learner, self.spec.autoscales

@@ -9,6 +9,7 @@ events         The events that a node handles.
 group_record   The record of an aggregator's group, the first stage of a two-stage merge.
 heartbeats     Builds and sends this node's heartbeats, and checks those of its peers.
 ids            Identifiers and bounded field types of messages, events and actions.
+invites        Learns which invite each key belongs to, in a run that counts by invite.
 learner        Tracks the learner's versions and training, under any strategy.
 ledger         A node's token ledger: each token has exactly one fate per fragment.
 lineage        Merge records, their chain, and which of two chains wins.

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Order
@@ -24,6 +25,8 @@ class Woke:
 class MessageArrived:
     sender: PeerId
     message: Message
+    credential: Credential | None = None
+    """The sender's, from the certificate that the shell has checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,8 @@ class PeersFound:
     """Discovery has looked; `peers` may be empty, and may have been known before."""
 
     peers: tuple[PeerId, ...]
+    credentials: tuple[Credential, ...] = ()
+    """Those in the peers' records, which the shell has checked."""
 
 
 @dataclass(frozen=True, slots=True)

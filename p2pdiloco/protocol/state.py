@@ -15,6 +15,7 @@ from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import Clocks, SyncTimes
 from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
@@ -102,6 +103,8 @@ class NodeConfig:
     pretrains: bool = False
     """Whether the run trains a new language model. Its rates alone were tuned on long runs."""
     wants_credit: bool = False
+    credential: Credential | None = None
+    """This node's own. A run that counts by invite needs it."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
 
@@ -215,6 +218,8 @@ class CoreState:
     """What heartbeats say of the data that is dealt out."""
     tally: Tally = field(default_factory=Tally)
     """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
+    credentials: dict[PeerId, Credential] = field(default_factory=dict)
+    """In a run that counts by invite: those of the other nodes, kept by `invites.py`."""
 
     @property
     def heads(self) -> tuple[Head, ...]:
@@ -228,6 +233,17 @@ class CoreState:
     @property
     def is_ending(self) -> bool:
         return self.ending_since is not None
+
+    def credential_of(self, peer: PeerId) -> Credential | None:
+        """None for a peer that has shown none, and in a run that does not count by invite."""
+        if peer == self.me and self.config.by_invite:
+            return self.config.credential
+        return self.credentials.get(peer)
+
+    def invite_of(self, peer: PeerId) -> str:
+        """Returns the member that a key belongs to: the invite of its credential, else the key."""
+        credential = self.credential_of(peer)
+        return credential.invite if credential else peer
 
     def is_revoked(self, peer: PeerId) -> bool:
         return self.orders is not None and self.orders.revocation_of(peer) is not None

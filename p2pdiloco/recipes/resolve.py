@@ -70,6 +70,8 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
     own, given = settings_of(draft), given_in(draft)
     settings = own | recipe_for(draft) | given
     settings |= {key: own[key] for key, (by, value) in _ONLY_WITH.items() if settings[by] != value}
+    if not (settings["security.robust"] and settings["security.members_only"]):
+        settings["security.by_invite"] = given.get("security.by_invite", False)
     if "sync.inner_steps" not in given:
         least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
         steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)

@@ -8,9 +8,11 @@ import hashlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cache
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions
+from p2pdiloco.protocol.credentials import NEVER, Credential, Grant, credential_bytes, grant_bytes
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco.protocol.lineage import Record
@@ -18,6 +20,8 @@ from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.disk import Disk, State, digest
 
+RUN_ID = "simulation"
+OWNER_KEY = "0" * 64
 ENCODE_S = 0.05
 INBOX_MAX = 512
 """Messages that a stalled machine queues. It refuses more, as the daemon does."""
@@ -42,6 +46,16 @@ class KeyedSigner:
 def sign_with_key(key: str, data: bytes) -> bytes:
     """Signs as the owner or an invite."""
     return hashlib.blake2b(key.encode() + data).digest()
+
+
+def invite_key(label: str) -> str:
+    return hashlib.blake2b(label.encode(), digest_size=32).hexdigest()
+
+
+@cache
+def credential_for(peer: PeerId, invite: str) -> Credential:
+    grant = Grant(invite, NEVER, sign_with_key(OWNER_KEY, grant_bytes(RUN_ID, invite, NEVER)))
+    return Credential(peer, grant, sign_with_key(invite, credential_bytes(RUN_ID, peer, grant)))
 
 
 @dataclass
@@ -264,6 +278,10 @@ class Machine:
     conduct: Conduct = HONEST
     is_faulty: bool = False
     """Whether it has ever misbehaved, so that it may count as faulty."""
+
+    @property
+    def credential(self) -> Credential:
+        return credential_for(self.name, self.invite or invite_key(self.name))
 
     def forget(self) -> None:
         """Clears the state that is lost when the process ends."""

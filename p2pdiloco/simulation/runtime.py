@@ -17,13 +17,21 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Contributor, Record
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.simulation.disk import WRITES_MAX, Disk
-from p2pdiloco.simulation.machine import Clock, LearnerModel, Machine
+from p2pdiloco.simulation.machine import (
+    OWNER_KEY,
+    Clock,
+    LearnerModel,
+    Machine,
+    invite_key,
+)
+from p2pdiloco.simulation.machine import (
+    RUN_ID as RUN_ID,
+)
 from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
 from p2pdiloco.spec import DEFAULTS, RunSpec
 
 Trace = Callable[[float, str, str], None]
 """Receives every note, fault and commit as (virtual time, source, text)."""
-RUN_ID = "simulation"
 GENESIS_DONOR = PeerId("genesis-donor")
 """The first peer. It is one of the machines only if it observes."""
 TOKENS_PER_STEP = (128, 256, 512)
@@ -76,6 +84,10 @@ class Swarm:
     end_tokens: int | None = None
     autoscales: bool = False
     """Protocol 6, with `adaptive`: the run scales its settings, and its rates decay."""
+    by_invite: bool = False
+    """Protocol 7, with `is_robust`: a member is an invite."""
+    invites: tuple[str, ...] = ()
+    """Labels for the first machines. Those with the same share an invite; others have their own."""
     has_observer: bool = False
     """Whether the first peer runs a node, beside `num_machines`."""
 
@@ -127,6 +139,8 @@ class Runtime(ABC):
         self.machines = {name: self._new_machine(name) for name in names}
         if swarm.has_observer:
             self.machines[GENESIS_DONOR] = self._new_machine(GENESIS_DONOR)
+        for machine, label in zip(self.machines.values(), swarm.invites, strict=False):
+            machine.invite = invite_key(label)
         self.records: dict[str, Record] = {}
         self.num_events = 0
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
@@ -161,6 +175,7 @@ class Runtime(ABC):
             replica=[None] * num,
             newest=[None] * num,
             is_observer=name == GENESIS_DONOR,
+            invite=OWNER_KEY if name == GENESIS_DONOR else invite_key(name),
         )
 
     def at(self, when: float, happen: Callable[[], None]) -> None:

@@ -20,10 +20,14 @@ from p2pdiloco.simulation.checkers import Checkers
 from p2pdiloco.simulation.data_plane import DataPlane
 from p2pdiloco.simulation.disk import State, genesis_digest
 from p2pdiloco.simulation.learner import LEARNER_START_S, Training
-from p2pdiloco.simulation.machine import INBOX_MAX, KeyedSigner, Machine
+from p2pdiloco.simulation.machine import INBOX_MAX, OWNER_KEY, KeyedSigner, Machine
 from p2pdiloco.simulation.owner import Owner, order_log
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, TOKENS_PER_STEP, Swarm, Trace
-from p2pdiloco.spec import ORDERS_PROTOCOL_VERSION, STEERING_PROTOCOL_VERSION
+from p2pdiloco.spec import (
+    INVITES_PROTOCOL_VERSION,
+    ORDERS_PROTOCOL_VERSION,
+    STEERING_PROTOCOL_VERSION,
+)
 
 ANNOUNCED_S = 60.0
 """The time for which discovery still lists a machine after it went down."""
@@ -147,6 +151,8 @@ class World(DataPlane):
 
     def _config(self, machine: Machine) -> NodeConfig:
         version = ORDERS_PROTOCOL_VERSION if self.swarm.takes_orders else PROTOCOL_VERSION
+        if self.swarm.autoscales:
+            version = STEERING_PROTOCOL_VERSION
         return NodeConfig(
             run_id=RUN_ID,
             me=machine.name,
@@ -164,8 +170,11 @@ class World(DataPlane):
             follows_progress=self.swarm.adaptive is not None,
             contributors_max=self.swarm.contributors_max,
             rolls_out=self.swarm.rolls_out,
-            protocol_version=STEERING_PROTOCOL_VERSION if self.swarm.autoscales else version,
+            protocol_version=INVITES_PROTOCOL_VERSION if self.swarm.by_invite else version,
             is_robust=self.swarm.is_robust,
+            by_invite=self.swarm.by_invite,
+            owner=OWNER_KEY,
+            credential=machine.credential,
             step_tokens_max=max(TOKENS_PER_STEP),
             end_tokens=self.swarm.end_tokens,
             decays=self.swarm.autoscales,
@@ -181,7 +190,9 @@ class World(DataPlane):
                 if self.machines[name].node
                 or self.now - self.last_seen.get(name, float("-inf")) < ANNOUNCED_S
             ]
-            self.handle(machine, events.PeersFound(tuple(known)))
+            listed = known if self.swarm.by_invite else ()
+            credentials = tuple(self.machines[name].credential for name in listed)
+            self.handle(machine, events.PeersFound(tuple(known), credentials))
             again = self.now + self.swarm.discovery_s
             self.at(again, lambda: self._discover(machine, life))
 
@@ -327,7 +338,8 @@ class World(DataPlane):
     def send(self, machine: Machine, peer: PeerId, message: Message) -> None:
         receiver, rewrite = self.machines.get(peer), machine.conduct.rewrite
         if receiver and machine.admits(receiver):
-            event = events.MessageArrived(machine.name, rewrite(message) if rewrite else message)
+            message = rewrite(message) if rewrite else message
+            event = events.MessageArrived(machine.name, message, machine.credential)
             for delay_s in self.network.arrivals(machine.name, peer):
                 self.at(self.now + delay_s, lambda: self._arrives(receiver, event))
 

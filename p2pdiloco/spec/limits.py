@@ -2,7 +2,7 @@
 
 from typing import Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, ValidationInfo, model_validator
 
 from p2pdiloco.spec.section import Section, added
 
@@ -25,6 +25,16 @@ class SecuritySpec(Section):
     """Peers serve only those who show a certificate made from an invite."""
     robust: bool = False
     """Contributions are bounded and screened, counts are signed, and merges are audited."""
+    by_invite: bool = added(False)
+    """A member is an invite, however many keys it has: votes, elections and the plan count by
+    invite, and what one member has merged alone is checked. It needs the other two keys."""
+
+    @model_validator(mode="after")
+    def _invites_are_known(self, info: ValidationInfo) -> Self:
+        needed = [key for key in ("members_only", "robust") if self.is_final(info, key)]
+        if self.by_invite and (off := [key for key in needed if not getattr(self, key)]):
+            raise ValueError(f"by_invite needs {' and '.join(off)}; set by_invite = false")
+        return self
 
 
 class EndSpec(Section):

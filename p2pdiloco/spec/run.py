@@ -43,6 +43,9 @@ STEERING_PROTOCOL_VERSION = 6
 """The same for a run whose rates decay towards its end, that scales its settings, or whose
 rollouts are verified with a tolerance."""
 
+INVITES_PROTOCOL_VERSION = 7
+"""The same for a run that counts its members by invite."""
+
 
 class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
@@ -309,5 +312,7 @@ class RunSpec(Section):
             version = POLICY_PROTOCOL_VERSION
         if self.steers_learners or (self.rl and self.rl.is_tolerant):
             version = STEERING_PROTOCOL_VERSION
+        if self.security.by_invite:
+            version = INVITES_PROTOCOL_VERSION
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         return RunSpec(**dict(self) | completed)

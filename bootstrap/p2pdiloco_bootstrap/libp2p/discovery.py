@@ -20,9 +20,11 @@ import msgpack
 from google.protobuf.message import DecodeError
 
 from p2pdiloco.bandwidth.relay_share import RelayLoad
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
 from p2pdiloco_bootstrap.libp2p.host import ANNOUNCE_RETRY_S, Host
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
+from p2pdiloco_bootstrap.membership.certificate import unpack_certificate
 from p2pdiloco_bootstrap.membership.invite import unpack_or_none
 
 with warnings.catch_warnings():
@@ -212,6 +214,12 @@ def _relay_loads(members: Collection[Announcement]) -> dict[str, RelayLoad]:
 
 def _shard_of(peer: str) -> int:
     return blake2b(peer.encode(), digest_size=1).digest()[0] % NUM_SHARDS
+
+
+def credential_in(member: Announcement) -> Credential | None:
+    """Returns that of one of `Discovery.members`, which the gate has checked in a run with one."""
+    proof = member.credential
+    return unpack_certificate(proof).credential if isinstance(proof, bytes) else None
 
 
 def _members_in(found: Iterable[Any]) -> Iterable[Announcement]:

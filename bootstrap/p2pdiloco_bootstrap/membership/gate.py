@@ -19,6 +19,7 @@ from pydantic import Field, TypeAdapter
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import Count, Sentence
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.orders import ORDERS_MAX, Order, OrderLog
@@ -113,6 +114,10 @@ class Gate:
         """Whether the peer has shown a certificate that is valid now."""
         certificate = self.certificates.get(peer)
         return certificate is not None and self.refusal_of(certificate) is None
+
+    def credential_of(self, peer: str) -> Credential | None:
+        certificate = self.certificates.get(peer)
+        return certificate.credential if certificate else None
 
     def refusal_of(self, certificate: Certificate) -> Refusal | None:
         """Says why a verified certificate is not valid now."""

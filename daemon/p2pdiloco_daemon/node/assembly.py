@@ -144,6 +144,7 @@ async def open_node(
         is_observer=status.is_observer,
         name=status.node_name,
         wants_credit=wants_credit,
+        credential=peer.gate.certificate.credential if peer.gate else None,
     )
     now = asyncio.get_running_loop().time()
     core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)
@@ -151,6 +152,7 @@ async def open_node(
         shell = NodeShell(core, storage, peer.exchange, tasks, partial(handlers_of, spec))
         if peer.gate:
             peer.gate.on_orders = shell.take_orders
+            shell.credential_of = peer.gate.credential_of
         yield OpenNode(peer, spec, shell, tasks)
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import StateDamagedError
 from p2pdiloco.protocol import actions, events, wire
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Order
 from p2pdiloco_daemon.peers.client import Exchange
@@ -55,6 +56,8 @@ class NodeShell:
         self.dropped_sends: Counter[str] = Counter()
         self.first_merge_at: float | None = None
         self.learner: LearnerCommands | None = None
+        self.credential_of: Callable[[str], Credential | None] = lambda _: None
+        """Returns the checked credential of a peer that was admitted."""
         self.finished = asyncio.Event()
         """Set while the run is finished."""
         self.storage = storage
@@ -139,7 +142,7 @@ class NodeShell:
         """Queues a peer's message unless the inbox is full. Raises PeerError if it is malformed."""
         if self._inbox.qsize() >= INBOX_MAX:
             return False
-        self.post(events.MessageArrived(PeerId(peer), wire.unpack(body)))
+        self.post(events.MessageArrived(PeerId(peer), wire.unpack(body), self.credential_of(peer)))
         return True
 
     def _carry_out(self, action: actions.Action) -> None:

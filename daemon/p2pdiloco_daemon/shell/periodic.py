@@ -9,9 +9,10 @@ from pathlib import Path
 
 from p2pdiloco.bandwidth.uplink import SLOW_LINK
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery, credential_in
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.report import LearnerReport
@@ -84,11 +85,15 @@ async def discover(
     state, now = shell.node.state, asyncio.get_running_loop().time
     while True:
         members: tuple[PeerId, ...] = ()
+        credentials: tuple[Credential, ...] = ()
         try:
             await discovery.announce(roles)
+            records = await discovery.members()
+            if state.config.by_invite:
+                credentials = tuple(filter(None, map(credential_in, records)))
             found = {
                 PeerId(m.peer): m.addresses
-                for m in await discovery.members()
+                for m in records
                 if {LEARNER_ROLE, OBSERVER_ROLE} & set(m.roles) and m.peer != host.peer_id
             }
             members = tuple(found)
@@ -99,7 +104,7 @@ async def discover(
                 logger.warning("%s", problem)
         except Expected as error:
             logger.warning("discovery: %s", error or "no answer from the DHT")
-        shell.post(events.PeersFound(members))
+        shell.post(events.PeersFound(members, credentials))
         looked_at = now()
         while not await is_set_within(look_again, pause_s):
             pause_s = min(2 * pause_s, longest_s)

@@ -8,6 +8,7 @@ from typing import Any
 
 from p2pdiloco.display import short_id
 from p2pdiloco.node import Node
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain, Signer
 from p2pdiloco.protocol.orders import OrderLog
@@ -59,6 +60,7 @@ def restore_node(
     is_observer: bool = False,
     name: str | None = None,
     wants_credit: bool = False,
+    credential: Credential | None = None,
 ) -> Node:
     """Builds the core from what is on disk. This blocks. `name` is from `checked_name`."""
     spec, signer = signed.spec, _Signer(identity)
@@ -97,6 +99,8 @@ def restore_node(
         follows_progress=spec.sync.adaptive,
         is_observer=is_observer,
         wants_credit=wants_credit,
+        by_invite=spec.security.by_invite,
+        credential=credential,
         is_robust=spec.security.robust,
         owner=signed.owner,
         step_tokens_max=spec.step_tokens_max,
