@@ -138,7 +138,7 @@ class Heartbeats:
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
             batches_tag=state.batches_tag,
-            is_checking=any(r.checked or r.awaits_check for r in state.registers),
+            is_checking=any(r.is_on_trial for r in state.registers),
         )
 
     def _head(self, register: FragmentProgress) -> Head:

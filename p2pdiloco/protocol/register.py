@@ -1,6 +1,6 @@
 """What a node knows of one fragment. Each fragment is an independent register."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
@@ -113,12 +113,20 @@ class FragmentProgress(Generic[RoundT]):
     void_until: float = 0.0
     checked: Head | None = None
     """While the chain ends in lone work that has not passed its check: the head before that."""
+    unchecked: dict[str, int] = field(default_factory=dict)
+    """The versions of that work, by digest."""
     awaits_check: bool = False
     """Whether lone work is on offer that will be fetched once the check is ready for it."""
+    first_try: tuple[int, float] = (-1, 0.0)
+    """The version on which we last wanted a round with a second member, and since when."""
 
     @property
     def version(self) -> int:
         return self.chain.version if self.chain else -1
+
+    @property
+    def is_on_trial(self) -> bool:
+        return self.checked is not None or self.awaits_check
 
     def gains_from(self, weight: Weight) -> bool:
         """Whether it is worth asking for a lineage of this weight."""

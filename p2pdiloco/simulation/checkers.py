@@ -231,7 +231,7 @@ class Checkers:
 
     def _check_named(self, machine: Machine, node: Node) -> None:
         for peer, accusation in () if machine.is_faulty else node.state.faulty.items():
-            if not self.world.machines[peer].is_faulty:
+            if peer in self.world.machines and not self.world.machines[peer].is_faulty:
                 raise self.broken(machine.name, f"it names the honest {peer}: {accusation.reason}")
 
     def _is_sampled(self, event: events.Event) -> bool:

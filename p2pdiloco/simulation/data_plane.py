@@ -6,6 +6,7 @@ Learners and checkers build on this layer.
 from p2pdiloco.simulation.audits import Audits
 from p2pdiloco.simulation.handlers import ActionHandlers
 from p2pdiloco.simulation.mixing import Mixings
+from p2pdiloco.simulation.model_checks import ModelChecks
 from p2pdiloco.simulation.network import RELAY_LINK
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, Runtime, Swarm, Trace
 
@@ -17,3 +18,4 @@ class DataPlane(Runtime):
         self.errands = ActionHandlers(self)
         self.mixings = Mixings(self)
         self.audits = Audits(self)
+        self.model_checks = ModelChecks(self)

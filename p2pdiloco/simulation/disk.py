@@ -146,6 +146,10 @@ class Disk:
     orders: list[Order] = field(default_factory=list)
     proofs: dict[str, list[str]] = field(default_factory=dict)
     """The digests of a false record's inputs, by the record's digest."""
+    fallback: list[FragmentLog] | None = None
+
+    def logs_of(self, fragment: int) -> list[FragmentLog]:
+        return [logs[fragment] for logs in (self.fragments, self.fallback) if logs]
 
     @classmethod
     def empty(cls, num_fragments: int, incarnation: int = 0) -> "Disk":

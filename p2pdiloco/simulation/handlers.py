@@ -58,8 +58,8 @@ def _has_item(machine: Machine, transfer: Transfer) -> bool:
     if record := transfer.record():
         return machine.has_merge(record)
     assert transfer.catch_up.snapshot
-    log = machine.disk.fragments[transfer.catch_up.fragment]
-    return log.has_snapshot(transfer.catch_up.snapshot)
+    logs = machine.disk.logs_of(transfer.catch_up.fragment)
+    return any(log.has_snapshot(transfer.catch_up.snapshot) for log in logs)
 
 
 def _on_offer(
@@ -220,6 +220,10 @@ class ActionHandlers:
             answer = events.RecordsFetched(peer, fragment, (), (snapshot,))
         elif not other or not other.node:
             answer = events.RecordsFailed(peer, fragment, "unreachable")
+        elif other is machine and machine.disk.fallback:
+            log = machine.disk.fallback[fragment]
+            records = tuple(loaded[0].records) if (loaded := log.load()) else ()
+            answer = events.RecordsFetched(peer, fragment, records, log.offered())
         else:
             offered = other.disk.fragments[fragment].offered()
             after = min([action.after_version, *(s.version - 1 for s in offered[:1])])

@@ -310,4 +310,4 @@ class Machine:
         in_memory = newest is not None and newest.payload_digest == record.payload_digest
         if in_memory or record.payload_digest in self.forged:
             return True
-        return self.disk.fragments[record.fragment].has_merge(record)
+        return any(log.has_merge(record) for log in self.disk.logs_of(record.fragment))

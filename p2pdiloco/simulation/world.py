@@ -31,6 +31,8 @@ from p2pdiloco.spec import (
 
 ANNOUNCED_S = 60.0
 """The time for which discovery still lists a machine after it went down."""
+EPOCH_S = 1.8e9
+"""The wall clock at the start of a world."""
 
 
 class World(DataPlane):
@@ -58,6 +60,7 @@ class World(DataPlane):
         disk = machine.disk
         machine.life += 1
         disk.incarnation += 1
+        disk.fragments, disk.fallback = disk.fallback or disk.fragments, None
         for p, log in enumerate(disk.fragments):
             if machine.is_observer and not log.snapshots:
                 log.put_snapshot(State(0, genesis_digest(p)), ())
@@ -82,6 +85,8 @@ class World(DataPlane):
         self.last_seen[machine.name] = self.now
         self.tell(machine.name, f"starts for the {disk.incarnation}. time")
         self.checkers.started(machine)
+        if self.swarm.by_invite:
+            self.handle(machine, events.ClockRead(EPOCH_S + self.now))
         self._discover(machine, machine.life)
         self._persist(machine)
         if not machine.is_observer:
@@ -290,7 +295,7 @@ class World(DataPlane):
             case actions.DropProof(digest):
                 machine.disk.proofs.pop(digest, None)
             case actions.KeepFallback() | actions.DropFallback() | actions.ScoreModel():
-                raise AssertionError(action)
+                self.model_checks.carry_out(machine, action)
             case actions.SaveOrders():
                 self._save_orders(machine)
             case actions.PauseLearner(is_paused):

@@ -19,7 +19,7 @@ from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.merge_limits import attest
 from p2pdiloco.protocol.register import Offer
 from p2pdiloco.protocol.wire import ContributionReady, RoundDeclined, RoundOpened
-from p2pdiloco.strategies.quorum import election
+from p2pdiloco.strategies.quorum import election, turns
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 NOT_IN_TIME = "ready, but not before the round closed"
@@ -79,10 +79,8 @@ def reason_not_to_join(
         raise PeerError("it opened a round under an attempt far ahead of any seen")
     if not node.ready or chain is None:
         return "not taking part at the moment"
-    if not node.cooled_down(sender):
-        return "taken to be faulty" if sender in node.faulty else "cooling down after wrong bytes"
-    if register.distrusted:
-        return "its own state is being replaced"
+    if reason := _reason_not_to_trust(node, register, sender):
+        return reason
     if round_id.version <= chain.version:
         node.tell_head(sender, register)
         return f"already at v{chain.version}"
@@ -94,7 +92,17 @@ def reason_not_to_join(
     if round_id.fence < register.fence:
         node.refuse(OLD_FENCE)
         return f"{OLD_FENCE}: {round_id.fence} is before {register.fence}"
+    if not turns.may_lead(node, register, message.upstream or sender):
+        return "it keeps leading rounds out of turn"
     return None
+
+
+def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: PeerId) -> str | None:
+    if not node.cooled_down(sender):
+        return "taken to be faulty" if sender in node.faulty else "cooling down after wrong bytes"
+    if register.distrusted:
+        return "its own state is being replaced"
+    return "checking what a member trained alone" if register.is_on_trial else None
 
 
 def _reason_not_to_offer(

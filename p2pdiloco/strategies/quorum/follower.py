@@ -25,8 +25,9 @@ from p2pdiloco.protocol.lineage import (
 from p2pdiloco.protocol.register import PendingCatchUp
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum import contributor
+from p2pdiloco.strategies.quorum import contributor, lone_work
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
+from p2pdiloco.strategies.quorum.model_check import ModelCheck
 from p2pdiloco.strategies.quorum.records import line_of, remember
 from p2pdiloco.strategies.quorum.rollback import Rollbacks, sound_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -50,6 +51,7 @@ class Follower(StateFetcher):
         self.synchronizer = synchronizer
         self.rollbacks = Rollbacks(node, self._replace_lineage)
         self.auditor = Auditor(node, self.rollbacks.review_all)
+        self.check = ModelCheck(node, self.rollbacks.void)
 
     def _replace_lineage(self, register: QuorumRegister) -> None:
         self._distrust(register)
@@ -92,6 +94,9 @@ class Follower(StateFetcher):
             return
         if record.tokens_total != chain.tokens_total + record.tokens:
             raise PeerError(f"tokens_total of {record.version} does not add up")
+        page = events.RecordsFetched(sender, register.index, (record,), ())
+        if self._admitted(register, page) != page.records:
+            return
         self.synchronizer.give_up(register, f"{short_id(record.synchronizer)} committed it first")
         if register.busy or not self._is_full():
             self._start_catch_up(register, None, (record,), sender)
@@ -104,7 +109,7 @@ class Follower(StateFetcher):
         self.auditor.heartbeat(sender, heartbeat)
         self.rollbacks.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
-            if not register.gains_from_head(head):
+            if not register.gains_from_head(head) or self.check.defers(register, head):
                 continue
             register.newest_seen = max(register.newest_seen, head.version)
             if not self._will_be_told(register, sender, head.version):
@@ -145,8 +150,21 @@ class Follower(StateFetcher):
             self._fetch(register, event.peer, max(0, register.version - RECORDS_KEPT))
         elif (records := sound_part(node, register, event)) is None:
             self.back_off(register, event.peer, "its lineage may not be followed")
-        else:
-            self._plan(register, replace(event, records=records))
+        elif (admitted := self._admitted(register, replace(event, records=records))) is not None:
+            self._plan(register, replace(event, records=admitted))
+
+    def _admitted(
+        self, register: QuorumRegister, page: events.RecordsFetched
+    ) -> tuple[Record, ...] | None:
+        """Cuts off lone work that may not be followed yet; None if the rest is of no use."""
+        records, reason = self.check.admitted(register, page)
+        if len(records) == len(page.records):
+            return page.records
+        if records and register.gains_from(records[-1].weight):
+            return tuple(records)
+        if reason and register.asked is None:
+            self.back_off(register, page.peer, reason)
+        return None
 
     def _plan(self, register: QuorumRegister, event: events.RecordsFetched) -> None:
         node = self.node
@@ -177,10 +195,11 @@ class Follower(StateFetcher):
     ) -> Sequence[events.SnapshotInfo]:
         """Returns the usable snapshots. A synchronizer's own cannot settle a doubt about its
         merge."""
+        snapshots = lone_work.credible_snapshots(self.node, event)
         doubted = next((r for r in event.records if r.digest == register.doubted), None)
         if self.node.config.is_robust and doubted and doubted.synchronizer == event.peer:
-            return [each for each in event.snapshots if each.version < doubted.version]
-        return event.snapshots
+            return [each for each in snapshots if each.version < doubted.version]
+        return snapshots
 
     @staticmethod
     def _forked(register: QuorumRegister, records: Sequence[Record]) -> bool:
@@ -263,6 +282,7 @@ class Follower(StateFetcher):
             node.note(_describe_catch_up(register, pursuit))
             node.unhelpful.forgive(pursuit.source)
             register.due_since = None
+            self.check.reached(register)
             hand_over(node, register)
 
     def _adopt(self, register: QuorumRegister, pursuit: PendingCatchUp, version: int) -> None:

@@ -1,8 +1,10 @@
 """Builds the record of a round that this node merged, and describes records."""
 
+from dataclasses import replace
+
 from p2pdiloco.display import short_id
 from p2pdiloco.pacing import schedule
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, witnesses
 from p2pdiloco.protocol.ids import sentence
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Chain, Record, refusal
 from p2pdiloco.protocol.merge_limits import (
@@ -35,7 +37,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
     if is_robust:
         beyond = claimed - steps_limit(chain.head, parts, config, grouped) * config.step_tokens_max
         discounted = max(merged.discounted, discount_min(parts, config, grouped), beyond)
-    return Record(
+    record = Record(
         run_id=config.run_id,
         fragment=round_.id.fragment,
         version=round_.id.version,
@@ -58,7 +60,23 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         norm=float(merged.norm) if is_robust else 0.0,
         norm_limit=norm_limit_after(chain.head, round_.density) if is_robust else 0.0,
         discounted=discounted,
-    ).signed(node.signer)
+    )
+    if config.by_invite:
+        record = _with_witnesses(node, chain.head, record)
+    return record.signed(node.signer)
+
+
+def _with_witnesses(node: QuorumState, parent: Record | None, record: Record) -> Record:
+    shown = witnesses.credentials_to_show(node.me, record.contributors, node.credential_of)
+    record = replace(
+        record,
+        epoch=node.epoch,
+        credentials=shown,
+        tokens_attested=witnesses.tokens_attested_after(parent, node.epoch),
+        made_at_ms=max(0, round(1000 * (node.now + node.clock_offset_s))),
+    )
+    voucher = None if record.witnesses else witnesses.voucher_after(parent, node.epoch)
+    return replace(record, voucher=voucher)
 
 
 def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:

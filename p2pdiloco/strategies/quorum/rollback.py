@@ -48,7 +48,7 @@ class Rollbacks:
             del self._unreviewed[register.index]
             version = first_false(node, register.chain.records) if register.chain else None
             if version and not node.sealed_by:
-                self._void(register, version, f"a faulty member made v{version}")
+                self.void(register, version, f"a faulty member made v{version}")
         for register in node.registers if beats else ():
             if register.chain and not register.pursuit:
                 self._check_timeout(register)
@@ -62,9 +62,9 @@ class Rollbacks:
         for register, head in zip(node.registers, heartbeat.heads, strict=True):
             is_heavier = register.chain and register.chain.weight > head.weight
             if is_heavier and not (register.pursuit or register.void_from):
-                self._void(register, 1, "the run has ended with another model")
+                self.void(register, 1, "the run has ended with another model")
 
-    def _void(self, register: QuorumRegister, version: int, why: str) -> None:
+    def void(self, register: QuorumRegister, version: int, why: str) -> None:
         node = self.node
         node.note(f"fragment {register.index} is being rolled back: {why}")
         register.void_from = version
@@ -86,7 +86,7 @@ class Rollbacks:
             self._usurped.discard(register.index)
         elif register.index not in self._usurped:
             self._usurped.add(register.index)
-            self._void(register, chain.version + 1, "faulty members made most of it alone")
+            self.void(register, chain.version + 1, "faulty members made most of it alone")
 
 
 def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:

@@ -8,7 +8,7 @@ log and the page.
 """
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
@@ -70,6 +70,12 @@ class Round:
     density: float | None = None
     amendment: Order | None = None
     """The amendment in force. It and `density` are set when the merge begins."""
+    invites: Mapping[PeerId, str] = field(default_factory=dict)
+    """Those of the invited, if the round must merge two members."""
+
+    def is_enough(self, peers: Collection[PeerId]) -> bool:
+        has_two = len({self.invites.get(peer) for peer in peers}) > 1
+        return len(peers) >= self.quorum and (has_two or not self.invites)
 
     @property
     def parts(self) -> tuple[Contributor, ...]:
@@ -115,7 +121,7 @@ class Round:
             return False
         self.reports[peer] = report
         self.refused.pop(peer, None)
-        if self.quorum_at is None and len(self.reports) >= self.quorum:
+        if self.quorum_at is None and self.is_enough(self.reports):
             self.quorum_at = now
             return True
         return False
@@ -124,18 +130,18 @@ class Round:
         if self.stage is RoundStage.GATHERING and peer in self.invited:
             self.refused[peer] = reason
             self.reports.pop(peer, None)
-            if len(self.reports) < self.quorum:
+            if not self.is_enough(self.reports):
                 self.quorum_at = self.grace_until = None
 
     def decide(self, now: float) -> tuple[Sequence[PeerId] | None, str]:
         """Returns whom to merge and why. None means to wait, and an empty sequence to give up."""
         num, waiting = len(self.reports), self.waiting_for
-        if num >= self.quorum and not waiting:
+        if self.is_enough(self.reports) and not waiting:
             return (
                 self._admitted(),
                 f"all invited have answered: {num} of {len(self.invited)} ready",
             )
-        if self.quorum_at is not None and num >= self.quorum:
+        if self.quorum_at is not None:
             assert self.grace_until is not None
             waited = self.grace_until - self.quorum_at
             if now >= self.grace_until:
@@ -150,9 +156,10 @@ class Round:
             )
         if not waiting or now >= self.gather_deadline:
             why = next(iter(self.refused.values()), "")
-            return (), sentence(
-                f"no quorum: {num} of {self.quorum} needed were ready" + (why and f" ({why})")
-            )
+            lack = f"{num} of {self.quorum} needed were ready"
+            if num >= self.quorum:
+                lack = "no second member was ready"
+            return (), sentence(f"no quorum: {lack}" + (why and f" ({why})"))
         return (
             None,
             f"quorum {num}/{self.quorum}, waiting for {len(waiting)} of {len(self.invited)}",

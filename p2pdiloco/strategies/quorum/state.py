@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from p2pdiloco.pacing import adaptive, scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.protocol import witnesses
+from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.state import CoreState, Lease
+from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
@@ -44,6 +45,8 @@ the learners, and its last merge is dense. Decayed rates leave less behind."""
 DENSE_UPLOADS = 6
 """A dense merge is given the time of this many uploads of the model: the contribution, the copies
 of the merge, and audits."""
+REFUSED_S = 60.0
+"""After a failed check, a member's lone work is refused for this long, doubled each time."""
 
 QuorumRegister = FragmentProgress[Round]
 
@@ -62,6 +65,8 @@ class QuorumState(CoreState):
     """By fragment: a version, a fence, and the lease that follows from them."""
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
     takes_last_step: bool = False
+    refused_work: Backoff = field(default_factory=lambda: Backoff(REFUSED_S, STRIKE_MAX_S))
+    """The invites whose lone work has failed its check here."""
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
 
@@ -76,6 +81,19 @@ class QuorumState(CoreState):
         if not (self.config.by_invite and chain and chain.digest == parent):
             return parent
         return witnesses.subject_after(chain, fragment, self.epoch, leader)
+
+    def company(self) -> list[tuple[str, Heartbeat]]:
+        """The invites and heartbeats of the other nodes that could be merged with."""
+        heard = ((self.invite_of(m.peer), m.peer, h) for m, h in self.membership.ready(self.now))
+        return [
+            (invite, heartbeat)
+            for invite, peer, heartbeat in heard
+            if self.cooled_down(peer) and self.refused_work.over(PeerId(invite), self.now)
+        ]
+
+    def training_invites(self) -> set[str]:
+        own = [self.invite_of(self.me)] if self.ready else []
+        return {*own, *(invite for invite, _ in self.company())}
 
     def replan(self) -> None:
         """Adapts the rounds to the newest measurements."""

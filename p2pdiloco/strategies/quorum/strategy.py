@@ -59,7 +59,8 @@ class QuorumStrategy(Strategy):
         ready = state.membership.ready(state.now)
         if state.sealed_by:
             return True
-        return not self.fetcher.auditor.is_busy and not any(
+        is_checking = self.fetcher.auditor.is_busy or self.fetcher.check.is_busy
+        return not is_checking and not any(
             (r.round and not r.round.upstream) or state.has_last_work(r, ready)
             for r in state.registers
         )
@@ -86,6 +87,7 @@ class QuorumStrategy(Strategy):
         self._answer_early()
         contributor.resume_for_last_step(self.state)
         self.fetcher.rollbacks.poll(beats)
+        self.fetcher.check.poll()
         self.synchronizer.poll()
         self.synchronizer.announcer.poll()
 
@@ -124,6 +126,10 @@ class QuorumStrategy(Strategy):
                 self.fetcher.auditor.audited(event)
             case events.AuditFailed():
                 self.fetcher.auditor.failed(event)
+            case events.FallbackKept():
+                self.fetcher.check.kept(event)
+            case events.ModelScored():
+                self.fetcher.check.scored(event)
             case events.RecordsFetched():
                 self.fetcher.records_fetched(event)
             case events.StateReached():
@@ -194,6 +200,8 @@ class QuorumStrategy(Strategy):
                 f"Training with {peers}; {state.config.times.quorum} nodes are needed for a merge, "
                 "so nothing is merged until more are here."
             )
+        if any(register.is_on_trial for register in state.registers):
+            return f"Training with {peers}; this node is checking what one of them trained alone."
         leads = self.synchronizer_of(state.registers[0])[0] == state.me
         role = "is the synchronizer" if leads else "contributes its progress"
         if state.config.adaptive and (owned := self.synchronizer.owned):

@@ -27,7 +27,7 @@ from p2pdiloco.protocol.wire import (
     RoundDeclined,
     RoundOpened,
 )
-from p2pdiloco.strategies.quorum import contributor, election, vetting
+from p2pdiloco.strategies.quorum import contributor, election, turns, vetting
 from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
@@ -156,7 +156,8 @@ class Synchronizer:
         free = [
             r
             for r in self.owned
-            if not (r.round or r.pursuit or r.distrusted) and node.now >= r.reopen_at
+            if not (r.round or r.pursuit or r.distrusted or r.is_on_trial)
+            and node.now >= r.reopen_at
         ]
         ready = node.membership.ready(node.now) if free else []
         due = [r for r in free if node.is_due(r, ready)]
@@ -186,6 +187,11 @@ class Synchronizer:
         if len(invited) < quorum:
             self.explanation = f"quorum {quorum} needed, {len(invited)} could contribute"
             return
+        needs_witness = not groups and turns.needs_witness(node, register)
+        invites = {peer: node.invite_of(peer) for peer in invited} if needs_witness else {}
+        if len(set(invites.values())) == 1:
+            self.explanation = "waiting for a second member"
+            return
         self.timing.launched_at = register.opened_at = node.now
         gather_s = node.gather_s() * (GROUP_PATIENCE if groups else 1)
         if is_dense := node.ends_dense(register):
@@ -201,6 +207,7 @@ class Synchronizer:
             groups=groups,
             is_final=node.is_ending,
             is_dense=is_dense,
+            invites=invites,
         )
         self.invite(register, round_)
 
@@ -326,6 +333,9 @@ class Synchronizer:
         vetting.screen(self.node, round_)
         num = round_.num_members
         quorum = self._members_needed(register, round_) if round_.groups else round_.quorum
+        if round_.invites and num >= quorum and not round_.is_enough(round_.pulled):
+            self._fails(register, round_, "no second member was pulled")
+            return
         if num < max(1, quorum):
             if open_pulls:
                 self.node.add_sync_time(self.node.now - round_.opened)

@@ -1,0 +1,60 @@
+"""Simulates the fallback and the scores with which a node checks lone work.
+
+The held-out loss is modelled: it falls with the merged tokens, with noise, and is high for good
+once a ruinous merge has gone into the model.
+"""
+
+import copy
+import random
+from functools import partial
+
+from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.wire import head_of
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.runtime import Runtime
+
+KEEP_S, SCORE_S = 0.2, 2.0
+NOISE = 0.02
+"""The loss of a sound model varies by this share from one merge to the next."""
+HALF_LEARNT_TOKENS = 50_000
+RUINED_LOSS = 6.0
+
+
+class ModelChecks:
+    def __init__(self, world: Runtime):
+        self.world = world
+        self.ruined: set[str] = set()
+        """The digests of the records that were made to ruin the model."""
+        self.num_trials = 0
+
+    def carry_out(self, machine: Machine, action: actions.CheckAction) -> None:
+        world, disk = self.world, machine.disk
+        if isinstance(action, actions.DropFallback):
+            disk.fallback = None
+        elif isinstance(action, actions.ScoreModel):
+            world.compute(machine, SCORE_S, partial(world.handle, machine, self._score(machine)))
+        else:
+            self.num_trials += 1
+            disk.fallback = None if disk.full else [copy.copy(log) for log in disk.fragments]
+            for log in disk.fallback or ():
+                log.merges, log.records = dict(log.merges), dict(log.records)
+            kept = events.FallbackKept("the disk is full" if disk.full else "")
+            world.soon(machine, KEEP_S, partial(world.handle, machine, kept))
+
+    def is_ruined(self, head: Record | None) -> bool:
+        while head and self.ruined and head.digest not in self.ruined:
+            head = self.world.records.get(head.parent)
+        return head is not None and head.digest in self.ruined
+
+    def _score(self, machine: Machine) -> events.ModelScored:
+        assert machine.node
+        heads = [head_of(register.chain) for register in machine.node.state.registers]
+        digests = tuple(head.digest for head in heads)
+        if any(self.is_ruined(self.world.records.get(digest)) for digest in digests):
+            return events.ModelScored(RUINED_LOSS, digests)
+        tokens = min(head.tokens_total for head in heads)
+        noise = random.Random(digests[0]).uniform(-NOISE, NOISE)
+        return events.ModelScored(
+            (1 + 4 / (1 + tokens / HALF_LEARNT_TOKENS)) * (1 + noise), digests
+        )

@@ -1,0 +1,278 @@
+"""Adopts another member's lone work on trial, and keeps it if the held-out loss allows.
+
+    IDLE --> PREPARING --> FOLLOWING --> SCORING --> IDLE
+             keeps a fallback,  fetches    scores  \\--> RETURNING --> IDLE
+             scores the model   the work   again        loads the fallback
+
+A trial is about one member. The learner trains throughout, but a fragment on trial takes no part
+in rounds: an attestation would vouch for it.
+"""
+
+import enum
+import math
+from collections.abc import Callable, Sequence
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.actions import DropFallback, KeepFallback, ScoreModel
+from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.wire import Head, head_of
+from p2pdiloco.strategies.quorum import lone_work
+from p2pdiloco.strategies.quorum.lone_work import LoneWork, Speeds
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+RISE_MAX = 0.1
+"""Lone work may raise the held-out loss by this share, in all trials together."""
+LOSS_FLOOR = 0.2
+"""A smaller loss counts as this much, since its relative noise is large."""
+BRIEF_S = 30.0
+"""Lone work of this long, or of two periods, is not worth a trial to members that can merge with
+each other. Otherwise one member could keep all the others in trials."""
+FOLLOW_S = (60.0, 1800.0)
+"""Lone work may take as long to fetch as it took to make, within these bounds."""
+RESCORE_S = 5.0
+SCORE_TRIES = 12
+"""A node whose learner fails to score so many times takes the work unchecked, and says so."""
+LEARNER_S = 600.0
+"""So does one whose learner has not started in this time."""
+OBSERVER_S = 30.0
+"""The first peer follows a lone member all the time, and scores at this interval."""
+
+
+class Stage(enum.Enum):
+    IDLE = enum.auto()
+    PREPARING = enum.auto()
+    FOLLOWING = enum.auto()
+    SCORING = enum.auto()
+    RETURNING = enum.auto()
+
+
+class ModelCheck:
+    """`void` has a register load an earlier state, from a version on and for a reason."""
+
+    def __init__(self, node: QuorumState, void: Callable[[QuorumRegister, int, str], None]) -> None:
+        self.node, self._void = node, void
+        self.stage = Stage.IDLE
+        self._speeds = [Speeds() for _ in node.registers]
+        self._started_at = node.now
+        self._invite = self._reason = ""
+        self._duration_s = self._following_since = 0.0
+        self._is_kept: bool | None = None
+        self._is_scoring = False
+        self._score_at: float | None = None
+        self._num_failures = 0
+        self._before: float | None = None
+        self._rise = 0.0
+        self._fetched: set[int] = set()
+
+    @property
+    def is_busy(self) -> bool:
+        return self.stage is not Stage.IDLE
+
+    # ---------------------------------------------------------------- what may be followed
+
+    def admitted(
+        self, register: QuorumRegister, page: events.RecordsFetched
+    ) -> tuple[Sequence[Record], str]:
+        """Returns the donor's records that may be followed now. If the rest is refused, and not
+        just kept waiting, it also returns the reason."""
+        node, records = self.node, page.records
+        if not node.config.by_invite or page.peer in (node.me, node.sealed_by):
+            return records, ""
+        if register.chain is None:
+            reason = "its lone work is not known to have passed a check"
+            return lone_work.for_newcomer(node, page, self._started_at), reason
+        work = lone_work.find(node, register, records, self._speeds[register.index])
+        if work is None or not register.gains_from(records[-1].weight):
+            return records, ""
+        reason = self._why_refused(register, work)
+        if not reason and (
+            self._is_only_member(register, work) or self._take(register, work, records)
+        ):
+            return records, ""
+        return [record for record in records if record.version < work.start], reason
+
+    def defers(self, register: QuorumRegister, head: Head) -> bool:
+        """Whether an announced head would only be kept waiting once more."""
+        is_waiting = register.awaits_check and self.stage is not Stage.FOLLOWING
+        return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
+
+    def _why_refused(self, register: QuorumRegister, work: LoneWork) -> str:
+        node = self.node
+        if work.flaw:
+            return f"its lone work is refused: {work.flaw}"
+        if not node.refused_work.over(PeerId(work.invite), node.now):
+            return "its lone work has failed the check"
+        period_s = node.times.inner_steps * node.pace_s()
+        is_brief = work.duration_s < max(BRIEF_S, 2 * period_s) and not register.checked
+        if is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1:
+            return "it has merged alone while others can merge with each other"
+        return ""
+
+    def _is_only_member(self, register: QuorumRegister, work: LoneWork) -> bool:
+        """The first peer of a run with one invite has nobody's work to protect."""
+        node = self.node
+        if not node.config.is_observer or register.checked:
+            return False
+        is_new = not head_of(register.chain).tokens_witnessed
+        return is_new and node.training_invites() <= {work.invite}
+
+    def _take(self, register: QuorumRegister, work: LoneWork, records: Sequence[Record]) -> bool:
+        """Whether the work can be fetched now. Begins its trial if none is under way."""
+        if self.stage is Stage.IDLE:
+            self._begin(work)
+        if work.invite != self._invite or self.stage is Stage.RETURNING:
+            return False
+        self._duration_s = max(self._duration_s, work.duration_s)
+        register.awaits_check = self.stage is not Stage.FOLLOWING
+        if register.awaits_check:
+            return False
+        register.checked = register.checked or head_of(register.chain)
+        held = register.chain.records if register.chain else ()
+        earlier = (r for r in held if r.digest in register.unchecked)
+        new = (r for r in records if r.version >= work.start)
+        register.unchecked = {record.digest: record.version for record in (*earlier, *new)}
+        return True
+
+    # ---------------------------------------------------------------- the trial
+
+    def reached(self, register: QuorumRegister) -> None:
+        """Notes that a catch-up has ended."""
+        self._fetched.add(register.index)
+
+    def kept(self, event: events.FallbackKept) -> None:
+        self._is_kept = not event.failure
+        if event.failure:
+            self._reason = f"this node could not go back from it: {event.failure}"
+
+    def scored(self, event: events.ModelScored) -> None:
+        node, self._is_scoring = self.node, False
+        if self.stage not in (Stage.PREPARING, Stage.SCORING):
+            return
+        if event.failure:
+            self._failed_to_score(event.failure)
+        elif self.stage is Stage.PREPARING:
+            self._before = event.loss
+        elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
+            self._score_at = node.now
+        else:
+            self._judge(event.loss)
+
+    def poll(self) -> None:
+        if self.stage is Stage.IDLE:
+            return
+        for register in self._on_trial:
+            self._release(register)
+        if self.stage is Stage.PREPARING:
+            self._prepare()
+        elif self.stage is Stage.FOLLOWING:
+            self._follow()
+        elif not (self._on_trial or self._is_scoring):
+            self._end()
+        elif self.stage is Stage.RETURNING:
+            self._go_back()
+        elif not any(register.pursuit for register in self._on_trial):
+            self._score_if_due()
+
+    @property
+    def _on_trial(self) -> list[QuorumRegister]:
+        return [register for register in self.node.registers if register.checked]
+
+    def _begin(self, work: LoneWork) -> None:
+        self.stage, self._invite, self._duration_s = Stage.PREPARING, work.invite, 0.0
+        self._is_kept, self._before, self._num_failures = None, None, 0
+        self._score_at = self.node.now
+        self.node.do(KeepFallback())
+
+    def _prepare(self) -> None:
+        node = self.node
+        self._score_if_due()
+        if self._is_kept is None or self._is_scoring:
+            return
+        if not self._is_kept:
+            self._refuse(self._reason)
+            self._end()
+        elif self._score_at is None:
+            self.stage, self._following_since = Stage.FOLLOWING, node.now
+            self._fetched, self._num_failures = set(), 0
+
+    def _follow(self) -> None:
+        """Fragments of different ages score badly together, so all are fetched first."""
+        node = self.node
+        waited_s = node.now - self._following_since
+        lacking = (r for r in node.registers if r.index not in self._fetched)
+        is_partial = any(r.busy or node.better_heads(r) for r in lacking)
+        if is_partial and waited_s < min(max(self._duration_s, FOLLOW_S[0]), FOLLOW_S[1]):
+            return
+        if not node.config.is_observer or node.is_ending or waited_s > OBSERVER_S:
+            self.stage, self._score_at = Stage.SCORING, node.now
+
+    def _score_if_due(self) -> None:
+        node = self.node
+        if self._score_at is None or node.now < self._score_at:
+            return
+        if node.learner_alive or node.config.is_observer:
+            self._is_scoring, self._score_at = True, None
+            node.do(ScoreModel())
+        elif node.now > self._score_at + LEARNER_S:
+            self._give_up("no learner is running")
+
+    def _failed_to_score(self, failure: str) -> None:
+        self._num_failures += 1
+        if self._num_failures < SCORE_TRIES:
+            self._score_at = self.node.now + RESCORE_S
+        else:
+            self._give_up(failure)
+
+    def _give_up(self, failure: str) -> None:
+        self._score_at = None
+        self.node.note(f"lone work is taken without a check of its loss: {sentence(failure)}")
+        if self.stage is Stage.SCORING:
+            self._end()
+
+    def _judge(self, after: float | None) -> None:
+        before = self._before
+        if before is None or after is None or not math.isfinite(before):
+            self._end()
+            return
+        rise = max(0.0, self._rise + (after - before) / max(before, LOSS_FLOOR))
+        losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
+        if rise <= RISE_MAX:
+            self._rise = rise
+            self.node.refused_work.forgive(PeerId(self._invite))
+            if not self.node.config.is_observer:
+                self.node.note(f"what invite {self._invite[:8]} trained alone is kept: {losses}")
+            self._end()
+        else:
+            self._refuse(losses)
+            self.stage = Stage.RETURNING
+            self._stop_waiting()
+
+    def _refuse(self, reason: str) -> None:
+        node, self._reason = self.node, sentence(reason)
+        pause_s = node.refused_work.begin(PeerId(self._invite), node.now)
+        what = f"what invite {self._invite[:8]} trained alone"
+        node.note(f"{what} is refused for {pause_s:.0f} s: {self._reason}")
+
+    def _go_back(self) -> None:
+        for register in self._on_trial:
+            if not (register.void_from or register.pursuit):
+                first = min(register.unchecked.values())
+                self._void(register, first, "lone work has failed its check")
+
+    def _release(self, register: QuorumRegister) -> None:
+        """Ends a fragment's trial if its unchecked merges are gone, or witnesses built on them."""
+        is_moving = register.pursuit or register.void_from
+        if not is_moving and head_of(register.chain).digest not in register.unchecked:
+            register.checked, register.unchecked = None, {}
+
+    def _stop_waiting(self) -> None:
+        for register in self.node.registers:
+            register.awaits_check = False
+
+    def _end(self) -> None:
+        self.stage, self._score_at = Stage.IDLE, None
+        self._stop_waiting()
+        for register in self.node.registers:
+            register.checked, register.unchecked = None, {}
+        self.node.do(DropFallback())

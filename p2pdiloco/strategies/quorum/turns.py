@@ -1,0 +1,38 @@
+"""Who may lead a round, and when it may merge alone, in a run that counts by invite."""
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+TURNS_SEEN = 16
+"""A member that made more than half of so many merges leads only where we elect it too."""
+PATIENCE_MAX_S = 600.0
+"""The longest wait for a second member, which is that for one who is checking our lone work."""
+
+
+def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
+    """Views differ while members come and go, so a round out of turn is joined too, unless its
+    leader keeps taking the others' turns."""
+    if not node.config.by_invite or not register.chain:
+        return True
+    invite, elected = node.invite_of(peer), node.synchronizer_of(register)[0]
+    if invite == node.invite_of(node.me) or not elected or invite == node.invite_of(elected):
+        return True
+    newest = register.chain.records[-max(TURNS_SEEN, 4 * node.config.term_merges) :]
+    return 2 * sum(record.invite == invite for record in newest) <= max(len(newest), TURNS_SEEN)
+
+
+def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
+    """Whether the round that is about to open must merge two members. It must while another is
+    there, unless that one has had its time and brought nothing."""
+    if not node.config.by_invite or node.is_ending:
+        return False
+    own = node.invite_of(node.me)
+    others = [h for invite, h in node.company() if invite != own]
+    if not others:
+        return False
+    if register.first_try[0] != register.version:
+        register.first_try = register.version, node.now
+    patience_s = node.gather_s() + 2 * min(heartbeat.step_s for heartbeat in others)
+    if any(heartbeat.is_checking for heartbeat in others):
+        patience_s = PATIENCE_MAX_S
+    return node.now < register.first_try[1] + min(patience_s, PATIENCE_MAX_S)
