@@ -72,6 +72,7 @@ def test_every_rank_of_ddp_and_fsdp2_ends_with_the_runs_model(tmp_path: Path) ->
         assert devices == ["2 x cpu (script, sharded)", "2 x cpu (script, replicated)"]
 
 
+@pytest.mark.exhaustive
 def test_a_killed_rank_of_the_sharded_example_stops_nobody_else(tmp_path: Path) -> None:
     source, example = (EXAMPLES / "sharded.py").read_text(), {}
     exec(source[: source.index("\ndevice = ")], example)

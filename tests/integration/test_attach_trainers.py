@@ -41,6 +41,7 @@ def test_the_plain_example_starts_a_run_and_leaves_no_process(
     assert "model.load_state_dict" in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_trainers_attach_to_a_run_with_an_adapter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

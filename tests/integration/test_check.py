@@ -340,6 +340,7 @@ def test_only_a_run_that_takes_orders_states_the_epoch_of_the_built_in_text() ->
     assert 4_000_000 < ending.genesis.epoch_tokens == ending.report.end.tokens < 4_400_000
 
 
+@pytest.mark.exhaustive
 def test_the_commands_work_from_any_directory(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

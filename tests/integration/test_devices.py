@@ -22,6 +22,7 @@ def merged_tokens(node: NodeProcess) -> int:
     return node.get()["tokens"]["merged"]
 
 
+@pytest.mark.exhaustive
 def test_a_sharded_node_trains_beside_a_plain_one_and_survives_a_rank(tmp_path: Path) -> None:
     with ExitStack() as stack:
         boot = BootstrapProcess(tmp_path)

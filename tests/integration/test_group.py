@@ -206,6 +206,7 @@ def _compare_all(folder: str) -> None:
     assert loop.step().loss == pytest.approx(alone.step().loss)
 
 
+@pytest.mark.exhaustive
 def test_steps_scores_and_checkpoints_equal_those_of_one_device(tmp_path: Path) -> None:
     on_two_ranks(_compare_all, str(tmp_path))
 

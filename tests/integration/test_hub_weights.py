@@ -73,6 +73,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
         yield running
 
 
+@pytest.mark.exhaustive
 def test_a_member_replays_the_merges_on_the_hubs_weights(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

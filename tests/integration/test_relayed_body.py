@@ -101,6 +101,7 @@ async def bare_p2pd(key: Path) -> AsyncIterator[P2pdClient]:
 
 @pytest.mark.usefixtures("hidden")
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_more_than_sixteen_peers_reach_one_through_the_same_relay(tmp_path: Path) -> None:
     num_callers = 18
 

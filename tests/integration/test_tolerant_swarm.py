@@ -38,6 +38,7 @@ def has_replayed(node: NodeProcess, other: NodeProcess) -> bool:
     return any(its and each["peer"] == its["peer_id"] and each["turns"] for each in workers)
 
 
+@pytest.mark.exhaustive
 def test_bf16_and_float32_learn_together_and_a_cheat_is_banned(tmp_path: Path) -> None:
     with ExitStack() as daemons:
         boot = BootstrapProcess(tmp_path, spec=RL_SPEC)

@@ -228,6 +228,7 @@ def test_only_the_augmentation_that_says_so_mirrors_an_image() -> None:
 
 @pytest.mark.loopback
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_member_with_the_invite_alone_trains_a_resnet_whose_statistics_are_merged(
     tmp_path: Path,
 ) -> None:

@@ -25,6 +25,7 @@ SPENT = Executed((sys.executable, "-c", WITHOUT_BUDGET))
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.exhaustive
 def test_what_was_put_off_reaches_an_export_and_the_disk(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         node, spec = swarm.join("anna", launcher=SPENT), swarm.first.spec

@@ -55,6 +55,7 @@ def test_the_codecs_still_behave_as_a_dict() -> None:
     assert quantize.QUANTIZERS.copy()["int8"] == quantize.BlockInt(256, 127)
 
 
+@pytest.mark.exhaustive
 def test_a_new_interpreter_imports_each_module_from_its_package() -> None:
     lines = ["from {} import {}".format(*names[0].rsplit(".", 1)) for names in RELEASED]
     subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True)

@@ -127,6 +127,7 @@ def test_a_small_machine_is_a_first_peer_and_says_what_it_lacks(
     assert not (tmp_path / "fragments").exists()
 
 
+@pytest.mark.exhaustive
 def test_a_first_peer_that_cannot_hold_the_model_says_that_it_does_not_score(
     tmp_path: Path,
 ) -> None:

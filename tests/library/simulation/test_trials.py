@@ -87,7 +87,9 @@ def test_they_hold_in_a_large_swarm_which_spares_uplinks(seed: int) -> None:
     run_large_trial(seed)
 
 
-@pytest.mark.parametrize("seed", [5, 23, 56])
+@pytest.mark.parametrize(
+    "seed", [5, *(pytest.param(s, marks=pytest.mark.exhaustive) for s in (23, 56))]
+)
 def test_one_seed_gives_one_history_under_any_hash_seed(seed: int) -> None:
     def history(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
