@@ -78,6 +78,9 @@ class Ending:
         node = self.node
         if not node.is_ending:
             return
+        if not all(node.obeys(p, head) for p, head in enumerate(heartbeat.heads)):
+            node.sealed_by = None if node.sealed_by == sender else node.sealed_by
+            return
         ours, theirs = rank_of(node.heads), rank_of(heartbeat.heads)
         if sender in node.config.genesis_donors[:1]:
             yields = heartbeat.is_sealed and not (node.is_confirmed and ours > theirs)

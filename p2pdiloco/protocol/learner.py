@@ -36,7 +36,7 @@ def learner_started(node: CoreState) -> None:
 def hand_over(node: CoreState, register: FragmentProgress) -> None:
     """Installs our state in a running learner, once only: a repeat would discard its steps."""
     assert register.chain
-    if register.distrusted:
+    if register.distrusted or node.going_back:
         return
     if node.learner_alive and register.handed != register.chain.digest:
         keep = node.share_to_keep(register)

@@ -16,8 +16,9 @@ merged from then on.
 
 import heapq
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
@@ -31,6 +32,8 @@ BRANCH = "merged on a lineage that lost"
 REASONS_KEPT = 64
 """Each merge may bring a new reason, so beyond this many the rarest are counted together."""
 OTHER_REASONS = "other reasons"
+MARKS_MAX = 64
+"""Per fragment. Marks lie `RECORDS_KEPT` versions apart, so they cover days of merges."""
 
 
 def kept_counters(share: float, steps: int, tokens: int) -> tuple[int, int]:
@@ -118,6 +121,8 @@ class Ledger:
         self._old = Settlement()
         self._forgotten = [0] * num_fragments
         """For each fragment, the newest version whose settlement has been folded into `_old`."""
+        self._marks: list[list[tuple[int, int]]] = [[] for _ in range(num_fragments)]
+        """Some of those versions, the newest last, and the merged tokens folded up to each."""
 
     def step(self, fragment: int, tokens: int) -> None:
         self.pending[fragment] += tokens
@@ -178,6 +183,23 @@ class Ledger:
             self.revise(fragment, later, 0, reason)
         self.lose_carried(fragment, version, reason)
 
+    def go_back(self, fragment: int, version: int) -> None:
+        """Counts all that was merged into later versions as lost, however many they are. Beyond the
+        settlements that are kept, the part between two marks is interpolated."""
+        self.lose_after(fragment, version, BRANCH)
+        if version >= self._forgotten[fragment]:
+            return
+        while self._recent[fragment]:  # they would crowd out the lower versions to come
+            self._fold_oldest(fragment)
+        marks = self._marks[fragment]
+        staying = _interpolated(marks, version)
+        lost = min(marks[-1][1] - staying, self._old.merged) if marks else 0
+        self._old.revise(self._old.merged - lost)
+        self._merged -= lost
+        self._fates += {("lost", BRANCH): lost}
+        marks[:] = [*(mark for mark in marks if mark[0] < version), (version, staying)]
+        self._forgotten[fragment] = version
+
     def lose_carried(self, fragment: int, version: int, reason: str) -> None:
         """Counts the tokens that are carried in later versions as lost."""
         for later in [v for v in self.carried[fragment] if v > version]:
@@ -211,13 +233,21 @@ class Ledger:
         recent, saved = self._recent[fragment], self._saved[fragment]
         recent[version], saved[str(version)] = settlement, _saved(settlement)
         while len(recent) > RECORDS_KEPT:
-            oldest = self._forgotten[fragment] = min(recent)
-            old = recent.pop(oldest)
-            del saved[str(oldest)]
-            self._old.tokens += old.tokens
-            self._old.merged += old.merged
-            self._old.fates.update(old.fates)
-            self._put_rare_reasons_together()
+            self._fold_oldest(fragment)
+
+    def _fold_oldest(self, fragment: int) -> None:
+        oldest = self._forgotten[fragment] = min(self._recent[fragment])
+        old = self._recent[fragment].pop(oldest)
+        del self._saved[fragment][str(oldest)]
+        self._old.tokens += old.tokens
+        self._old.merged += old.merged
+        self._old.fates.update(old.fates)
+        self._put_rare_reasons_together()
+        marks = self._marks[fragment] = self._marks[fragment][-MARKS_MAX:] or [(oldest - 1, 0)]
+        newest = max(oldest, marks[-1][0]), marks[-1][1] + old.merged
+        if len(marks) > 1 and oldest <= marks[-2][0] + RECORDS_KEPT:
+            marks.pop()
+        marks.append(newest)
 
     def _put_rare_reasons_together(self) -> None:
         old = self._old.fates
@@ -236,6 +266,7 @@ class Ledger:
             "pending": list(self.pending),
             "carried": [{str(v): n for v, n in each.items()} for each in self.carried],
             "forgotten": list(self._forgotten),
+            "marks": [[number for mark in each for number in mark] for each in self._marks],
             "old": _saved(self._old),
             "recent": [dict(saved) for saved in self._saved],
         }
@@ -251,6 +282,8 @@ class Ledger:
             for each in saved["carried"]
         ]
         ledger._forgotten = [int(version) for version in saved["forgotten"]]
+        for fragment, flat in enumerate(saved.get("marks", ())[: len(ledger.pending)]):
+            ledger._marks[fragment] = list(zip(*[map(int, flat)] * 2, strict=True))
         ledger._old = _loaded(saved["old"])
         ledger._merged, ledger._fates = ledger._old.merged, Counter(ledger._old.fates)
         for fragment, recent in enumerate(saved["recent"]):
@@ -261,6 +294,13 @@ class Ledger:
         if not totals.adds_up or min(counts, default=0) < 0 or totals.merged < 0:
             raise ValueError(f"a ledger that does not add up: {totals}")
         return ledger
+
+
+def _interpolated(marks: Sequence[tuple[int, int]], version: int) -> int:
+    for (start, before), (stop, after) in pairwise(marks):
+        if version < stop:
+            return before + (after - before) * max(0, version - start) // max(1, stop - start)
+    return marks[-1][1] if marks else 0
 
 
 def _saved(settlement: Settlement) -> dict[str, Any]:

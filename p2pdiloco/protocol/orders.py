@@ -8,13 +8,13 @@ import hashlib
 from bisect import insort
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgpack
 from pydantic import Field, TypeAdapter
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.ids import Count, PeerId, PeerText
+from p2pdiloco.protocol.ids import Count, Digest, PeerId, PeerText
 
 ORDERS_MAX = 4096
 ORDER_BYTES_MAX = 60 * 1024
@@ -22,6 +22,8 @@ ORDER_BYTES_MAX = 60 * 1024
 KEPT_MAX = 4096
 REVOKED_MAX = 64
 """Members, or invites, that one order names."""
+TARGETS_MAX = 400
+"""As many as a run has fragments at most."""
 
 _DOMAIN = b"p2pdiloco order\0"
 _FINGERPRINT_BYTES = 10
@@ -70,13 +72,37 @@ class Finish:
     kind: Literal["finish"] = "finish"
 
 
+class Target(NamedTuple):
+    """A version of one fragment, and the digest of its merge record."""
+
+    version: Annotated[int, Field(ge=1, lt=2**53)]
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """Takes every fragment back to its target. The order's number is the *epoch* of all merges
+    that follow from there."""
+
+    targets: Annotated[tuple[Target, ...], Field(min_length=1, max_length=TARGETS_MAX)]
+    kind: Literal["rollback"] = "rollback"
+
+    @property
+    def version(self) -> int:
+        """The version by which people name the state."""
+        return min(target.version for target in self.targets)
+
+
+OrderBody = Revocation | Amendment | Finish | Rollback
+
+
 @dataclass(frozen=True, slots=True)
 class Order:
     """One signed order. `issued_at` is in seconds since 1970, and is only displayed."""
 
     number: Annotated[int, Field(ge=1, le=ORDERS_MAX)]
     issued_at: Annotated[int, Field(ge=0, lt=2**36)]
-    body: Annotated[Revocation | Amendment | Finish, Field(discriminator="kind")]
+    body: Annotated[OrderBody, Field(discriminator="kind")]
     signature: Annotated[bytes, Field(max_length=64)] = b""
 
     @property
@@ -111,6 +137,16 @@ def amendment_of(order: Order | None) -> Amendment:
     return order.body if order and isinstance(order.body, Amendment) else Amendment()
 
 
+def targets_of(order: Order | None) -> tuple[Target, ...]:
+    return order.body.targets if order and isinstance(order.body, Rollback) else ()
+
+
+def applies_to(order: Order, version: int, epoch: int) -> bool:
+    """Whether an amendment's rates may make this version. A later rollback does not put them off,
+    although it lowers the versions."""
+    return amendment_of(order).from_version <= version or order.number < epoch
+
+
 class OrderLog:
     """The verified orders of one run. `owner` is the peer id of the owner's key."""
 
@@ -118,15 +154,15 @@ class OrderLog:
         self.orders: list[Order] = []
         self.checksum = 0
         self.has_finish = False
+        self.rollback: Order | None = None
+        """The newest one."""
         self._run_id, self._owner, self._verify = run_id, owner, verify
         self._known: set[Order] = set()
         self._amendments: list[Order] = []
         self._members: dict[str, Order] = {}
         self._invites: dict[str, list[tuple[Order, frozenset[bytes]]]] = {}
 
-    def issue(
-        self, body: Revocation | Amendment | Finish, now: float, sign: Callable[[bytes], bytes]
-    ) -> Order:
+    def issue(self, body: OrderBody, now: float, sign: Callable[[bytes], bytes]) -> Order:
         """Numbers, signs and adds an order. Raises PeerError for a wrong key or value."""
         number = self.orders[-1].number + 1 if self.orders else 1
         order = unpack_order(Order(number, int(now), body).pack())
@@ -163,7 +199,18 @@ class OrderLog:
     def amendment_for(self, version: int) -> Order | None:
         """Returns the newest amendment under which this version may be made."""
         newest_first = reversed(self._amendments)
-        return next((o for o in newest_first if amendment_of(o).from_version <= version), None)
+        return next((o for o in newest_first if applies_to(o, version, self.epoch)), None)
+
+    @property
+    def epoch(self) -> int:
+        """The number of the newest rollback; 0 before any."""
+        return self.rollback.number if self.rollback else 0
+
+    @property
+    def has_final_rollback(self) -> bool:
+        """Whether the newest rollback came after `finish`, and so names the final model."""
+        earlier = (o for o in self.orders if o.number < self.epoch) if self.has_finish else ()
+        return any(isinstance(order.body, Finish) for order in earlier)
 
     def after(self, length: int, checksum: int) -> Sequence[Order] | None:
         """Returns what such a log lacks, or None if it is not a prefix of this one."""
@@ -180,6 +227,8 @@ class OrderLog:
                 insort(self._amendments, order, key=lambda each: each.rank)
             case Finish():
                 self.has_finish = True
+            case Rollback():
+                self.rollback = max(order, self.rollback or order, key=lambda each: each.rank)
 
 
 def _checksum(orders: Iterable[Order]) -> int:

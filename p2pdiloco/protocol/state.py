@@ -22,7 +22,7 @@ from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record, Signer
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.mixing_plan import GossipPlan
-from p2pdiloco.protocol.orders import Amendment, OrderLog
+from p2pdiloco.protocol.orders import Amendment, Order, OrderLog, targets_of
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
@@ -207,6 +207,8 @@ class CoreState:
     """The first peer, once it holds the final model. No other peer is followed then."""
     proofs: dict[PeerId, Record] = field(default_factory=dict)
     """For each member that is proven faulty, a false record that it has signed."""
+    going_back: set[int] = field(default_factory=set)
+    """The fragments that have yet to reach a lineage that obeys the owner's rollback."""
     amendment: Amendment = field(default_factory=Amendment)
     """The amendment whose inner learning rates are in force."""
     steering: SteerLearner = field(default_factory=SteerLearner)
@@ -247,6 +249,23 @@ class CoreState:
 
     def is_revoked(self, peer: PeerId) -> bool:
         return self.orders is not None and self.orders.revocation_of(peer) is not None
+
+    @property
+    def rollback(self) -> Order | None:
+        """The owner's newest order to go back."""
+        order = self.orders.rollback if self.orders and self.config.by_invite else None
+        return order if order and len(targets_of(order)) == len(self.registers) else None
+
+    @property
+    def epoch(self) -> int:
+        """The number of the rollback order under which merges are made; 0 before any."""
+        return order.number if (order := self.rollback) else 0
+
+    def obeys(self, fragment: int, head: Head) -> bool:
+        """Whether a lineage with this head may be followed under that order."""
+        if (order := self.rollback) is None:
+            return not head.epoch
+        return head.epoch == order.number or head.digest == targets_of(order)[fragment].digest
 
     @property
     def end_tokens(self) -> int | None:
@@ -309,6 +328,7 @@ class CoreState:
             heartbeat.heads[p]
             for member, heartbeat in self.membership.recent_heartbeats(self.now)
             if register.gains_from_head(heartbeat.heads[p])
+            and self.obeys(p, heartbeat.heads[p])
             and not (heartbeat.is_observer and self.config.gossip)  # its copy lags
             and self.may_follow(member.peer)
             and self.unhelpful.count(member.peer) < UNBELIEVED_AFTER
@@ -319,7 +339,7 @@ class CoreState:
         """Whether this node holds every fragment and takes part in rounds."""
         if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
-        return self._whole and not self.settling and not self.gone
+        return self._whole and not (self.settling or self.gone or self.going_back)
 
     @property
     def ready_peers(self) -> list[PeerId]:

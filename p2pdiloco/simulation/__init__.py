@@ -36,6 +36,7 @@ network             A simulated network: bandwidth, delay, loss, duplicates, par
 order_trials        Trials of protocol 4: random faults in robust runs and during orders.
 owner               Simulates the owner, who signs orders and hands them to the first peer.
 promises            The invariants, as pure functions of the externally visible state of nodes.
+rollback_trials     Trials of the owner's rollback, during outages and after the run's end.
 runtime             The simulator's bottom layer: a virtual-time event queue and machines.
 schedule            Draws a schedule of faults from a seed and injects it into a world.
 trial               Injects faults drawn from a seed, and checks that the swarm recovers.

@@ -99,6 +99,11 @@ class FragmentLog:
         """Returns the snapshots that this machine offers as a donor, newest first."""
         return tuple(SnapshotInfo(s.state.version, s.state.digest) for s in self.snapshots[::-1])
 
+    @property
+    def heads(self) -> list[Record]:
+        """The records of the snapshots."""
+        return [snapshot.record for snapshot in self.snapshots if snapshot.record]
+
     def has_snapshot(self, snapshot: SnapshotInfo) -> bool:
         return snapshot in self.offered()
 
@@ -147,9 +152,16 @@ class Disk:
     proofs: dict[str, list[str]] = field(default_factory=dict)
     """The digests of a false record's inputs, by the record's digest."""
     fallback: list[FragmentLog] | None = None
+    kept: list[list[FragmentLog]] = field(default_factory=list)
+    """The first peer's states for a rollback."""
 
     def logs_of(self, fragment: int) -> list[FragmentLog]:
-        return [logs[fragment] for logs in (self.fragments, self.fallback) if logs]
+        return [logs[fragment] for logs in (self.fragments, self.fallback, *self.kept) if logs]
+
+    def kept_log(self, fragment: int, digest: str) -> FragmentLog | None:
+        """Returns the kept state that the record with this digest has made."""
+        logs = (logs[fragment] for logs in self.kept)
+        return next((log for log in logs if digest in (r.digest for r in log.heads)), None)
 
     @classmethod
     def empty(cls, num_fragments: int, incarnation: int = 0) -> "Disk":

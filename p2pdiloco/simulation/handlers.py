@@ -8,8 +8,9 @@ from math import inf, sqrt
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record, period_of
+from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.simulation.audits import keep_input, merged_digest
-from p2pdiloco.simulation.disk import State, digest, genesis_digest
+from p2pdiloco.simulation.disk import FragmentLog, State, digest, genesis_digest
 from p2pdiloco.simulation.machine import Contribution, Machine
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, STALL_S, Runtime
 
@@ -60,6 +61,15 @@ def _has_item(machine: Machine, transfer: Transfer) -> bool:
     assert transfer.catch_up.snapshot
     logs = machine.disk.logs_of(transfer.catch_up.fragment)
     return any(log.has_snapshot(transfer.catch_up.snapshot) for log in logs)
+
+
+def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
+    """Returns the kept target of the owner's rollback, or else the fallback."""
+    assert machine.node
+    node, disk = machine.node.state, machine.disk
+    if fragment in node.going_back:
+        return disk.kept_log(fragment, targets_of(node.rollback)[fragment].digest)
+    return disk.fallback[fragment] if disk.fallback else None
 
 
 def _on_offer(
@@ -220,8 +230,7 @@ class ActionHandlers:
             answer = events.RecordsFetched(peer, fragment, (), (snapshot,))
         elif not other or not other.node:
             answer = events.RecordsFailed(peer, fragment, "unreachable")
-        elif other is machine and machine.disk.fallback:
-            log = machine.disk.fallback[fragment]
+        elif other is machine and (log := _log_to_return_to(machine, fragment)):
             records = tuple(loaded[0].records) if (loaded := log.load()) else ()
             answer = events.RecordsFetched(peer, fragment, records, log.offered())
         else:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Amendment, Finish, Order, OrderLog, Revocation
+from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, Runtime
 
@@ -24,7 +24,7 @@ class Owner:
         self.world = world
         self.log = order_log()
 
-    def issue(self, body: Revocation | Amendment | Finish) -> Order:
+    def issue(self, body: OrderBody) -> Order:
         order = self.log.issue(body, self.world.now, KeyedSigner(OWNER).sign)
         self.world.tell(OWNER, f"orders {body}")
         self._deliver()

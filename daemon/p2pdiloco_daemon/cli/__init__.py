@@ -31,6 +31,7 @@ ports            Parses addresses and ports, and checks that the ports are free.
 relay            `p2pdiloco relay [INVITE]`: a relay and meeting point for one run.
 resume           `p2pdiloco resume`: ends the pause that the node shows.
 revoke           `p2pdiloco revoke MEMBER|INVITE`: shuts a member out, or closes an invite.
+rollback         `p2pdiloco rollback`: takes the run back to a state that was kept.
 sample           `p2pdiloco sample DIR`: generates text or classifies with an export.
 service          `p2pdiloco service install | remove | status`: a node that starts at login.
 simulate         `p2pdiloco simulate`: goodput and uptime of a run under failures.

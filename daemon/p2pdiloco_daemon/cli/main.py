@@ -38,6 +38,7 @@ COMMANDS = {
     "members": "owner: list the members and invites",
     "revoke": "owner: shut out a member, or all who came by an invite",
     "amend": "owner: change the learning rates or the end",
+    "rollback": "owner: take the run back to an earlier state",
     "finish": "owner: end the run",
     "export": "write the run's model as a Hugging Face checkpoint",
     "sample": "chat with an exported model, let it write text, or classify images",

@@ -7,6 +7,7 @@ curves           Writes the run's curves over merged tokens as TensorBoard event
 directory        The first peer's files, beside those of any node.
 entrance         Claims the owner's relays, and keeps the addresses of invites current.
 evaluator        Schedules held-out scoring, and saves the curve and the best model.
+keeper           Decides which states the first peer keeps for a rollback.
 linger           Keeps a script's first peer running until the last member has left.
 member_registry  Collects facts about members, for the members file and the status page.
 members_file     The file in which the first peer tells owner commands about the members.

@@ -37,6 +37,8 @@ class ScoredModel(BaseModel, frozen=True):
     """Of a classifier."""
     is_average: bool = False
     """Whether it is the average of recent models, of which `versions` names the newest."""
+    epoch: int = 0
+    """The number of the last rollback order before it."""
 
 
 def best_path(directory: Path) -> Path:

@@ -8,6 +8,7 @@ DIR/first-peer/issued.log     the orders that the owner's commands have signed
 DIR/first-peer/tally.json     the tokens of each member in the merges so far
 DIR/first-peer/scores.json    the held-out curve
 DIR/first-peer/best.model     the weights with the best score
+DIR/first-peer/kept/          the states for a rollback, see `kept_states`
 DIR/first-peer/tensorboard/   event files
 """
 
@@ -21,6 +22,10 @@ from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped
 FOLDER = "first-peer"
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
+
+
+def kept_folder(directory: Path) -> Path:
+    return directory / FOLDER / "kept"
 
 
 def read_model(path: Path, kind: type[ModelT]) -> ModelT | None:

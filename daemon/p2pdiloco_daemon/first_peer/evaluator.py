@@ -20,11 +20,12 @@ from p2pdiloco_daemon.first_peer.best_model import (
 )
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
-from p2pdiloco_daemon.first_peer.scoring import Measured
+from p2pdiloco_daemon.first_peer.keeper import KEPT_SHARE, Keeper
+from p2pdiloco_daemon.first_peer.scoring import Measured, NotFiniteError
 from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
-from p2pdiloco_daemon.status.whole_run import Evaluation
+from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
 
@@ -34,6 +35,8 @@ PAUSE_MIN_S = 60.0
 """The first score waits this long as well, so that a run's start has the machine to itself."""
 LOOK_S = 1.0
 BEST = "best model"
+JUMP_SHARE, JUMP_MIN = 0.1, 0.05
+"""A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
 
 Score = Callable[[Sequence[Vector], bool], Awaitable[Measured]]
 """Takes the anchors, and whether they are the final ones, for which the owner is waiting."""
@@ -66,8 +69,9 @@ class Evaluator:
         storage: NodeStorage,
         curves: CurveWriter,
         average: RunningAverage | None = None,
+        keeper: Keeper | None = None,
     ) -> None:
-        self._average = average
+        self._average, self._keeper = average, keeper
         self.best = describe_best(directory)
         self.problem: str | None = None
         self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
@@ -76,6 +80,8 @@ class Evaluator:
         self._best_bytes = 4 * sum(p.size for p in storage.replica.fragments)
         self._failed: tuple[str, ...] = ()
         """The digests of the model that could not be scored last."""
+        self._diverged_in: int | None = None
+        """The epoch of the last model, if its loss was not finite."""
 
     @property
     def is_up_to_date(self) -> bool:
@@ -93,22 +99,38 @@ class Evaluator:
             best_tokens=best.tokens if best else None,
             curve=self._scores.curve,
             problem=self.problem,
+            jump=self._jump(),
         )
+
+    def _jump(self) -> LossJump | None:
+        kept, newest = self._keeper.best if self._keeper else None, self._scores.newest
+        if kept is None or kept.loss is None:
+            return None
+        epoch, most = self._node.state.epoch, kept.loss + max(JUMP_MIN, JUMP_SHARE * kept.loss)
+        jump = partial(LossJump, kept_version=kept.version, kept_loss=kept.loss)
+        if self._diverged_in == epoch:
+            return jump(loss=None)
+        has_jumped = newest and newest.epoch == epoch and newest.loss > most
+        return jump(loss=newest.loss) if newest and has_jumped else None
 
     async def run(self, score: Score) -> None:
         """Scores new models within the duty cycle, and the final one at once."""
         now = asyncio.get_running_loop().time
-        due_at = now() + PAUSE_MIN_S
-        self._allowance = Allowance(CHECKPOINT_SHARE, self._best_bytes, now)
+        due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
+        share = CHECKPOINT_SHARE - (KEPT_SHARE if self._keeper else 0.0)
+        self._allowance = Allowance(share, self._best_bytes, now)
         while True:
             await asyncio.sleep(LOOK_S)
             self._drop_void_best()
             if BEST in self._storage.put_off and self._takes_write():
                 self._storage.disk.save(BEST, self._storage.put_off.pop(BEST))
+            if epoch != self._node.state.epoch:  # the owner wants to see the rollback's effect
+                due_at, epoch = now(), self._node.state.epoch
             is_final = self._is_finished and not self.is_up_to_date
             is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
             states = self._unscored()
             is_due = is_due and (self._average is None or self._average.can_add(states))
+            is_due = is_due and (self._keeper is None or self._keeper.candidate() is not None)
             if states and (is_final or is_due):
                 started = now()
                 await self._evaluate(states, score)
@@ -131,7 +153,8 @@ class Evaluator:
     async def _evaluate(self, states: Sequence[FragmentState], score: Score) -> None:
         anchors, disk = [state.anchor for state in states], self._storage.disk
         versions, digests = tuple(state.version for state in states), _digests(states)
-        tokens = self._node.strategy.tokens_merged
+        tokens, epoch = self._node.strategy.tokens_merged, self._node.state.epoch
+        candidate = self._keeper.candidate() if self._keeper else None
         try:
             if averaged := self._average and await self._average.up_to(states):
                 anchors = [each.values for each in averaged]
@@ -145,15 +168,21 @@ class Evaluator:
                 loss=loss,
                 accuracy=accuracy,
                 is_average=any(each.average.num_samples > 1 for each in averaged or ()),
+                epoch=epoch,
             )
-            if self._is_void(scored):
+            if self._is_void(scored) or epoch != self._node.state.epoch:
                 return
+            if self._keeper and candidate:
+                self._keeper.offer(candidate, loss)
             if self.best is None or loss < self.best.loss:
                 await self._keep_best(scored, anchors)
         except Expected as error:
             self._failed, self.problem = digests, f"the evaluation failed: {reason_of(error)}"
             logger.warning("%s; it is tried again later", self.problem)
+            if isinstance(error, NotFiniteError):
+                self._diverged_in = epoch
             return
+        self._diverged_in = None
         self._scores, self.problem = self._scores.followed_by(scored), None
         disk.save("scores", write_model, self._path, self._scores)
         accuracies = {} if accuracy is None else {"accuracy/held_out": accuracy}

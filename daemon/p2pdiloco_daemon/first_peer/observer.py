@@ -21,6 +21,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
+from p2pdiloco_daemon.first_peer.keeper import Keeper
 from p2pdiloco_daemon.first_peer.messages import farewell
 from p2pdiloco_daemon.first_peer.scoring import held_out_score, why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
@@ -41,7 +42,8 @@ logger = logging.getLogger(__name__)
 
 
 class ObserverContent(NodeContent):
-    """A node's content, and version 0 even when the store no longer has it."""
+    """A node's content, version 0 even when the store no longer has it, and the target of a
+    rollback even when the store has no room for it."""
 
     def __init__(
         self, signed_spec: bytes, node: Node, storage: NodeStorage, genesis: GenesisContent
@@ -50,13 +52,25 @@ class ObserverContent(NodeContent):
         self._genesis = genesis
 
     async def records(self, fragment: int, since: int) -> RecordsPage | None:
-        if self._knows(fragment) and self._node.state.registers[fragment].chain:
+        chain = self._node.state.registers[fragment].chain if self._knows(fragment) else None
+        if chain is None:
+            return await self._genesis.records(fragment, since)
+        head = chain.head
+        if head is None or head.epoch == self._node.state.epoch:
             return await super().records(fragment, since)
-        return await self._genesis.records(fragment, since)
+        page = await super().records(fragment, min(since, head.version - 1))
+        if page and await self._kept_part(fragment, head.state_digest):
+            return replace(page, snapshots=((head.version, head.state_digest),))
+        return page
 
     async def state(self, fragment: int, version: int, digest: str) -> Body | None:
         body = await super().state(fragment, version, digest)
-        return body or await self._genesis.state(fragment, version, digest)
+        body = body or await self._genesis.state(fragment, version, digest)
+        return body or await self._kept_part(fragment, digest)
+
+    async def _kept_part(self, fragment: int, digest: str) -> Body | None:
+        kept = self._storage.kept if self._knows(fragment) and self._node.state.rollback else None
+        return await self._storage.disk.run(kept.state_part, fragment, digest) if kept else None
 
 
 class Observer:
@@ -70,8 +84,11 @@ class Observer:
         self.why_unscored = why_unscored
         self._peer, self._node, self._curves = peer, node, curves
         self._tally = Tally(options.directory)
+        self._keeper = None
+        if shell.node.state.config.by_invite:
+            self._keeper = Keeper(options.owner_files, shell.node.state, shell.storage)
         self._evaluator = Evaluator(
-            options.directory, shell.node, shell.storage, curves, node.average
+            options.directory, shell.node, shell.storage, curves, node.average, self._keeper
         )
         self._evaluator.problem = self.why_unscored
 
@@ -105,6 +122,8 @@ class Observer:
             background["uplink"] = report_uplink_capacity(
                 shell, peer.exchange, peer.traffic, peer.network
             )
+        if self._keeper:
+            background["kept states"] = self._keeper.run(is_scored=not self.why_unscored)
         if not self.why_unscored:
             score = partial(held_out_score, options.signed.spec, options.directory)
             background["evaluation"] = self._evaluator.run(score)

@@ -17,7 +17,7 @@ from typing import BinaryIO
 from pydantic import BaseModel
 
 from p2pdiloco.errors import PeerError, UserError
-from p2pdiloco.protocol.orders import Amendment, Finish, Order, OrderLog, Revocation
+from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
@@ -88,7 +88,7 @@ class OwnerFiles:
             folder.mkdir(exist_ok=True)
         return _flocked(folder / _LOCK)
 
-    def issue(self, log: OrderLog, owner: Identity, body: Revocation | Amendment | Finish) -> Order:
+    def issue(self, log: OrderLog, owner: Identity, body: OrderBody) -> Order:
         """Signs and saves an order. The caller has held the lock since it read `log`."""
         try:
             order = log.issue(body, time.time(), owner.sign)

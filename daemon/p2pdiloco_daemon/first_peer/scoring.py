@@ -39,6 +39,10 @@ TIMEOUTS = Timeouts(total_s=3600.0)
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
 
 
+class NotFiniteError(UserError):
+    """The model has diverged."""
+
+
 class Measured(NamedTuple):
     loss: float
     """In nats per token."""
@@ -92,7 +96,7 @@ async def held_out_score(
     finally:
         await asyncio.to_thread(weights.close)
     if not math.isfinite(measured.loss):
-        raise UserError(f"its loss is {measured.loss}")
+        raise NotFiniteError(f"its loss is {measured.loss}")
     return measured
 
 

@@ -23,6 +23,8 @@ UNSETTLED_MAX = RECORDS_KEPT * 3 // 4
 class _Settled(BaseModel):
     versions: dict[int, int] = {}
     """By fragment, the newest merge in the totals."""
+    epochs: dict[int, int] = {}
+    """By fragment. After a rollback the versions are counted again; the totals stay."""
     tokens: Counter[str] = Counter()
     refusals: Counter[str] = Counter()
 
@@ -73,6 +75,10 @@ class Tally:
                 self.tokens.subtract(merge.tokens)
                 self.refusals.subtract(merge.refused)
         settled = self._settled.versions.get(fragment, 0)
+        if chain.head and (epoch := chain.head.epoch) > self._settled.epochs.get(fragment, 0):
+            first = next(record.version for record in chain.records if record.epoch == epoch)
+            settled = self._settled.versions[fragment] = min(settled, first - 1)
+            self._settled.epochs[fragment], self._is_saved = epoch, False
         for record in chain.records:
             if record.version > settled and record.version not in recent:
                 refused = tuple(refusal.peer for refusal in record.refused)

@@ -11,6 +11,7 @@ from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.steering import decay_at
@@ -187,6 +188,8 @@ class Reporter:
             activity=self._training(learner, num_ready) if learner else self._following(),
             activity_alone=self.node.strategy.describe_alone(),
             is_faulty=state.me in state.faulty,
+            going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
+            jump=self.owner_view.evaluation().jump if self.owner_view else None,
             rollouts_death=self.rollouts.death if self.rollouts else None,
             disk_error=self.storage.disk.error or (learner.save_error if learner else None),
             hears_anybody=any(m.alive(state.now) and m.heartbeat for m in members),

@@ -9,7 +9,7 @@ from p2pdiloco.display import rough_duration
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.gain import GainEstimate
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Amendment, Finish, Revocation
+from p2pdiloco.protocol.orders import Amendment, Finish, OrderBody, Revocation, Rollback
 from p2pdiloco.protocol.state import Condition, CoreState
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.spec import RunSpec
@@ -158,7 +158,7 @@ def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_
     return view.snapshot(whole_run.NamedMember, why, peer=peer, is_self=is_self, words=words)
 
 
-def _describe(body: Revocation | Amendment | Finish, label: Label, unit: str) -> str:
+def _describe(body: OrderBody, label: Label, unit: str) -> str:
     match body:
         case Revocation(members, invites, kept):
             parts = [f"member {label(peer)}" for peer in members]
@@ -173,6 +173,8 @@ def _describe(body: Revocation | Amendment | Finish, label: Label, unit: str) ->
             return words if body.end_tokens is None else f"{words} The run has no end."
         case Finish():
             return "Finish the run."
+        case Rollback():
+            return f"Go back to version {body.version}."
         case _:
             assert_never(body)
 

@@ -9,6 +9,7 @@ from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record, unpack_record
+from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, state_path
 from p2pdiloco_daemon.peers.checked_fetch import Check, check_payload
 from p2pdiloco_daemon.peers.client import FetchFailed
@@ -65,7 +66,12 @@ class CatchUpHandlers:
     async def _records_of(
         self, peer: PeerId, fragment: int, after_version: int
     ) -> tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]:
-        if peer == self._shell.node.state.me:
+        node, kept = self._shell.node.state, self._storage.kept
+        if peer == node.me and kept and fragment in node.going_back:
+            target = targets_of(node.rollback)[fragment]
+            if page := await self._storage.disk.run(kept.page, fragment, target):
+                return page
+        if peer == node.me:
             snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
             return self._shell.node.records_after(fragment, after_version), snapshots
         return unpack_page(await self._shell.exchange.records(peer, fragment, after_version))
@@ -75,6 +81,8 @@ class CatchUpHandlers:
         if info is None:
             return
         state = await self._storage.read_state(p, info.version, info.state_digest)
+        if state is None and (kept := self._storage.kept):
+            state = await self._storage.disk.run(kept.read_state, p, info.state_digest)
         if state is None:
             state = await self._fetch_state(p, info, action.donors)
         chain = self._shell.node.state.registers[p].chain

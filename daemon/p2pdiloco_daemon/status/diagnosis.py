@@ -18,6 +18,7 @@ from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.states import NodeState
+from p2pdiloco_daemon.status.whole_run import LossJump
 
 REASON_CHARACTERS_MAX = 400
 """Of a child's stderr tail; `last_error` in the status has all of them."""
@@ -52,6 +53,9 @@ class Facts:
     """The strategy's sentence for a node among others, or the first peer's."""
     activity_alone: str = ""
     is_faulty: bool = False
+    going_back_to: int | None = None
+    """The version that the owner has ordered, until this node holds it."""
+    jump: LossJump | None = None
 
     learner_death: str | None = None
     """Why it died, until its successor works."""
@@ -116,7 +120,7 @@ def is_disk_full(error: str | None) -> bool:
     return any(words in (error or "") for words in _DISK_FULL)
 
 
-_ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR)
+_ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED)
 """The problems that still matter to a node that has stopped working."""
 _SERVING = (Cause.STARTING, Cause.FOLLOWING, Cause.TRAINING)
 """The states, without advice of their own, in which a peer may be relaying."""
@@ -268,6 +272,19 @@ def _faulty(facts: Facts) -> Finding | None:
     return Finding.of(Cause.FAULTY, "The other members leave this node's work out.")
 
 
+def _loss_jumped(facts: Facts) -> Finding | None:
+    if (jump := facts.jump) is None:
+        return None
+    now = "is no longer finite" if jump.loss is None else f"has jumped to {jump.loss:.3f}"
+    return Finding.of(
+        Cause.LOSS_JUMPED,
+        f"The held-out loss {now}.",
+        f"It was {jump.kept_loss:.3f} at version {jump.kept_version}, which this peer has kept.",
+        "`p2pdiloco rollback --best` takes every member back there. "
+        "`p2pdiloco amend` lowers the learning rates, and `p2pdiloco revoke` removes a member.",
+    )
+
+
 # ---------------------------------------------------------------- what the node is doing
 
 
@@ -275,6 +292,16 @@ def _starting(facts: Facts) -> Finding | None:
     if facts.condition:
         return None
     return Finding.of(*(facts.stage or (Cause.STARTING, facts.starting)))
+
+
+def _going_back(facts: Facts) -> Finding | None:
+    if facts.going_back_to is None:
+        return None
+    return Finding.of(
+        Cause.GOING_BACK,
+        f"Going back to version {facts.going_back_to}, as the owner has ordered.",
+        "Nothing is merged here until that state has arrived, from the first peer or a member.",
+    )
 
 
 def _without_training(facts: Facts) -> Finding | None:
@@ -395,7 +422,9 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _connection,
     _unavailable,
     _faulty,
+    _loss_jumped,
     _starting,
+    _going_back,
     _without_training,
     _cut_off,
     _waiting_for_learner,

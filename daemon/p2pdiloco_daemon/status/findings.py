@@ -30,12 +30,14 @@ class Cause(Enum):
     FILE_UNAVAILABLE = "file_unavailable", "Waiting for a file", "warn", None
     NO_DONOR = "no_donor", "Waiting for the model", "warn", NodeState.FETCHING
     FAULTY = "faulty", "Left out", "bad", None
+    LOSS_JUMPED = "loss_jumped", "Loss has jumped", "bad", None
     STARTING = "starting", "Starting", "busy", NodeState.STARTING
     NEEDS_CONSENT = "needs_consent", "Waiting for you", "warn", NodeState.STARTING
     FETCHING_FILES = "fetching_files", "Fetching", "busy", NodeState.FETCHING
     FETCHING_BASE = "fetching_base", "Fetching", "busy", NodeState.FETCHING
     PREPARING_DATA = "preparing_data", "Preparing data", "busy", NodeState.STARTING
     SETTLED = "settled", "Settled", "idle", NodeState.SETTLED
+    GOING_BACK = "going_back", "Going back", "busy", NodeState.FETCHING
     FETCHING_MODEL = "fetching_model", "Fetching", "busy", NodeState.FETCHING
     FINISHING = "finishing", "Finishing", "busy", NodeState.FINISHING
     FOLLOWING = "following", "Following", "good", NodeState.FOLLOWING

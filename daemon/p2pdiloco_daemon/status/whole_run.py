@@ -92,6 +92,16 @@ class Defences:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LossJump:
+    """A held-out loss far above that of the state to which `rollback --best` would go."""
+
+    loss: float | None
+    """None if it is not finite."""
+    kept_version: int
+    kept_loss: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
     """The held-out loss of the merged model in nats per token, as the first peer measures it."""
 
@@ -137,6 +147,7 @@ class Evaluation:
     """(tokens merged, accuracy)."""
     problem: str | None = None
     """Why the model is not being evaluated."""
+    jump: LossJump | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@ error_buffers   Error feedback for sparse payloads: progress that no merge has t
 files           Atomic writes and checksummed files for a node's directory.
 genesis_states  Version 0 of each fragment at the first peer, packed as donors serve it.
 join_options    The options of the last `join`, with which the service repeats it.
+kept_states     The states that the first peer keeps for a rollback.
 lineage_log     Writes this node's lineage to the store, and replays it after a restart.
 lock_probe      Tells whether and where a directory's node runs, without a node's imports.
 node_directory  The files that keep a node's identity and run across restarts.

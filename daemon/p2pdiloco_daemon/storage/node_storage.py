@@ -44,6 +44,7 @@ from p2pdiloco_daemon.storage.arriving import Arrivals
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
+from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.lineage_log import LineageLog, Weight, replay, snapshot_period
 from p2pdiloco_daemon.storage.rounds import (
     Merge,
@@ -107,6 +108,8 @@ class NodeStorage:
         self.keeps_budget = keeps_budget
         self.put_off: dict[str, Callable[[], None]] = {}
         """Writes of other parts that wait for the budget, by name. `flush` makes them."""
+        self.kept: KeptStates | None = None
+        """Only the first peer has them."""
         self.store = store
         self._worker = worker
         self._num_computing = 0

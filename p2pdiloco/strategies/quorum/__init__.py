@@ -8,6 +8,7 @@ auditor       The auditor role: recomputes sampled merges, and spreads proofs of
 contributor   The contributor role: answers rounds, and accounts for its tokens.
 election      Elects the synchronizer of each attempt by a weighted rendezvous hash.
 follower      The replica role: learns of newer versions, and catches up with them.
+going_back    Follows the owner's order to go back, which outranks every lineage.
 records       Builds the record of a round that this node merged, and describes records.
 rollback      Decides when a lineage must give way to a lighter one.
 round         One round at the synchronizer: open, gather, pull, merge, commit.

@@ -17,6 +17,7 @@ from p2pdiloco.protocol.learner import LEARNER_DIED, mark_stopped
 from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.merge_limits import attest
+from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.protocol.register import Offer
 from p2pdiloco.protocol.wire import ContributionReady, RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import election, turns
@@ -237,6 +238,8 @@ def lineage_changed(node: QuorumState, register: QuorumRegister) -> None:
     """Revises the ledger after a fork, and drops a contribution made on the losing branch."""
     chain, offer = register.chain, register.offer
     assert chain
+    if register.index in node.going_back:
+        node.ledger.go_back(register.index, targets_of(node.rollback)[register.index].version)
     if offer:
         node.do(DropContribution(register.index))
         if offer.round.version - 1 != register.installed:

@@ -27,6 +27,7 @@ from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import contributor, lone_work
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
+from p2pdiloco.strategies.quorum.going_back import GoingBack
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
 from p2pdiloco.strategies.quorum.records import line_of, remember
 from p2pdiloco.strategies.quorum.rollback import Rollbacks, sound_part
@@ -50,6 +51,7 @@ class Follower(StateFetcher):
         super().__init__(node)
         self.synchronizer = synchronizer
         self.rollbacks = Rollbacks(node, self._replace_lineage)
+        self.going_back = GoingBack(node, self._replace_lineage)
         self.auditor = Auditor(node, self.rollbacks.review_all)
         self.check = ModelCheck(node, self.rollbacks.void)
 
@@ -65,6 +67,8 @@ class Follower(StateFetcher):
         node, register = self.node, self.node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
             return  # gossip brings each record several times: its signature is looked at once
+        if node.config.by_invite and record.epoch != node.epoch:
+            return  # the sender or we will hear of the order with the next heartbeat
         check_record(record, node.config.run_id, node.signer)
         check_groups(record, node.signer)
         check_new(self.auditor, register.chain, [record])
@@ -109,7 +113,9 @@ class Follower(StateFetcher):
         self.auditor.heartbeat(sender, heartbeat)
         self.rollbacks.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
-            if not register.gains_from_head(head) or self.check.defers(register, head):
+            if not (register.gains_from_head(head) and self.node.obeys(register.index, head)):
+                continue
+            if self.check.defers(register, head):
                 continue
             register.newest_seen = max(register.newest_seen, head.version)
             if not self._will_be_told(register, sender, head.version):

@@ -14,6 +14,7 @@ from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
+from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 SPEED_HEADROOM = 2.0
@@ -82,7 +83,7 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
     maker = records[-1].invite
     heard = node.membership.recent_heartbeats(node.now)
     heads = {m.peer: h.heads[p] for m, h in heard if node.invite_of(m.peer) != maker}
-    held = {head.digest for head in heads.values() if head.version >= 0}
+    held = {head.digest for head in heads.values() if head.version >= 0 and node.obeys(p, head)}
     if not held and node.now > started_at + LISTEN_S:
         return records
     last = (i for i, r in enumerate(records, 1) if r.digest in held or _is_trusted(node, r))
@@ -96,11 +97,19 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
     donor = node.invite_of(page.peer)
     if last is None or donor != last.invite or donor == node.invite_of(node.me):
         return page.snapshots
+    if _is_target(node, last):
+        return page.snapshots
     return [each for each in page.snapshots if each.version != last.version]
 
 
 def _is_trusted(node: QuorumState, record: Record) -> bool:
-    return bool(record.witnesses) or record.invite == node.invite_of(node.me)
+    is_own = record.invite == node.invite_of(node.me)
+    return bool(record.witnesses) or is_own or _is_target(node, record)
+
+
+def _is_target(node: QuorumState, record: Record) -> bool:
+    """The owner vouches for the state that a rollback names."""
+    return (record.version, record.digest) in targets_of(node.rollback)
 
 
 def _is_checked(register: QuorumRegister, record: Record) -> bool:

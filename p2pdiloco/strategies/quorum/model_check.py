@@ -60,7 +60,7 @@ class ModelCheck:
         self._is_kept: bool | None = None
         self._is_scoring = False
         self._score_at: float | None = None
-        self._num_failures = 0
+        self._num_failures = self._epoch = 0
         self._before: float | None = None
         self._rise = 0.0
         self._fetched: set[int] = set()
@@ -79,7 +79,7 @@ class ModelCheck:
         node, records = self.node, page.records
         if not node.config.by_invite or page.peer in (node.me, node.sealed_by):
             return records, ""
-        if register.chain is None:
+        if register.chain is None or register.index in node.going_back:
             reason = "its lone work is not known to have passed a check"
             return lone_work.for_newcomer(node, page, self._started_at), reason
         work = lone_work.find(node, register, records, self._speeds[register.index])
@@ -119,6 +119,8 @@ class ModelCheck:
 
     def _take(self, register: QuorumRegister, work: LoneWork, records: Sequence[Record]) -> bool:
         """Whether the work can be fetched now. Begins its trial if none is under way."""
+        if self.node.going_back:
+            return False  # half of the model would be no fallback, and no score to compare with
         if self.stage is Stage.IDLE:
             self._begin(work)
         if work.invite != self._invite or self.stage is Stage.RETURNING:
@@ -161,6 +163,9 @@ class ModelCheck:
     def poll(self) -> None:
         if self.stage is Stage.IDLE:
             return
+        if self._epoch != self.node.epoch:  # the owner's rollback replaces the work anyway
+            self._end()
+            return
         for register in self._on_trial:
             self._release(register)
         if self.stage is Stage.PREPARING:
@@ -181,7 +186,7 @@ class ModelCheck:
     def _begin(self, work: LoneWork) -> None:
         self.stage, self._invite, self._duration_s = Stage.PREPARING, work.invite, 0.0
         self._is_kept, self._before, self._num_failures = None, None, 0
-        self._score_at = self.node.now
+        self._score_at, self._epoch = self.node.now, self.node.epoch
         self.node.do(KeepFallback())
 
     def _prepare(self) -> None:

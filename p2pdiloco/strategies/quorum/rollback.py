@@ -6,7 +6,8 @@ as faulty made most of it alone, or if the first peer has sealed another. The re
 can supply.
 
 Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
-that window, the heavier lineage wins again, and the swarm does not stay split.
+that window, the heavier lineage wins again, and the swarm does not stay split. What the
+owner has ordered the run back to is not judged at all; see `going_back`.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,6 +16,7 @@ from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
 from p2pdiloco.protocol.wire import Heartbeat
+from p2pdiloco.strategies.quorum.going_back import ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 VOID_S = 20.0
@@ -92,14 +94,14 @@ class Rollbacks:
 def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
     """Returns the first of the newest versions that a convicted member made. One false merge
     discredits its neighbours, whose inputs that member could withhold."""
-    newest = records[-ROLLBACK_MAX:]
+    newest = _since_order(node, records[-ROLLBACK_MAX:])
     return next((r.version for r in newest if r.synchronizer in node.proofs), None)
 
 
 def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
     """Whether faulty members made most of the recent tokens among themselves. Such a branch reaches
     the swarm through a newcomer that followed it before it heard the others."""
-    recent = records[-USURPED_WINDOW:] if node.faulty else ()
+    recent = _since_order(node, records[-USURPED_WINDOW:]) if node.faulty else ()
     own = [r for r in recent if all(part.peer in node.faulty for part in r.contributors)]
     return len(own) >= ROLLBACK_MAX and 2 * _tokens(own) > _tokens(recent)
 
@@ -112,7 +114,9 @@ def sound_part(
     A merge that is merely suspect stays if the donor has no earlier snapshot. Otherwise an old
     merge of the same member would keep everybody from undoing the one that is proven false.
     """
-    chain, records, void_from = register.chain, page.records, register.void_from
+    chain, void_from = register.chain, register.void_from
+    if (records := ordered_part(node, register.index, page.records)) is None:
+        return None
     if node.sealed_by:
         return records if page.peer == node.sealed_by else None
     if page.peer != node.me and page.peer in node.faulty:
@@ -126,12 +130,16 @@ def sound_part(
         judged = [r for r in records if r.version >= void_from]
     else:
         judged = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
-    for record in judged:
+    for record in _since_order(node, judged):
         proof = node.proofs.get(record.synchronizer)
         if proof and (record.version > oldest or record == proof):
             sound = records[: record.version - records[0].version]
             return sound if sound or record.version == 1 else None
     return records
+
+
+def _since_order(node: QuorumState, records: Sequence[Record]) -> Sequence[Record]:
+    return [record for record in records if record.epoch == node.epoch]
 
 
 def _tokens(records: Sequence[Record]) -> int:

@@ -70,11 +70,6 @@ class QuorumState(CoreState):
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
 
-    @property
-    def epoch(self) -> int:
-        """The number of the rollback order under which merges are made; 0 before any."""
-        return 0
-
     def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
         """What the contributors attest in a round that `leader` has opened on `parent`."""
         chain = self.registers[fragment].chain
@@ -216,7 +211,10 @@ class QuorumState(CoreState):
     def is_closed(self, register: QuorumRegister) -> bool:
         """Whether the fragment has had the last merge of the run."""
         head = register.chain.head if register.chain else None
-        return self.is_ending and bool(self.sealed_by or (head and head.is_final))
+        if not self.is_ending:
+            return False
+        is_named = self.orders and self.rollback and self.orders.has_final_rollback
+        return bool(self.sealed_by or is_named or (head and head.is_final))
 
     def has_last_work(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]

@@ -73,6 +73,7 @@ class QuorumStrategy(Strategy):
         self._renewed = self.state.renew(self._beats)
 
     def after_event(self, event: events.Event) -> None:
+        self.fetcher.going_back.follow()
         renewed = self.state.renew(self._beats) or self._renewed
         if self.heartbeats.is_due:
             self.state.review_leases()

@@ -6,8 +6,9 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import order_gossip, witnesses
 from p2pdiloco.protocol.lineage import Chain, Record, describe
 from p2pdiloco.protocol.merge_limits import check_successor, flaw_of
-from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.orders import Amendment, applies_to
 from p2pdiloco.strategies.quorum.auditor import Auditor
+from p2pdiloco.strategies.quorum.going_back import check_epoch
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 SIGNATURES_MAX = 512
@@ -29,6 +30,7 @@ def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) 
     before = chain.record(new[0].version - 1) if chain and new else None
     for record in new:
         parent = before if before and before.digest == record.parent else None
+        check_epoch(node, parent, record)
         _check_amendment(node, parent, record)
         if node.config.is_robust and (parent or record.version == 1):
             check_successor(parent, record, node.config)
@@ -54,5 +56,6 @@ def _check_amendment(node: QuorumState, parent: Record | None, record: Record) -
         raise PeerError(f"{describe(record)} goes back behind an amendment")
     if order and order != earlier:
         order_gossip.take(node, [order])
-        if not isinstance(order.body, Amendment) or record.version < order.body.from_version:
+        is_amendment = isinstance(order.body, Amendment)
+        if not (is_amendment and applies_to(order, record.version, record.epoch)):
             raise PeerError(f"{describe(record)} names an order that does not apply to it")

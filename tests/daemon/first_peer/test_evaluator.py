@@ -47,7 +47,9 @@ class Run:
         self.node: Any = SimpleNamespace(
             condition=Condition.FOLLOWING,
             strategy=SimpleNamespace(tokens_merged=0),
-            state=SimpleNamespace(faulty={}, registers=[FragmentProgress(0, Chain(0, ""))]),
+            state=SimpleNamespace(
+                faulty={}, epoch=0, registers=[FragmentProgress(0, Chain(0, ""))]
+            ),
         )
         self.state = make_state(0, 0, np.full(1, 9, np.float32), NO_MOMENTUM)
         self.average: Any = None

@@ -13,6 +13,7 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.diagnosis import REASON_CHARACTERS_MAX, Facts, diagnose
 from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.whole_run import LossJump
 
 NO_FILE = (
     'the learner process ended: exit code 1; File "text.py", line 9, in read; open(path); ^^^^; '
@@ -63,6 +64,9 @@ EVENTS: dict[str, dict[str, Any]] = {
     "silent": {"num_silent": 2},
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
+    "ordered": {"going_back_to": 40},
+    "jumped": {"jump": LossJump(loss=7.0, kept_version=40, kept_loss=2.0)},
+    "diverged": {"jump": LossJump(loss=None, kept_version=40, kept_loss=2.0)},
     "short": {"poor_gain": SHORT},
     "paused": {"pause": Pause(cause="asked", until=None, sentence="Paused until 18:00.")},
     "stopping": {"is_stopping": True},
@@ -128,6 +132,9 @@ alone dead                 | error     | learner_dead                  | No such
 alone dead silent          | error     | learner_dead                  | No such file
 alone dead offline         | error     | learner_dead isolated         | can be reached. The peers
 first                      | following | following                     | Following the run.
+first jumped               | following | loss_jumped following         | 2.000 at version 40
+ended diverged             | finished  | finished loss_jumped          | no longer finite
+swarm ordered              | fetching  | going_back                    | back to version 40
 first full                 | following | disk_full following           | The disk is full.
 settling                   | training  | settling                      | still on its way
 settled dead               | settled   | settled                       | has arrived

@@ -1,0 +1,131 @@
+"""`p2pdiloco rollback`: takes the run back to a state that was kept."""
+
+import argparse
+import re
+import sys
+import time
+from collections.abc import Sequence
+
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.protocol.orders import Rollback
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.first_peer.directory import kept_folder
+from p2pdiloco_daemon.status.figures import UNITS
+from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.save_request import SaveRequest
+from p2pdiloco_daemon.storage.scratch import Scratch
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "rollback",
+        help="owner: take the run back to an earlier state",
+        description="Takes the run back to a state that its first peer has kept. Every member "
+        "drops what was learnt since, also one that returns later. Without --best or --to, it "
+        "lists the kept states and changes nothing.",
+    )
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--best", action="store_true", help="the state with the lowest held-out loss"
+    )
+    which.add_argument("--to", type=_version, metavar="VERSION", help="a version from the list")
+    add_run_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    owned = OwnedRun.open(arguments)
+    if not owned.spec.security.by_invite:
+        raise UserError(
+            f"the run {owned.spec.name} cannot go back, because its spec lacks "
+            "security.by_invite; start a new run from the model of `p2pdiloco export --best`"
+        )
+    _ask_to_save(owned)
+    disk = KeptStates(kept_folder(owned.files.directory), Scratch(None))
+    states = disk.listed()
+    if not (arguments.best or arguments.to is not None):
+        print(_table(states) if states else _none_kept(owned))
+        return 0
+    _go_back(owned, disk, _choose(owned, states, arguments.to))
+    return 0
+
+
+def _version(text: str) -> int:
+    if not re.fullmatch(r"v?[0-9]{1,16}", text):
+        raise argparse.ArgumentTypeError(
+            f"expected a version that `p2pdiloco rollback` lists, such as 120, got {text!r}"
+        )
+    return int(text.removeprefix("v"))
+
+
+def _ask_to_save(owned: OwnedRun) -> None:
+    request = SaveRequest(owned.files.directory)
+    if request.is_possible:
+        print("asking the first peer to save its best state ...", file=sys.stderr)
+        if not request.ask():
+            print("warning: it has not answered, and may hold a better one", file=sys.stderr)
+
+
+def _none_kept(owned: OwnedRun) -> str:
+    return (
+        f"the first peer of the run {owned.spec.name} has kept no state yet; it does so while it "
+        "follows the merges, if its disk has room for four"
+    )
+
+
+def _choose(owned: OwnedRun, states: Sequence[KeptState], version: int | None) -> KeptState:
+    if not states:
+        raise UserError(_none_kept(owned))
+    if version is None:
+        chosen, lack = best_of(states), "no kept state has a held-out loss"
+    else:
+        chosen = next((state for state in states if state.version == version), None)
+        lack = f"version {version} is not kept"
+    if chosen is None:
+        raise UserError(f"{lack}; name one of these with --to\n{_table(states)}")
+    return chosen
+
+
+def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
+    owner, known = owned.owner, owned.members()
+    if not (is_current(known) and known.versions):
+        raise UserError(
+            "the first peer is not running or does not follow the merges, and only it can give "
+            "the members that state; start `p2pdiloco bootstrap` again, and repeat this command"
+        )
+    try:
+        disk.verify(kept)
+    except StoreError as error:
+        raise UserError(
+            f"version {kept.version} cannot be read, so choose another with --to: {error}"
+        ) from error
+    with owned.files.locked():
+        if kept not in disk.listed():
+            raise UserError(f"version {kept.version} has just been replaced; repeat this command")
+        log = owned.files.orders()
+        order = owned.files.issue(log, owner, Rollback(kept.targets))
+    loss = "" if kept.loss is None else f", with a held-out loss of {kept.loss:.4f}"
+    print(f"the run goes back to version {kept.version} of {_age(kept)}{loss}")
+    print(f"it has merged {known.tokens_merged:,} tokens, and that state {kept.tokens:,}")
+    if log.has_finish:
+        print("it was ended by `finish`, so that state is its final model")
+    elif known.is_finished:
+        print("it trains on to its end; members that have exited must `join` again")
+    else:
+        print("to keep the loss from rising again, `p2pdiloco amend` lowers the learning rates")
+    owned.spread(order)
+    print("keep the first peer running until the members have fetched that state")
+
+
+def _age(kept: KeptState) -> str:
+    return UNITS["ago"](max(1, time.time() - kept.taken_at))
+
+
+def _table(states: Sequence[KeptState]) -> str:
+    best, rows = best_of(states), [("version", "taken", "tokens", "held-out loss", "")]
+    for kept in reversed(states):
+        loss = "-" if kept.loss is None else f"{kept.loss:.4f}"
+        mark = "best" if kept is best else ""
+        rows.append((str(kept.version), _age(kept), f"{kept.tokens:,}", loss, mark))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.rjust, row, widths)).rstrip() for row in rows)

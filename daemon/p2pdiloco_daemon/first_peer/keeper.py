@@ -1,0 +1,173 @@
+"""Decides which states the first peer keeps for a rollback.
+
+It keeps the one with the best score, and others that lie further apart the older they are. A best
+one that the write budget does not allow waits in memory; any other is skipped.
+"""
+
+import asyncio
+import logging
+import shutil
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.orders import Rollback, Target
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco_daemon.first_peer.directory import kept_folder
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
+from p2pdiloco_daemon.storage.kept_states import RECORDS_MAX, KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
+
+STATES_MAX = 8
+"""Enough for ages from minutes to days, each about four times the last."""
+BYTES_MAX = 20_000_000_000
+"""Of all kept states together, unless that is less than two of them."""
+FREE_SHARE = 1 / 4
+"""They also take at most this share of the space that would be free without them."""
+KEPT_SHARE = CHECKPOINT_SHARE / 2
+"""Of the write budget. The best model has the other half."""
+PERIOD_S = 60.0
+"""The shortest time between two states."""
+REACH_S = 2 * 86_400.0
+"""One state that is older than this is enough: it covers a weekend."""
+KEPT = "kept state"
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    kept: KeptState
+    states: Sequence[FragmentState]
+    chains: Sequence[Sequence[Record]]
+
+
+class Keeper:
+    """The constructor reads the directory, and blocks."""
+
+    def __init__(self, files: OwnerFiles, node: CoreState, storage: NodeStorage) -> None:
+        self._files, self._node, self._storage = files, node, storage
+        self._disk = storage.kept = KeptStates(kept_folder(files.directory), storage.store.scratch)
+        self._num_bytes = sum(map(storage.replica.state_bytes, range(len(node.registers))))
+        self._allowance = Allowance(KEPT_SHARE, self._num_bytes, time.monotonic)
+        self._written = self._disk.listed()
+        self._unwritten: KeptState | None = None
+        """The best one, until it is written."""
+        self._lacks_room = False
+        with logging_store_errors():
+            self._disk.keep_only(self._written)
+
+    @property
+    def best(self) -> KeptState | None:
+        return self._unwritten or best_of(self._written)
+
+    def candidate(self) -> Candidate | None:
+        """Returns the held model, if all of it is merged and the core knows its records."""
+        states, chains = list[FragmentState](), list[Sequence[Record]]()
+        for register in self._node.registers:
+            state, chain = self._storage.replica.state(register.index), register.chain
+            if not (state and chain and chain.head and chain.head.state_digest == state.digest):
+                return None
+            states.append(state)
+            chains.append(chain.records[-RECORDS_MAX:])
+        kept = KeptState(
+            targets=tuple(Target(chain[-1].version, chain[-1].digest) for chain in chains),
+            digests=tuple(state.digest for state in states),
+            tokens=min(chain[-1].tokens_total for chain in chains),
+            taken_at=time.time(),
+            num_bytes=self._num_bytes,
+        )
+        return None if self._node.going_back else Candidate(kept, states, chains)
+
+    def offer(self, candidate: Candidate, loss: float | None = None) -> None:
+        kept = candidate.kept.model_copy(update={"loss": loss})
+        if any(each.version == kept.version for each in self._written):
+            return
+        storage, write = self._storage, partial(self._write, replace(candidate, kept=kept))
+        if best_of([*filter(None, [self.best]), kept]) is kept:
+            self._unwritten, storage.put_off[KEPT] = kept, write
+            self._write_best_if_allowed()
+        elif KEPT not in storage.put_off and self._allowance.allows(self._num_bytes):
+            self._allowance.spend(self._num_bytes)
+            storage.disk.save(KEPT, write)
+
+    async def run(self, is_scored: bool) -> None:
+        """Where the model `is_scored`, the evaluator offers the states."""
+        while True:
+            await asyncio.sleep(PERIOD_S)
+            self._write_best_if_allowed()
+            if not is_scored and (candidate := self.candidate()):
+                self.offer(candidate)
+
+    def _write_best_if_allowed(self) -> None:
+        storage = self._storage
+        may_write = self._allowance.allows(self._num_bytes) or not storage.keeps_budget
+        if may_write and KEPT in storage.put_off:
+            self._allowance.spend(self._num_bytes)
+            storage.disk.save(KEPT, storage.put_off.pop(KEPT))
+
+    def _write(self, candidate: Candidate) -> None:
+        """Runs in the disk thread."""
+        kept, before = candidate.kept, self._disk.listed()
+        try:
+            num_places = self._num_places(len(before))
+            is_new = all(each.version != kept.version for each in before)
+            if num_places and is_new and kept in thinned([*before, kept], num_places):
+                self._disk.write(kept, candidate.states, candidate.chains)
+                with self._files.locked():  # no order may name a state while it is removed
+                    named = self._named(min(chain[-1].epoch for chain in candidate.chains))
+                    self._disk.keep_only(thinned([*before, kept], num_places, named))
+        finally:
+            self._written = self._disk.listed()
+            if self._unwritten is kept:
+                self._unwritten = None
+
+    def _num_places(self, num_kept: int) -> int:
+        with disk_access(self._files.directory):
+            free_bytes = shutil.disk_usage(self._files.directory).free
+        num = num_places(self._num_bytes, free_bytes + num_kept * self._num_bytes)
+        if not num and not self._lacks_room:
+            logger.warning("too little of the disk is free to keep a state for `rollback`")
+        self._lacks_room = not num
+        return num
+
+    def _named(self, epoch: int) -> list[int]:
+        """Returns the versions that orders after this epoch name, and that are still needed."""
+        with suppress(UserError):  # the watcher of orders reports a damaged file
+            later = (order.body for order in self._files.issued() if order.number > epoch)
+            return [body.version for body in later if isinstance(body, Rollback)][-1:]
+        return []
+
+
+def num_places(state_bytes: int, free_bytes: int) -> int:
+    room = min(max(BYTES_MAX, 2 * state_bytes), int(FREE_SHARE * free_bytes))
+    return min(STATES_MAX, room // state_bytes)
+
+
+def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) -> list[KeptState]:
+    """Drops all but `num` of the states, which are oldest first. The best and the `named` versions
+    always stay."""
+    kept, best = list(states), best_of(states)
+    while len(kept) > num:
+        ages_s = [max(0.0, kept[-1].taken_at - each.taken_at) + PERIOD_S for each in kept]
+        free = [i for i, each in enumerate(kept) if each is not best and each.version not in named]
+        if not free:
+            break
+        del kept[min(free, key=partial(_gap_without, ages_s))]
+    return kept
+
+
+def _gap_without(ages_s: Sequence[float], index: int) -> float:
+    """The ratio of the ages that would become neighbours. The ends go last, the oldest first."""
+    if index == len(ages_s) - 1:
+        return float("inf")
+    if index == 0:
+        return 0.0 if ages_s[1] > REACH_S else ages_s[0]
+    return ages_s[index - 1] / ages_s[index + 1]

@@ -1,0 +1,155 @@
+"""The states that the first peer keeps for a rollback.
+
+    FOLDER/VERSION/P.snapshot   a fragment's packed state, and the newest records that lead to it
+    FOLDER/VERSION/state.json   its description
+
+The description is written last and removed first, so a state that has one is whole. All calls
+block. Any process may read; only the first peer writes.
+"""
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgpack
+from pydantic import BaseModel, ValidationError
+
+from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.optim.fragment_state import (
+    FragmentState,
+    num_packed_values,
+    state_parts,
+    unpack_state,
+)
+from p2pdiloco.protocol.events import SnapshotInfo
+from p2pdiloco.protocol.lineage import Record, unpack_record
+from p2pdiloco.protocol.orders import Rollback, Target
+from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco_daemon.storage.files import (
+    Entry,
+    disk_access,
+    logging_store_errors,
+    read_head,
+    read_large_body,
+    read_small,
+    seal,
+    warn_skipped,
+    write_whole,
+)
+from p2pdiloco_daemon.storage.scratch import Scratch
+
+RECORDS_MAX = 16
+"""This many of the largest records fit the head of a sealed file."""
+
+_DESCRIPTION = "state.json"
+
+
+class KeptState(BaseModel, frozen=True):
+    targets: tuple[Target, ...]
+    digests: tuple[str, ...]
+    """The state digest of each fragment."""
+    tokens: int
+    taken_at: float
+    """In seconds since 1970."""
+    num_bytes: int
+    loss: float | None = None
+    """The held-out loss at that time, in nats per token."""
+
+    @property
+    def version(self) -> int:
+        return Rollback(self.targets).version
+
+
+def best_of(states: Sequence[KeptState]) -> KeptState | None:
+    scored = [state for state in states if state.loss is not None]
+    return min(scored, key=lambda state: state.loss or 0.0, default=None)
+
+
+class KeptStates:
+    def __init__(self, folder: Path, scratch: Scratch) -> None:
+        self.folder, self._scratch = folder, scratch
+
+    def listed(self) -> list[KeptState]:
+        """Returns the whole states, oldest first."""
+        found = []
+        for path in self.folder.glob(f"*/{_DESCRIPTION}"):
+            try:
+                found.append(KeptState.model_validate_json(read_small(path) or b""))
+            except ValidationError:
+                warn_skipped(path, "is damaged")
+        return sorted(found, key=lambda state: state.taken_at)
+
+    def write(
+        self, kept: KeptState, states: Sequence[FragmentState], chains: Sequence[Sequence[Record]]
+    ) -> None:
+        """Raises StoreError if the disk fails, and then leaves nothing behind."""
+        folder = self.folder / str(kept.version)
+        try:
+            with disk_access(folder):
+                folder.mkdir(parents=True, exist_ok=True)
+            for state, records in zip(states, chains, strict=True):
+                packed = msgpack.packb([record.pack() for record in records[-RECORDS_MAX:]])
+                parts = state_parts(state)
+                head = seal(state.fragment, state.version, packed, parts, state.digest)
+                write_whole(self._path(kept, state.fragment), head, parts)
+            write_whole(folder / _DESCRIPTION, kept.model_dump_json().encode(), ())
+        except StoreError:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+
+    def keep_only(self, states: Sequence[KeptState]) -> None:
+        """Removes all others, and what a crash has left half-written."""
+        names = {str(state.version) for state in states}
+        for folder in self.folder.glob("*/"):
+            if folder.name.isdecimal() and folder.name not in names:
+                with disk_access(folder):
+                    (folder / _DESCRIPTION).unlink(missing_ok=True)
+                    shutil.rmtree(folder)
+
+    def verify(self, kept: KeptState) -> None:
+        """Raises StoreError unless every fragment can be read."""
+        for fragment in range(len(kept.targets)):
+            self._read(kept, fragment)
+
+    def page(
+        self, fragment: int, target: Target
+    ) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
+        """Returns what a donor that holds the target would offer."""
+        for kept in self.listed():
+            if kept.targets[fragment] == target:
+                with logging_store_errors():
+                    entry = self._entry(kept, fragment)
+                    records = tuple(map(unpack_record, msgpack.unpackb(entry.record)))
+                    return records, (SnapshotInfo(entry.version, entry.digest),)
+        return None
+
+    def read_state(self, fragment: int, digest: str) -> FragmentState | None:
+        with logging_store_errors():
+            kept = self._holder(fragment, digest)
+            return self._read(kept, fragment) if kept else None
+        return None
+
+    def state_part(self, fragment: int, digest: str) -> FilePart | None:
+        """Locates a packed state. Its reader checks the digest."""
+        with logging_store_errors():
+            if kept := self._holder(fragment, digest):
+                entry = self._entry(kept, fragment)
+                return FilePart(entry.path, entry.body_offset, entry.body_bytes)
+        return None
+
+    def _holder(self, fragment: int, digest: str) -> KeptState | None:
+        return next((kept for kept in self.listed() if kept.digests[fragment] == digest), None)
+
+    def _read(self, kept: KeptState, fragment: int) -> FragmentState:
+        entry = self._entry(kept, fragment)
+        body = read_large_body(entry, self._scratch) or b""
+        try:
+            return unpack_state(body, fragment, num_packed_values(body), kept.digests[fragment])
+        except P2PDilocoError as error:
+            raise StoreError(f"{entry.path} is damaged: {error}") from error
+
+    def _entry(self, kept: KeptState, fragment: int) -> Entry:
+        return read_head(self._path(kept, fragment), fragment, kept.targets[fragment].version)
+
+    def _path(self, kept: KeptState, fragment: int) -> Path:
+        return self.folder / str(kept.version) / f"{fragment:04d}.snapshot"

@@ -1,0 +1,121 @@
+"""Follows the owner's order to go back, which outranks every lineage.
+
+The order names a *target* record of each fragment. A head *obeys* it if it is that record, or was
+made in the order's epoch. Any other lineage is void until one that obeys has replaced it, however
+long that takes. This follows from the order and the chain alone, so a restart needs no more.
+
+The learner receives all fragments together, once all obey. Until then the node takes no part in
+rounds: what its learner makes of a half-restored model must not be merged.
+"""
+
+from collections.abc import Callable, Sequence
+from math import inf
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.actions import DropContribution
+from p2pdiloco.protocol.learner import hand_over
+from p2pdiloco.protocol.lineage import Record, describe
+from p2pdiloco.protocol.orders import Order, Target, targets_of
+from p2pdiloco.protocol.wire import head_of
+from p2pdiloco.strategies.quorum import contributor
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+GOING_BACK = "the owner has ordered a rollback"
+
+
+class GoingBack:
+    """`replace` is called for a register that has become void."""
+
+    def __init__(self, node: QuorumState, replace: Callable[[QuorumRegister], None]) -> None:
+        self.node, self._replace = node, replace
+        self._order = node.rollback
+        self._stale: set[int] = set()
+        """The fragments that have not been voided since the order arrived. One that is at its
+        target is voided too, so that its learner and its error buffer start afresh."""
+
+    def follow(self) -> None:
+        """Called after every event."""
+        node = self.node
+        if node.rollback is None:
+            return
+        if node.rollback is not self._order:
+            self._take(node.rollback)
+        was_going_back = bool(node.going_back)
+        for register in node.registers:
+            if register.chain and not register.pursuit:
+                self._review(register)
+        if was_going_back and not node.going_back:
+            node.note(f"this node has gone back, as order {node.epoch} says")
+            for register in node.registers:
+                if register.chain and not register.pursuit:
+                    hand_over(node, register)
+
+    def _take(self, order: Order) -> None:
+        node, self._order = self.node, order
+        self._stale = {r.index for r in node.registers if r.chain or r.pursuit}
+        node.going_back = set(self._stale)
+        node.sealed_by, node.confirmed = None, []
+        for register in node.registers:
+            if register.offer:
+                node.do(DropContribution(register.index))
+                failed = events.ContributionFailed(register.offer.round, GOING_BACK)
+                contributor.failed(node, failed)
+
+    def _review(self, register: QuorumRegister) -> None:
+        node, p = self.node, register.index
+        is_void = bool(register.void_from) and register.void_until == inf
+        if p in self._stale or not (is_void or _obeys(node, register)):
+            self._stale.discard(p)
+            node.going_back.add(p)
+            node.note(f"fragment {p} goes back to v{_target(node, p).version}: {GOING_BACK}")
+            register.void_from, register.void_until = 1, inf
+            self._replace(register)
+        elif not is_void:
+            node.going_back.discard(p)
+
+
+def ordered_part(
+    node: QuorumState, fragment: int, records: tuple[Record, ...]
+) -> tuple[Record, ...] | None:
+    """Cuts a donor's records after the target unless they obey; None if they do not reach it."""
+    if node.rollback is None:
+        return None if records and records[-1].epoch else records
+    target = _target(node, fragment)
+    if records and records[-1].epoch == node.epoch:
+        return None if _passes_by(records, target) else records
+    until = tuple(record for record in records if record.version <= target.version)
+    return until if until and until[-1].digest == target.digest else None
+
+
+def check_epoch(node: QuorumState, parent: Record | None, record: Record) -> None:
+    """Raises PeerError unless the record keeps its parent's epoch, or begins that of an order which
+    names its parent. An epoch whose order has not arrived is not judged, and not followed."""
+    if parent and parent.epoch > record.epoch:
+        raise PeerError(f"{describe(record)} goes back behind a rollback")
+    orders = node.orders.orders if node.orders and record.epoch else ()
+    if not (numbered := [order for order in orders if order.number == record.epoch]):
+        return
+    targets = [t for order in numbered for t in targets_of(order)[record.fragment :][:1]]
+    if parent and parent.epoch < record.epoch:
+        is_backed = (parent.version, parent.digest) in targets
+    else:
+        is_backed = any(not _passes_by([record], t) and t.version < record.version for t in targets)
+    if not is_backed:
+        raise PeerError(f"{describe(record)} does not descend from a state that the owner named")
+
+
+def _obeys(node: QuorumState, register: QuorumRegister) -> bool:
+    chain, target = register.chain, _target(node, register.index)
+    assert chain
+    is_elsewhere = chain.digest_at(target.version) not in (None, target.digest)
+    return node.obeys(register.index, head_of(chain)) and not is_elsewhere
+
+
+def _passes_by(records: Sequence[Record], target: Target) -> bool:
+    """Whether the records show that their lineage has another record at the target's version."""
+    return any(r.version == target.version + 1 and r.parent != target.digest for r in records)
+
+
+def _target(node: QuorumState, fragment: int) -> Target:
+    return targets_of(node.rollback)[fragment]
