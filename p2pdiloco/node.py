@@ -173,6 +173,7 @@ class Node:
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         tally = [list(count) for count in state.tally.counts.items()]
         later = {"proofs": proofs, "confirmed": state.confirmed, "tally": tally}
+        later["several_invites"] = state.has_several_invites
         later["read"] = self.dealer.save() if self.dealer else []
         return saved | {key: value for key, value in later.items() if value}
 
@@ -182,6 +183,7 @@ class Node:
         return tuple(r for r in chain.records if r.version > version) if chain else ()
 
     def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
+        self.state.has_several_invites = bool(saved.get("several_invites"))
         self.state.confirmed = list(saved.get("confirmed", ()))
         self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
         for packed, reason in saved.get("proofs", ()):
@@ -190,6 +192,7 @@ class Node:
             except PeerError as error:
                 raise ValueError(f"a saved proof is {error}") from error
             self.state.proofs[record.synchronizer] = record
+            invites.learn_maker(self.state, record)
             self.state.faulty[record.synchronizer] = Accusation(str(reason), proof=record.digest)
 
     def _resume_ledger(self, saved: Mapping[str, Any]) -> None:
@@ -234,9 +237,7 @@ class Node:
             case events.OrdersFound(orders):
                 self._orders_found(orders)
             case events.ContributionsScreened(findings):
-                for finding in findings:
-                    if finding.peer != state.me:
-                        state.evidence.add(finding)
+                state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.SettleAsked():
                 state.settling = True
                 strategy.heartbeats.broadcast()

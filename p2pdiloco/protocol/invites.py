@@ -5,8 +5,10 @@ The shell checks the credentials, in certificates and in DHT records. Hearsay ca
 
 from collections.abc import Iterable
 
-from p2pdiloco.protocol.credentials import Credential
+from p2pdiloco.protocol import verdicts
+from p2pdiloco.protocol.credentials import Credential, is_signed
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.state import CoreState
 
@@ -40,8 +42,21 @@ def discovered(node: CoreState, credentials: Iterable[Credential]) -> None:
             _keep(node, credential)
 
 
+def learn_maker(node: CoreState, record: Record) -> None:
+    """Takes the credential that a record shows for its synchronizer, whom we may never have met.
+    The record may be false, so the credential is checked here."""
+    config, verify = node.config, node.signer.verify_with_key
+    shown = (each for each in record.credentials[:1] if each.peer == record.synchronizer)
+    discovered(node, [c for c in shown if is_signed(c, config.run_id, config.owner, verify)])
+
+
 def _keep(node: CoreState, credential: Credential) -> None:
     if len(node.credentials) >= CREDENTIALS_MAX:
-        members = node.membership.members
-        node.credentials = {p: each for p, each in node.credentials.items() if p in members}
+        needed = node.membership.members.keys() | node.proofs.keys()
+        node.credentials = {p: each for p, each in node.credentials.items() if p in needed}
     node.credentials[credential.peer] = credential
+    if not node.has_several_invites:
+        seen = {node.invite_of(node.me), *(each.invite for each in node.credentials.values())}
+        node.has_several_invites = len(seen - {node.config.owner}) > 1
+    node.membership.reconsider(credential.peer)
+    verdicts.name_fellows(node, [credential.peer])

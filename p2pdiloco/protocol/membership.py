@@ -7,7 +7,7 @@ Work per event is constant: dictionaries are ordered by recency, and large swarm
 
 import math
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice, takewhile
 from math import sqrt
@@ -71,6 +71,7 @@ class Member:
     ready: bool = False
     uplink_mb_s: float = 0.0
     heartbeat: Heartbeat | None = None
+    heard_at: float = float("-inf")
 
     @property
     def name(self) -> str:
@@ -99,6 +100,9 @@ class Member:
         self.alive_until = now + patience_s
 
 
+Heard = Sequence[tuple[Member, Heartbeat]]
+
+
 @dataclass
 class Membership:
     """The members other than this node, in an order that does not depend on hashing. `revision`
@@ -120,6 +124,9 @@ class Membership:
     """Our uplink, while heartbeats are spaced out for slow ones; see `stretch`."""
     round_trip_s: float = 0.0
     """The round trip to the farther members, as the shell measures it."""
+    member_of: Callable[[PeerId], PeerId] | None = None
+    """In a run that counts by invite: the member that a key belongs to. Samples then count members,
+    and hearsay cannot contradict what a key has lately said itself."""
     _rumour: PeerId | None = None
 
     # ---------------------------------------------------------------- news
@@ -142,7 +149,7 @@ class Membership:
             return False
         slowness = self.slowness
         self._news(member, heartbeat, last.incarnation if last else -1, now, slowness)
-        member.heartbeat = replace(heartbeat, sightings=())
+        member.heartbeat, member.heard_at = replace(heartbeat, sightings=()), now
         self._voices.pop(peer, None)
         self._voices[peer] = member
         self._overheard(heartbeat.sightings, now, slowness)
@@ -160,6 +167,10 @@ class Membership:
             if member is None or incarnation < member.incarnation:
                 continue
             if incarnation > member.incarnation or sequence > member.sequence:
+                if self.member_of and now < member.heard_at + SUSPECT_MAX_S * slowness:
+                    if member.left:
+                        continue
+                    sighting = sighting._replace(ready=member.ready, uplink_mb_s=member.uplink_mb_s)
                 self._news(member, sighting, member.incarnation, now, slowness)
 
     def _news(
@@ -213,6 +224,11 @@ class Membership:
             self._changes(peer)
         self._voices.pop(peer, None)
 
+    def reconsider(self, peer: PeerId) -> None:
+        """Notes that the peer's candidacy has changed for a reason that is not kept here."""
+        if peer in self.members:
+            self._changes(peer)
+
     def _changes(self, peer: PeerId) -> None:
         self.revision += 1
         self.changed[peer] = None
@@ -265,10 +281,12 @@ class Membership:
     ) -> list[tuple[Member, Heartbeat]]:
         """Returns live members with their last direct heartbeat, the newest first."""
         heard: list[tuple[Member, Heartbeat]] = []
+        counted, member_of = set(), self.member_of
         for member in reversed(self._voices.values()):
             if member.heartbeat and member.alive_until >= now and not member.left:
                 heard.append((member, member.heartbeat))
-                if len(heard) == at_most:
+                counted.add(member_of(member.peer) if member_of else member.peer)
+                if len(counted) == at_most:
                     break
         return heard
 

@@ -3,6 +3,7 @@
 import random
 import statistics
 from collections import Counter, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -20,7 +21,7 @@ from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record, Signer
-from p2pdiloco.protocol.membership import Membership
+from p2pdiloco.protocol.membership import Heard, Membership
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.orders import Amendment, Order, OrderLog, targets_of
 from p2pdiloco.protocol.register import FragmentProgress
@@ -194,7 +195,8 @@ class CoreState:
     """None in a run that takes no orders."""
     evidence: Evidence = field(default_factory=Evidence)
     faulty: dict[PeerId, Accusation] = field(default_factory=dict)
-    """The members that are taken to be faulty, which may include this node."""
+    """The members that are taken to be faulty, which may include this node. Every key of a named
+    invite is listed."""
     audits: Counter[str] = field(default_factory=Counter)
     """This node's audits by outcome: right, false or failed."""
     ending_since: float | None = None
@@ -222,6 +224,12 @@ class CoreState:
     """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
     credentials: dict[PeerId, Credential] = field(default_factory=dict)
     """In a run that counts by invite: those of the other nodes, kept by `invites.py`."""
+    has_several_invites: bool = False
+    """Whether two invites besides the owner's were ever seen. Until then every key counts."""
+
+    def __post_init__(self) -> None:
+        if self.config.by_invite:
+            self.evidence.member_of = self.membership.member_of = self.member_of
 
     @property
     def heads(self) -> tuple[Head, ...]:
@@ -246,6 +254,24 @@ class CoreState:
         """Returns the member that a key belongs to: the invite of its credential, else the key."""
         credential = self.credential_of(peer)
         return credential.invite if credential else peer
+
+    def member_of(self, peer: PeerId) -> PeerId:
+        """Returns the name under which a key is counted. Another invite counts once, and each key
+        of our own by itself, so that those who share one can meet a quorum."""
+        credential = self.credentials.get(peer) if self.has_several_invites else None
+        if credential is None or credential.invite == self.invite_of(self.me):
+            return peer
+        return PeerId(credential.invite)
+
+    def count_members(self, peers: Iterable[PeerId]) -> int:
+        return len(set(map(self.member_of, peers)))
+
+    def proof_against(self, peer: PeerId) -> Record | None:
+        """Returns a false record that this key has signed, or another of its invite."""
+        if peer in self.proofs or not self.has_several_invites:
+            return self.proofs.get(peer)
+        invite = self.invite_of(peer)
+        return next((r for key, r in self.proofs.items() if self.invite_of(key) == invite), None)
 
     def is_revoked(self, peer: PeerId) -> bool:
         return self.orders is not None and self.orders.revocation_of(peer) is not None
@@ -349,14 +375,19 @@ class CoreState:
     @property
     def lacks_quorum(self) -> bool:
         """Whether fewer members are ready than a merge needs. This scans the whole view."""
-        return len(self.ready_peers) + 1 < self.config.times.quorum
+        return self.count_members(self.ready_peers) + 1 < self.config.times.quorum
 
     def is_alive(self, peer: PeerId) -> bool:
         return self.membership.is_alive(peer, self.now)
 
+    def believed(self, ready: Heard) -> Heard:
+        """Returns one heartbeat of each member, with the speed that it is believed to have."""
+        return ready
+
     def swarm_step_s(self) -> float:
         """Returns the median step time of this learner and (a sample of) the other ready ones."""
-        steps = [h.step_s for _, h in self.membership.ready(self.now) if h.step_s > 0]
+        heard = self.believed(self.membership.ready(self.now))
+        steps = [h.step_s for _, h in heard if h.step_s > 0]
         if self.step_s > 0:
             steps.append(self.step_s)
         return statistics.median_low(steps) if steps else 0.0

@@ -6,7 +6,7 @@ fewer faulty members than that cannot frame an honest one.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -43,6 +43,7 @@ class Finding:
 
 class Suspicion(NamedTuple):
     peer: PeerText
+    """A key, or in a run that counts by invite also an invite."""
     fault: Fault
 
 
@@ -62,13 +63,15 @@ class Evidence:
 
     _sums: dict[Suspicion, float] = field(default_factory=dict)
     _held: dict[Suspicion, None] = field(default_factory=dict)
+    member_of: Callable[[PeerId], PeerId] = lambda peer: peer
+    """Evidence is kept by member, so that a new key does not shake it off."""
 
     @property
     def suspicions(self) -> tuple[Suspicion, ...]:
         return tuple(self._held)[:SUSPICIONS_MAX]
 
     def add(self, finding: Finding) -> None:
-        key = Suspicion(finding.peer, finding.fault)
+        key = Suspicion(self.member_of(finding.peer), finding.fault)
         total = min(self._sums.get(key, 0.0) + finding.evidence, EVIDENCE_MAX)
         if not total > 0:
             self._forget(key)
@@ -78,6 +81,15 @@ class Evidence:
             self._held[key] = None
         if len(self._sums) > TRACKED_MAX:
             self._forget(min(self._sums, key=self._sums.__getitem__))
+
+    def add_round(self, findings: Iterable[Finding]) -> None:
+        """Adds the worst finding on each member, whose good keys must not cover for a bad one."""
+        worst: dict[Suspicion, float] = {}
+        for finding in findings:
+            key = Suspicion(self.member_of(finding.peer), finding.fault)
+            worst[key] = max(finding.evidence, worst.get(key, finding.evidence))
+        for key, evidence in worst.items():
+            self.add(Finding(*key, evidence))
 
     def fade(self, faults: Sequence[Fault], amount: float) -> None:
         """Lowers all evidence for these faults."""

@@ -1,10 +1,15 @@
-"""Keeps the list of the members that are taken to be faulty."""
+"""Keeps the list of the members that are taken to be faulty.
+
+Where several invites are known, an invite has one voice, and its keys are named together.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
 
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import VOICES_MAX
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.suspicion import Accusation, accusations
+from p2pdiloco.protocol.suspicion import Accusation, Suspicion, accusations
 
 ABSTAINING_S = 60.0
 """A member that is silent counts as a voter for this long. Otherwise a few faulty ones would be a
@@ -13,12 +18,15 @@ third of the swarm in every outage, and for every node that has just started."""
 
 def update(node: CoreState) -> None:
     """Counts the suspicions of the members that were heard last. A proof needs no votes."""
-    proven = {peer: each for peer, each in node.faulty.items() if each.proof}
+    proven = {peer: each for peer, each in node.faulty.items() if peer in node.proofs}
     heard = node.membership.recent_heartbeats(node.now)
-    views = [h.suspicions for m, h in heard if h.ready and m.peer not in proven]
+    said = [(m.peer, h.suspicions) for m, h in heard if h.ready and not node.proof_against(m.peer)]
     if not node.config.is_observer:
-        views.append(node.evidence.suspicions)
+        said.append((node.me, node.evidence.suspicions))
+    views = _views(node, said)
     named = accusations(views, max(len(views), _num_voters(node))) | proven
+    if named and node.has_several_invites:
+        named = _of_invites(node, named, [node.me, *node.credentials]) | proven
     for peer in [peer for peer in node.faulty if peer not in named]:
         if node.is_alive(peer) and not node.is_ending:
             del node.faulty[peer]
@@ -30,13 +38,56 @@ def update(node: CoreState) -> None:
     node.membership.ignored = frozenset(node.faulty)
 
 
+def name_fellows(node: CoreState, peers: Iterable[PeerId]) -> None:
+    """Names those of the keys whose invite is named, without waiting for the next count."""
+    if node.faulty and node.has_several_invites:
+        for peer, accusation in _of_invites(node, node.faulty, peers).items():
+            if peer not in node.proofs:
+                name(node, peer, accusation)
+        node.membership.ignored = frozenset(node.faulty)
+
+
+def _voice_of(node: CoreState, peer: PeerId) -> PeerId:
+    return PeerId(node.invite_of(peer)) if node.has_several_invites else peer
+
+
+def _views(
+    node: CoreState, said: Sequence[tuple[PeerId, Sequence[Suspicion]]]
+) -> list[Sequence[Suspicion]]:
+    """An invite suspects the others that any of its keys suspects."""
+    if not node.has_several_invites:
+        return [suspicions for _, suspicions in said]
+    views: dict[PeerId, list[Suspicion]] = {}
+    for peer, suspicions in said:
+        voice = _voice_of(node, peer)
+        suspected = (Suspicion(_voice_of(node, each.peer), each.fault) for each in suspicions)
+        views.setdefault(voice, []).extend(each for each in suspected if each.peer != voice)
+    return list(views.values())
+
+
+def _of_invites(
+    node: CoreState, named: Mapping[PeerId, Accusation], peers: Iterable[PeerId]
+) -> dict[PeerId, Accusation]:
+    """Returns the accusations that reach `peers` through their invites. A proof comes first."""
+    ranked = sorted(named.items(), key=lambda item: bool(item[1].proof))
+    invites = {node.invite_of(peer): accusation for peer, accusation in ranked}
+    return {peer: each for peer in peers if (each := invites.get(node.invite_of(peer)))}
+
+
 def _num_voters(node: CoreState) -> int:
-    members = node.membership.members.values()
-    if len(members) > VOICES_MAX:  # the views are a sample
-        return VOICES_MAX
-    recent = [m for m in members if node.now < max(m.since, m.last_news) + ABSTAINING_S]
-    observers = sum(bool(m.heartbeat and m.heartbeat.is_observer) for m in recent)
-    return len(recent) - observers + (not node.config.is_observer)
+    members = node.membership.members
+    voices = {_voice_of(node, p) for p in members} if node.has_several_invites else members
+    if len(voices) > VOICES_MAX:
+        return VOICES_MAX  # the views are a sample
+    voters = [
+        m.peer
+        for m in members.values()
+        if node.now < max(m.since, m.last_news) + ABSTAINING_S
+        and not (m.heartbeat and m.heartbeat.is_observer)
+    ]
+    if not node.config.is_observer:
+        voters.append(node.me)
+    return len({_voice_of(node, peer) for peer in voters})
 
 
 def name(node: CoreState, peer: PeerId, accusation: Accusation) -> None:

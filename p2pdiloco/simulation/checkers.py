@@ -231,8 +231,12 @@ class Checkers:
 
     def _check_named(self, machine: Machine, node: Node) -> None:
         for peer, accusation in () if machine.is_faulty else node.state.faulty.items():
-            if peer in self.world.machines and not self.world.machines[peer].is_faulty:
+            if peer in self.world.machines and not self._may_be_named(self.world.machines[peer]):
                 raise self.broken(machine.name, f"it names the honest {peer}: {accusation.reason}")
+
+    def _may_be_named(self, machine: Machine) -> bool:
+        fellows = (each for each in self.world.machines.values() if each.invite == machine.invite)
+        return any(each.is_faulty for each in (fellows if self.world.swarm.by_invite else [machine]))
 
     def _is_sampled(self, event: events.Event) -> bool:
         """Selects every event that changes a lineage, and one in `SAMPLED` of the others."""

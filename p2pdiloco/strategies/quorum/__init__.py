@@ -5,6 +5,7 @@ This is Decoupled DiLoCo (arXiv 2604.21428).
 aggregator    The aggregator role: merges one group's round for the synchronizer.
 announcer     Spreads a merge, so that the synchronizer uploads few copies of it.
 auditor       The auditor role: recomputes sampled merges, and spreads proofs of fraud.
+claims        Weighs what members claim of their speed, in a run that counts by invite.
 contributor   The contributor role: answers rounds, and accounts for its tokens.
 election      Elects the synchronizer of each attempt by a weighted rendezvous hash.
 follower      The replica role: learns of newer versions, and catches up with them.

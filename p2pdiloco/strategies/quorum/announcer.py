@@ -82,12 +82,12 @@ class Announcer:
                 continue
             if heartbeat.heads[fragment].version >= each.record.version:
                 each.unconfirmed.remove(sender)
-                each.has_spread = True
+                each.has_spread |= node.member_of(sender) != node.member_of(each.spreader)
             elif node.now > each.due_at:
                 each.unconfirmed.remove(sender)
                 node.send(sender, Committed(each.record))
                 if not each.has_spread and heartbeat.ready:
-                    node.failed_spreaders.begin(each.spreader, node.now)
+                    node.failed_spreaders.begin(node.member_of(each.spreader), node.now)
 
     def _hand_over(self, record: Record, spreader: PeerId) -> None:
         node = self.node

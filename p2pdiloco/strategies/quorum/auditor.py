@@ -5,11 +5,12 @@ anybody who fetches them. Nobody takes a dispute on trust. Each member draws its
 the synchronizer cannot foresee.
 """
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import events, verdicts
+from p2pdiloco.protocol import events, invites, verdicts
 from p2pdiloco.protocol.actions import AuditMerge, DropProof
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
@@ -67,7 +68,8 @@ class Auditor:
         node, maker = self.node, record.synchronizer
         if not node.config.is_robust or not node.ready or maker == node.me:
             return
-        listed = (part.peer for part in record.contributors if part.peer != maker)
+        member = node.member_of(maker)
+        listed = (part.peer for part in record.contributors if node.member_of(part.peer) != member)
         # A synchronizer can make up keys, which would never audit it.
         others = [peer for peer in listed if peer == node.me or peer in node.membership.members]
         if is_news:
@@ -75,7 +77,7 @@ class Auditor:
         if others and node.me not in others:
             return
         wanted = AUDITS_PER_ODD_MERGE if self._is_odd(register, record) else AUDITS_PER_MERGE
-        if node.rng.random() * (len(others) or len(node.membership.members)) < wanted:
+        if node.rng.random() * node.count_members(others or node.membership.members) < wanted:
             self.audit(record)
 
     def audit(self, record: Record) -> None:
@@ -137,14 +139,24 @@ class Auditor:
                 node.do(DropProof(record.digest))
             return
         if len(node.proofs) >= PROOFS_MAX:
-            oldest = node.proofs.pop(next(iter(node.proofs)))
+            oldest = node.proofs.pop(self._least_needed())
             node.faulty.pop(oldest.synchronizer, None)
             node.do(DropProof(oldest.digest))
         node.proofs[maker] = record
+        invites.learn_maker(node, record)
         verdicts.name(node, maker, accusation_of(record, flaw))
+        verdicts.name_fellows(node, [node.me, *node.credentials])
         for peer in node.membership.audience(node.now, node.rng):
             node.send(peer, Disputed(record))
         self._on_conviction()
+
+    def _least_needed(self) -> PeerId:
+        """The key of the oldest proof, preferably one that names no invite of its own. Otherwise a
+        member could push out the proof against it with the false records of made-up keys."""
+        node, keys = self.node, list(self.node.proofs)
+        counts = Counter(map(node.invite_of, keys))
+        spare = (p for p in keys if not node.credential_of(p) or counts[node.invite_of(p)] > 1)
+        return next(spare, keys[0])
 
     def _start(self, record: Record, accuser: PeerId | None) -> None:
         node, maker = self.node, record.synchronizer
@@ -154,7 +166,7 @@ class Auditor:
             node.do(AuditMerge(record, tuple(donors)))
 
     def _is_odd(self, register: QuorumRegister, record: Record) -> bool:
-        is_few = len(self.node.membership.members) <= UNTRIED_MEMBERS_MAX
+        is_few = self.node.count_members(self.node.membership.members) <= UNTRIED_MEMBERS_MAX
         if record.is_final or (is_few and record.synchronizer not in self._tried):
             return True
         parent = register.chain.record(record.version - 1) if register.chain else None

@@ -6,12 +6,17 @@ in the attempts that this member wins, and two members that know each other neve
 attempt. Different views elect differently until gossip converges; fencing and lineage make that
 harmless. The hash is the logarithmic method of Schindelhauer and Schomaker (2005). Weights are the
 uplink rounded to a power of two, so that measurement noise does not reshuffle the order.
+
+A run that counts by invite draws an invite first, and then one of its keys.
 """
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+import random
+import statistics
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
+from itertools import zip_longest
 from typing import NamedTuple
 
 from p2pdiloco.protocol.group_record import GROUP_MAX
@@ -83,6 +88,61 @@ class Drawing:
         return _key(self._run_id, self._turn, peer, weight(self._members[peer]))
 
 
+class Seats:
+    """The candidates by invite. An invite weighs as much as its best key, and no more than the
+    median invite: a slow uplink is spared, and the claim of a fast one wins nothing."""
+
+    def __init__(self) -> None:
+        self.keys: dict[PeerId, dict[PeerId, float]] = {}
+        self.weights: dict[PeerId, float] = {}
+
+    def update(
+        self, candidates: Mapping[PeerId, float], invite_of: Callable[[PeerId], str]
+    ) -> list[PeerId]:
+        """Returns the invites whose keys or weights have changed."""
+        keys: dict[PeerId, dict[PeerId, float]] = {}
+        for peer, uplink_mb_s in candidates.items():
+            keys.setdefault(PeerId(invite_of(peer)), {})[peer] = weight(uplink_mb_s)
+        claimed = {invite: max(each.values()) for invite, each in keys.items()}
+        most = statistics.median_low(claimed.values() or [0.0])
+        weights = {invite: min(each, most) for invite, each in claimed.items()}
+        changed = [
+            invite
+            for invite in self.keys | keys
+            if self.keys.get(invite) != keys.get(invite) or self.weights[invite] != weights[invite]
+        ]
+        self.keys = keys
+        self.weights.clear()  # drawings hold this mapping
+        self.weights.update(weights)
+        return changed
+
+
+class InviteDrawing(Drawing):
+    """An election among `seats`. `changed` takes an invite, and the winners are keys."""
+
+    def __init__(self, run_id: str, turn: Turn, seats: Seats):
+        super().__init__(run_id, turn, seats.weights)
+        self._seats = seats
+        self._among_keys: dict[PeerId, Drawing] = {}
+
+    @property
+    def first(self) -> PeerId | None:
+        invite = super().first
+        return self._within(invite).first if invite else None
+
+    def in_order(self) -> list[PeerId]:
+        return [peer for invite in super().in_order() for peer in self._within(invite).in_order()]
+
+    def changed(self, peer: PeerId) -> None:
+        super().changed(peer)
+        self._among_keys.pop(peer, None)
+
+    def _within(self, invite: PeerId) -> Drawing:
+        if invite not in self._among_keys:
+            self._among_keys[invite] = Drawing(self._run_id, self._turn, self._seats.keys[invite])
+        return self._among_keys[invite]
+
+
 @lru_cache(maxsize=SCORES_KEPT)
 def _key(run_id: str, turn: Turn, peer: PeerId, weight: float) -> tuple[float, PeerId]:
     """Returns the sort key; the smallest wins."""
@@ -94,6 +154,19 @@ def score(digest: bytes, weight: float) -> float:
     """Turns 8 uniformly distributed bytes into a negative score."""
     uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64
     return weight / math.log(min(uniform, BELOW_ONE))
+
+
+def draw_places(
+    peers: Sequence[PeerId], num: int, member_of: Callable[[PeerId], PeerId], rng: random.Random
+) -> list[PeerId]:
+    """Draws `num` of the keys, a second one of a member only if every member has a place."""
+    keys: dict[PeerId, list[PeerId]] = {}
+    for peer in peers:
+        keys.setdefault(member_of(peer), []).append(peer)
+    if len(keys) == len(peers):
+        return rng.sample(peers, num)
+    shuffled = [rng.sample(each, len(each)) for each in rng.sample([*keys.values()], len(keys))]
+    return [peer for rank in zip_longest(*shuffled) for peer in rank if peer][:num]
 
 
 def draw_groups(

@@ -72,7 +72,7 @@ class Follower(StateFetcher):
         check_record(record, node.config.run_id, node.signer)
         check_groups(record, node.signer)
         check_new(self.auditor, register.chain, [record])
-        is_false = record.digest == register.disbelieved or record.synchronizer in node.proofs
+        is_false = record.digest == register.disbelieved or node.proof_against(record.synchronizer)
         if is_false or not node.may_ask(sender):
             node.refuse("a record of a peer that was of no use")
             return
@@ -277,7 +277,7 @@ class Follower(StateFetcher):
             node.merges += 1
             contributor.version_reached(node, register)
             remember(node, event.record, None)
-            node.idle.forgive(event.record.synchronizer)
+            node.idle.forgive(node.member_of(event.record.synchronizer))
             if pursuit.is_news:
                 self.synchronizer.announcer.announce(event.record, pursuit.source)
             if pursuit.catch_up.snapshot is None and pursuit.target - event.version < AUDITED_LAG:

@@ -95,7 +95,7 @@ def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
     """Returns the first of the newest versions that a convicted member made. One false merge
     discredits its neighbours, whose inputs that member could withhold."""
     newest = _since_order(node, records[-ROLLBACK_MAX:])
-    return next((r.version for r in newest if r.synchronizer in node.proofs), None)
+    return next((r.version for r in newest if node.proof_against(r.synchronizer)), None)
 
 
 def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
@@ -131,7 +131,7 @@ def sound_part(
     else:
         judged = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
     for record in _since_order(node, judged):
-        proof = node.proofs.get(record.synchronizer)
+        proof = node.proof_against(record.synchronizer)
         if proof and (record.version > oldest or record == proof):
             sound = records[: record.version - records[0].version]
             return sound if sound or record.version == 1 else None

@@ -8,7 +8,7 @@ log and the page.
 """
 
 import enum
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
@@ -70,12 +70,14 @@ class Round:
     density: float | None = None
     amendment: Order | None = None
     """The amendment in force. It and `density` are set when the merge begins."""
+    count_members: Callable[[Collection[PeerId]], int] = len
+    """Counts keys towards the quorum."""
     invites: Mapping[PeerId, str] = field(default_factory=dict)
     """Those of the invited, if the round must merge two members."""
 
     def is_enough(self, peers: Collection[PeerId]) -> bool:
         has_two = len({self.invites.get(peer) for peer in peers}) > 1
-        return len(peers) >= self.quorum and (has_two or not self.invites)
+        return self.count_members(peers) >= self.quorum and (has_two or not self.invites)
 
     @property
     def parts(self) -> tuple[Contributor, ...]:
@@ -135,7 +137,7 @@ class Round:
 
     def decide(self, now: float) -> tuple[Sequence[PeerId] | None, str]:
         """Returns whom to merge and why. None means to wait, and an empty sequence to give up."""
-        num, waiting = len(self.reports), self.waiting_for
+        num, waiting = self.count_members(self.reports), self.waiting_for
         if self.is_enough(self.reports) and not waiting:
             return (
                 self._admitted(),

@@ -12,7 +12,11 @@ COPIES_MAX = 128
 
 def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
     """Returns who passes on the merges of a synchronizer with `uplink` bytes per second, which then
-    uploads each merge once. It may be this node. None if nobody has the room."""
+    uploads each merge once. It may be this node. None if nobody has the room.
+
+    An uplink is only a claim. So in a run that counts by invite the owner's peer comes first, and
+    the keys of a member that has failed are passed over together.
+    """
     members = node.membership.members
     if not uplink or not node.config.is_thrifty or len(members) > 2 * COPIES_MAX:
         return None
@@ -22,9 +26,12 @@ def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
         for member in alive
         if (member.ready or (member.heartbeat and member.heartbeat.is_observer))
         and node.cooled_down(member.peer)
-        and node.failed_spreaders.over(member.peer, node.now)
+        and node.failed_spreaders.over(node.member_of(member.peer), node.now)
     ]
-    mb_s, peer = max([(node.uplink_mb_s, node.me), *offers])
     num_copies = len(alive) - 1
-    has_room = 0 < num_copies <= COPIES_MAX and 1e6 * mb_s >= ROOM_PER_COPY * num_copies * uplink
-    return peer if has_room else None
+    able = [
+        (node.config.by_invite and node.invite_of(peer) == node.config.owner, mb_s, peer)
+        for mb_s, peer in [(node.uplink_mb_s, node.me), *offers]
+        if 1e6 * mb_s >= ROOM_PER_COPY * num_copies * uplink
+    ]
+    return max(able)[2] if able and 0 < num_copies <= COPIES_MAX else None

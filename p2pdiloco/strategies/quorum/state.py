@@ -4,17 +4,18 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import product
 
 from p2pdiloco.pacing import adaptive, scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.protocol import witnesses
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.membership import Member, weight
+from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
-from p2pdiloco.strategies.quorum import election
+from p2pdiloco.strategies.quorum import claims, election
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 
@@ -60,6 +61,9 @@ class QuorumState(CoreState):
     """The membership revision and our own weight, for which the caches are valid."""
     _candidates: dict[PeerId, float] = field(default_factory=dict)
     """The uplink in MB/s of each peer that could synchronize."""
+    _seats: election.Seats = field(default_factory=election.Seats)
+    """The same by invite, in a run that counts so."""
+    _leads: claims.Leads = field(default_factory=dict)
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
     _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
     """By fragment: a version, a fence, and the lease that follows from them."""
@@ -92,9 +96,10 @@ class QuorumState(CoreState):
 
     def replan(self) -> None:
         """Adapts the rounds to the newest measurements."""
+        self._leads.clear()
         if not self.config.adaptive:
             return
-        heard = [heartbeat for _, heartbeat in self.membership.ready(self.now)]
+        heard = [heartbeat for _, heartbeat in self.believed(self.membership.ready(self.now))]
         uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
         measured = adaptive.Measurements(
             steps_s=[s for s in (self.step_s, *(h.step_s for h in heard)) if s],
@@ -106,9 +111,12 @@ class QuorumState(CoreState):
         if measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
 
+    def believed(self, ready: Heard) -> Heard:
+        return claims.believed(self, ready, self._leads) if self.has_several_invites else ready
+
     def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
         """A run without an end is taken to be half done."""
-        num_members = len(self.ready_peers) + self.ready
+        num_members = self.count_members(self.ready_peers) + self.ready
         speeds = [speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if speed]
         merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
         tokens = self.end_tokens or 2 * self.tokens_trained
@@ -202,11 +210,12 @@ class QuorumState(CoreState):
         """Whether the peer is alive, has not timed out lately, and has no strike in force."""
         if peer == self.me:
             return peer not in self.faulty
-        return self.is_alive(peer) and self.idle.over(peer, self.now) and self.cooled_down(peer)
+        is_awake = self.is_alive(peer) and self.idle.over(self.member_of(peer), self.now)
+        return is_awake and self.cooled_down(peer)
 
     def may_contribute(self, peer: PeerId) -> bool:
         """A member that is named without proof is still invited, to be screened again."""
-        return self.strikes.over(peer, self.now) and peer not in self.proofs
+        return self.strikes.over(peer, self.now) and not self.proof_against(peer)
 
     def is_closed(self, register: QuorumRegister) -> bool:
         """Whether the fragment has had the last merge of the run."""
@@ -257,21 +266,24 @@ class QuorumState(CoreState):
         self._standing = standing
         terms = {self._next_term(r) for r in self.registers}
         self._drawings = {turn: d for turn, d in self._drawings.items() if turn.term in terms}
-        for peer in (*self.membership.changed, self.me):
+        changed = [*self.membership.changed, self.me]
+        for peer in changed:
             self._put(peer)
+        if self.config.by_invite:
+            changed = self._seats.update(self._candidates, self.invite_of)
+        for drawing, peer in product(self._drawings.values(), changed):
+            drawing.changed(peer)
         self.membership.changed.clear()
         self._posts.clear()
         return True
 
     def _put(self, peer: PeerId) -> None:
-        """Updates one candidate."""
+        """Updates one candidate. A key that is known only by hearsay has no credential."""
         mine = self.uplink_mb_s if self.ready else None
         uplink_mb_s = mine if peer == self.me else self.membership.candidate(peer)
         self._candidates.pop(peer, None)
-        if uplink_mb_s is not None:
+        if uplink_mb_s is not None and (self.credential_of(peer) or not self.config.by_invite):
             self._candidates[peer] = uplink_mb_s
-        for drawing in self._drawings.values():
-            drawing.changed(peer)
 
     def review_leases(self) -> None:
         """Drops leases that skipped a peer, which may be eligible again."""
@@ -285,8 +297,11 @@ class QuorumState(CoreState):
         slot = election.slot_of(fragment, len(self._candidates))
         turn = election.Turn(term, attempt, fragment if self.config.adaptive else slot)
         if turn not in self._drawings:
-            drawing = election.Drawing(self.config.run_id, turn, self._candidates)
-            self._drawings[turn] = drawing
+            self._drawings[turn] = (
+                election.InviteDrawing(self.config.run_id, turn, self._seats)
+                if self.config.by_invite
+                else election.Drawing(self.config.run_id, turn, self._candidates)
+            )
             if len(self._drawings) > DRAWINGS_KEPT * len(self.registers):
                 del self._drawings[next(iter(self._drawings))]
         return self._drawings[turn]
@@ -336,6 +351,7 @@ class QuorumState(CoreState):
         """Whether the period is over, and no request for time defers the round."""
         if self.is_ending:
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
+        keys, ready = ready, self.believed(ready)
         if self._is_at_end() and not self._has_reached_end(register):
             # The rest of the period would be trained at no rate.
             return schedule.has_median_done([num for num, _ in self.learners(register, ready)], 1)
@@ -346,7 +362,7 @@ class QuorumState(CoreState):
         steps, p, version = [num for num, _ in learners], register.index, register.version
         if not schedule.is_due(times, p, version, steps, self.offset(register)):
             return False
-        if self.config.rolls_out and self._waits_for_rest(register, steps):
+        if self.config.rolls_out and self._waits_for_rest(register, keys):
             return False
         asking = [asks for _, asks in learners]
         return not schedule.is_put_off(self.window(register), steps, asking)
@@ -354,8 +370,9 @@ class QuorumState(CoreState):
     def _has_reached_end(self, register: QuorumRegister) -> bool:
         return (register.chain.tokens_total if register.chain else 0) >= (self.end_tokens or 0)
 
-    def _waits_for_rest(self, register: QuorumRegister, steps: Sequence[int]) -> bool:
+    def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:
         """The median learner is done with its share: those behind it get as long again."""
+        steps = [num for num, _ in self.learners(register, ready)]
         is_here = register.installed == register.version
         if not is_here or min(steps) >= self.window(register).opens:
             return False

@@ -110,7 +110,7 @@ class Synchronizer:
         silent, term, attempt = node.synchronizer_of(register)
         register.fence = max(register.fence, (term, attempt + 1))
         if silent and silent != node.me:
-            node.idle.begin(silent, node.now)
+            node.idle.begin(node.member_of(silent), node.now)
         if silent:
             node.note(f"{why}; {short_id(silent)} is passed over in term {term}")
 
@@ -184,8 +184,8 @@ class Synchronizer:
         groups = self._groups(round_id)
         invited = list(groups) or self._invited(register)
         quorum = 1 if groups or node.is_ending else node.times.quorum
-        if len(invited) < quorum:
-            self.explanation = f"quorum {quorum} needed, {len(invited)} could contribute"
+        if (num := node.count_members(invited)) < quorum:
+            self.explanation = f"quorum {quorum} needed, {num} could contribute"
             return
         needs_witness = not groups and turns.needs_witness(node, register)
         invites = {peer: node.invite_of(peer) for peer in invited} if needs_witness else {}
@@ -208,6 +208,7 @@ class Synchronizer:
             is_final=node.is_ending,
             is_dense=is_dense,
             invites=invites,
+            count_members=node.count_members,
         )
         self.invite(register, round_)
 
@@ -234,7 +235,7 @@ class Synchronizer:
         members = [m.peer for m in known if m.ready and not m.left and node.may_contribute(m.peer)]
         reliable = {
             m.peer: m.uplink_mb_s
-            for m, h in node.membership.ready(node.now)
+            for m, h in node.believed(node.membership.ready(node.now))
             if h.heads[round_id.fragment].version == round_id.version - 1
             and node.is_eligible(m.peer)
         }
@@ -246,7 +247,7 @@ class Synchronizer:
         mine = [node.me] if node.learner_alive and register.installed is not None else []
         places = node.config.contributors_max - len(mine)
         if len(others) > places:
-            others = node.rng.sample(others, places)
+            others = election.draw_places(others, places, node.member_of, node.rng)
         return [*mine, *sorted(others)]
 
     # ---------------------------------------------------------------- gathering
@@ -331,7 +332,7 @@ class Synchronizer:
         for peer in open_pulls:
             round_.pull_failed(peer, "its outer gradient did not arrive in time")
         vetting.screen(self.node, round_)
-        num = round_.num_members
+        num = round_.num_members if round_.groups else round_.count_members(round_.pulled)
         quorum = self._members_needed(register, round_) if round_.groups else round_.quorum
         if round_.invites and num >= quorum and not round_.is_enough(round_.pulled):
             self._fails(register, round_, "no second member was pulled")
@@ -342,7 +343,7 @@ class Synchronizer:
             self._fails(register, round_, f"{num} of {quorum} needed were pulled")
             return
         round_.stage = RoundStage.MERGING
-        round_.density = self.node.density(register.index, num, round_.is_dense)
+        round_.density = self.node.density(register.index, round_.num_members, round_.is_dense)
         self.node.do(self._merge_action(register, round_))
 
     def _merge_action(self, register: QuorumRegister, round_: Round) -> MergeGroup | MergeRound:

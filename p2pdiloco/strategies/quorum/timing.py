@@ -91,7 +91,8 @@ class AdaptiveTiming(FixedTiming):
 
     def has_two_stages(self) -> bool:
         node = self.node
-        return not node.times.slack_steps and len(node.ready_peers) >= node.config.contributors_max
+        num_others = node.count_members(node.ready_peers)
+        return not node.times.slack_steps and num_others >= node.config.contributors_max
 
     def invitees(self, register: QuorumRegister) -> Sequence[PeerId]:
         """Returns members on any head, since their last heartbeat may be old."""

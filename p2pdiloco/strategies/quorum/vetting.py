@@ -48,8 +48,10 @@ def screen(node: QuorumState, round_: Round) -> None:
     for part in parts:
         if part.peer != node.me and not has_possible_tokens(part, node.config):
             node.evidence.add(Finding(part.peer, "inflated", SUSPECT_AT))
-    reasons = {peer: DESCRIPTIONS[fault] for peer, fault in node.evidence.suspicions}
-    if 2 * sum(part.peer in reasons for part in parts) > len(parts):
+    faults = dict(node.evidence.suspicions)
+    members = {part.peer: node.member_of(part.peer) for part in parts}
+    reasons = {peer: DESCRIPTIONS[faults[each]] for peer, each in members.items() if each in faults}
+    if 2 * node.count_members(reasons) > node.count_members(members):
         reasons = {}  # a node that suspects most members is more likely wrong itself
     reasons |= {peer: accusation.reason for peer, accusation in node.faulty.items()}
     for part in parts:

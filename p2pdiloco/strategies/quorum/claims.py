@@ -1,0 +1,77 @@
+"""Weighs what members claim of their speed, in a run that counts by invite.
+
+The plan rests on medians, which one member of several cannot move, and on the throughput, which one
+can: a GPU among laptops rightly sets the pace. So the fastest member is believed only as far as the
+merges of other synchronizers show its lead. The steps in those are screened.
+"""
+
+from collections import Counter
+from dataclasses import replace
+from typing import NamedTuple
+
+from p2pdiloco.pacing.adaptive import STEP_MIN_S
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import Heard
+from p2pdiloco.protocol.state import CoreState
+
+FRAGMENTS_READ, RECORDS_READ = 4, 16
+"""A lead is read from the newest records of the first fragments, which span several terms."""
+
+
+class Lead(NamedTuple):
+    """A member's work as a multiple of the next member's; at least 1."""
+
+    steps: float
+    tokens: float
+
+
+Leads = dict[PeerId, Lead]
+"""A cache by member, which its owner clears from time to time."""
+
+
+def believed(node: CoreState, ready: Heard, leads: Leads) -> Heard:
+    """Returns the heartbeat of each member's fastest key, with the highest speeds bounded."""
+    slowest_first = sorted(ready, key=lambda each: _steps_per_s(each[1].step_s))
+    heard = {node.member_of(m.peer): (m, h) for m, h in slowest_first}
+
+    def bound(own: float, claims: dict[PeerId, float], index: int) -> dict[PeerId, float]:
+        top = max(claims, key=claims.__getitem__, default=None)
+        second = max([own, *(claim for name, claim in claims.items() if name != top)])
+        if top is None or top == heard[top][0].peer or not 0 < second < claims[top]:
+            return {}  # a key that counts by itself is of our own invite
+        if top not in leads:
+            leads[top] = lead_of(node, top)
+        return {top: min(claims[top], second * leads[top][index])}
+
+    steps = {name: _steps_per_s(h.step_s) for name, (_, h) in heard.items()}
+    for name, most in bound(_steps_per_s(node.step_s), steps, 0).items():
+        heard[name] = heard[name][0], replace(heard[name][1], step_s=1 / most)
+    tokens = {name: h.tokens_per_s for name, (_, h) in heard.items()}
+    for name, most in bound(node.tokens_per_s, tokens, 1).items():
+        heard[name] = heard[name][0], replace(heard[name][1], tokens_per_s=most)
+    return list(heard.values())
+
+
+def lead_of(node: CoreState, member: PeerId) -> Lead:
+    """Compares the best key of the member with the best other, in the merges that it was in."""
+    chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
+    steps, tokens = Counter[PeerId](), Counter[PeerId]()
+    for record in (record for chain in chains for record in chain.records[-RECORDS_READ:]):
+        is_in = any(node.member_of(part.peer) == member for part in record.contributors)
+        if is_in and member not in (record.invite, node.member_of(record.synchronizer)):
+            for part in record.contributors:
+                steps[part.peer] += part.steps
+                tokens[part.peer] += part.tokens
+
+    def ratio(sums: Counter[PeerId]) -> float:
+        own = max((num for peer, num in sums.items() if node.member_of(peer) == member), default=0)
+        other = max(
+            (num for peer, num in sums.items() if node.member_of(peer) != member), default=0
+        )
+        return max(1.0, own / other) if other else 1.0
+
+    return Lead(ratio(steps), ratio(tokens))
+
+
+def _steps_per_s(step_s: float) -> float:
+    return 1 / max(step_s, STEP_MIN_S) if step_s else 0.0
