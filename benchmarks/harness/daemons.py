@@ -24,6 +24,7 @@ from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.membership import relay_ticket
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import ACTION_HEADER
@@ -273,6 +274,12 @@ class BootstrapProcess(PagedDaemon):
         signed = read_signed_spec(self.directory)
         assert signed
         return signed.spec
+
+    def invite_for(self, name: str) -> str:
+        """Returns an invite of its own for each name."""
+        signed = read_signed_spec(self.directory)
+        assert signed
+        return OwnerFiles(self.directory, signed).invite_like(self.invite, name)
 
 
 class RelayProcess(Daemon):

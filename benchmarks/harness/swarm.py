@@ -71,7 +71,7 @@ class Swarm:
         port: int = 0,
         launcher: Launcher | None = None,
     ) -> NodeProcess:
-        """Starts a node with an invite, by default the first peer's."""
+        """Starts a node with an invite, by default the first peer's; see its `invite_for`."""
         invite, launcher = invite or self.first.invite, launcher or self._launcher
         return self._add(NodeProcess(self.root / name, invite, port, machine, options, launcher))
 

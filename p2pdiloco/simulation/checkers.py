@@ -236,7 +236,9 @@ class Checkers:
 
     def _may_be_named(self, machine: Machine) -> bool:
         fellows = (each for each in self.world.machines.values() if each.invite == machine.invite)
-        return any(each.is_faulty for each in (fellows if self.world.swarm.by_invite else [machine]))
+        return any(
+            each.is_faulty for each in (fellows if self.world.swarm.by_invite else [machine])
+        )
 
     def _is_sampled(self, event: events.Event) -> bool:
         """Selects every event that changes a lineage, and one in `SAMPLED` of the others."""

@@ -10,6 +10,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.members_file import MembersFile
+from p2pdiloco_daemon.first_peer.messages import SHARED_INVITE
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE
 
 NAME_CHARS_MAX = 64
@@ -63,6 +64,8 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"{what} to the run {owned.spec.name}, good until {until}:", file=sys.stderr, flush=True)
     print(text, flush=True)
     print("send it privately: whoever has it can join, and read the run's data", file=sys.stderr)
+    if owned.spec.security.by_invite:
+        print(SHARED_INVITE, file=sys.stderr)
     if narrow := owned.members().narrow_audience:
         print(f"who can reach the first peer: {narrow}", file=sys.stderr)
     if owned.members().is_finished or owned.files.orders().has_finish:

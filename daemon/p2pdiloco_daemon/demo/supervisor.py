@@ -16,6 +16,7 @@ from p2pdiloco_daemon.demo.evaluation import Request, evaluate
 from p2pdiloco_daemon.demo.outcome import NodeOutcome, result
 from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.waiting import is_set_within
@@ -138,17 +139,19 @@ def has_model(status: JsonObject) -> bool:
 
 @contextlib.asynccontextmanager
 async def _nodes(options: DemoOptions, invite: str) -> AsyncIterator[list[NodeProcess]]:
-    """The nodes, started at once, and all ended afterwards."""
+    """The nodes, started at once with an invite each, and all ended afterwards."""
     nodes: list[NodeProcess] = []
     signed = await asyncio.to_thread(read_signed_spec, options.directory / "bootstrap")
-    digest = signed.spec.code_digest if signed else None
+    assert signed, "the first peer has started"
+    files, digest = OwnerFiles(options.directory / "bootstrap", signed), signed.spec.code_digest
     consent = ("--allow-code", digest) if digest else ()  # the user is the run's owner
     try:
         for index in range(options.num_nodes):
             directory = options.directory / f"node-{index + 1}"
             port = options.first_port + index
             flags = (*_STAY, *consent, f"--device={options.device}")
-            nodes.append(await start_node(directory, port, invite, options.home, flags))
+            own = await asyncio.to_thread(files.invite_like, invite, directory.name)
+            nodes.append(await start_node(directory, port, own, options.home, flags))
         yield nodes
     finally:
         await end(nodes)

@@ -14,6 +14,12 @@ from p2pdiloco_daemon.status.whole_run import Evaluation
 
 OWNERS_COMMANDS = "to manage the run: p2pdiloco invite, members, revoke, amend, finish"
 
+SHARED_INVITE = (
+    "all who share an invite are one member: they have one voice, are left out together for a "
+    "fault, and do not check each other's work. Give each person their own with "
+    "`p2pdiloco invite --name NAME`"
+)
+
 WAYS_OUT = """\
 for people elsewhere, do one of these (docs/how-to/connecting.md):
   - share a VPN with them, such as Tailscale; its address is used without a flag
@@ -34,6 +40,7 @@ def welcome(
         f"invite, good for {INVITE_DAYS} days; whoever has it can join:",
         f"\n{invite}\n",
         *_who_can_use(options, audience),
+        *([SHARED_INVITE] if spec.security.by_invite else []),
         f"next: {_how_to_join(spec)}",
         *([OWNERS_COMMANDS] if spec.security.members_only else []),
         "Ctrl-C stops this peer; members go on without it if they have a relay or dial each other",

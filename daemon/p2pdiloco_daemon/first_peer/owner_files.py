@@ -20,7 +20,7 @@ from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import make_invite
+from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
@@ -129,6 +129,14 @@ class OwnerFiles:
             with logging_store_errors():  # a full disk must not keep the first peer from serving
                 self._record(key, name, expires_at)
         return make_invite(owner, self.signed.run_id, addresses, expires_at, key)
+
+    def invite_like(self, printed: str, name: str) -> str:
+        """Returns the invite of `name`, with the addresses and expiry of one that the first peer
+        has printed. It signs with the key where the first peer found it."""
+        key_path, like = self.read().key_path, read_invite(printed)
+        assert key_path, "the first peer has started"
+        owner = Identity.load_or_create(Path(key_path))
+        return self.default_invite(owner, like.bootstraps, like.expires_at, name)
 
     def _record(self, key: Identity, name: str, expires_at: int) -> InviteEntry:
         entry = InviteEntry(key=key.public_key, name=name, expires_at=expires_at)

@@ -28,6 +28,7 @@ from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
 DIGEST_SHOWN = 12
+INVITE_SHOWN = 8
 OVER_BUDGET = "memory is short, so every merge is written"
 MEASURE_EVERY_S = 1.0
 VERSIONS_BEHIND_MAX = 2
@@ -245,7 +246,9 @@ class Reporter:
         )
 
     def _invite_name_of(self, peer: PeerId) -> str | None:
-        return self.owner_view.invite_name_of(peer) if self.owner_view else None
+        name = self.owner_view.invite_name_of(peer) if self.owner_view else None
+        credential = self.node.state.credential_of(peer)
+        return name or (credential.invite[:INVITE_SHOWN] if credential else None)
 
     def _label(self, peer: PeerId) -> str:
         """Returns a member's id and names. The id comes first, since a name can be copied."""

@@ -99,7 +99,7 @@ class Member:
     """Seconds since it was last heard of; 0 for this node."""
     is_synchronizer: bool = False
     invite_name: str | None = None
-    """The owner's name for the invite that admitted it."""
+    """The owner's name for the invite that admitted it, or else the start of its id."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

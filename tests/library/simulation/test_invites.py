@@ -1,0 +1,92 @@
+"""A run that counts by invite, in which one member of four has many keys or makes false claims."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from p2pdiloco.protocol.wire import Heartbeat, Message
+from p2pdiloco.simulation.machine import Conduct
+from p2pdiloco.simulation.misconduct import framing
+from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.world import World
+from p2pdiloco.strategies.quorum.state import QuorumState
+
+
+def new_world(num_machines: int, num_sharing: int = 0, by_invite: bool = True, **changes) -> World:
+    """The first `num_sharing` machines have one invite."""
+    swarm = Swarm(num_machines=num_machines, step_s=1.0, step_spread=0.0).with_defaults(10**6)
+    return World(1, replace(swarm, by_invite=by_invite, invites=("one",) * num_sharing, **changes))
+
+
+def run(world: World, seconds: float) -> list[QuorumState]:
+    world.start_all()
+    world.run(until=seconds)
+    return [world.node(name).state for name in world.machines]
+
+
+def boasting(message: Message) -> Message:
+    if not isinstance(message, Heartbeat) or not message.step_s:
+        return message
+    steps = (10**6,) * len(message.local_steps)
+    return replace(message, step_s=1e-4, tokens_per_s=1e9, uplink_mb_s=1e3, local_steps=steps)
+
+
+def test_many_keys_cannot_frame_a_member() -> None:
+    world = new_world(7, num_sharing=4)
+    *keys, victim, _, _ = world.machines.values()
+    for machine in keys:
+        machine.conduct, machine.is_faulty = Conduct(rewrite=framing(victim.name)), True
+
+    assert not any(state.faulty for state in run(world, 15)[4:])
+
+
+@pytest.mark.parametrize("conduct", [Conduct(is_harmful=True), Conduct(merges_falsely=True)])
+def test_a_named_key_takes_its_invite_with_it_even_a_later_key(conduct: Conduct) -> None:
+    world = new_world(6, num_sharing=3)
+    bad, fellow, later, *honest = world.machines.values()
+    bad.conduct, bad.is_faulty = conduct, True
+    for machine in (bad, fellow, *honest):
+        world.start(machine)
+    while world.now < 300 and not all(world.node(m.name).state.faulty for m in honest):
+        world.run(until=world.now + 2)
+    world.start(later)
+    world.run(until=world.now + 2)
+
+    for machine in honest:
+        assert world.node(machine.name).state.faulty.keys() == {bad.name, fellow.name, later.name}
+
+
+def test_the_keys_of_another_invite_count_once_towards_the_quorum() -> None:
+    states = run(new_world(4, num_sharing=3, quorum=3), 12)
+
+    assert [state.lacks_quorum for state in states] == [False, False, False, True]
+
+
+def test_one_shared_invite_trains_exactly_as_a_run_that_counts_keys() -> None:
+    def merges(by_invite: bool) -> list[tuple[int, int, str, int]]:
+        run(world := new_world(4, num_sharing=4, by_invite=by_invite, quorum=2), 20)
+        return [(r.fragment, r.version, r.synchronizer, r.tokens) for r in world.records.values()]
+
+    assert merges(True) == merges(False) != []
+
+
+def test_false_claims_of_many_keys_win_no_turns_and_leave_the_period() -> None:
+    plain, lied_to = new_world(4), new_world(7, num_sharing=4)
+    for machine in list(lied_to.machines.values())[:4]:
+        machine.conduct, machine.is_faulty = Conduct(rewrite=boasting), True
+    usual, state = run(plain, 15)[-1], run(lied_to, 15)[-1]
+    turns = Counter(state.invite_of(state.drawing(0, term, 0).first) for term in range(1000))
+
+    assert max(turns.values()) < 370
+    assert state.plan.period_s == pytest.approx(usual.plan.period_s, rel=0.25)
+    assert state.plan.rate_factor == pytest.approx(usual.plan.rate_factor, rel=0.25)
+
+
+def test_a_member_that_is_truly_fast_sets_the_pace() -> None:
+    world = new_world(4, quiet_steps=8)
+    for machine, speed in zip(world.machines.values(), (1, 1, 3, 50), strict=True):
+        machine.learner.step_s = 2.0 / speed
+
+    for state in run(world, 40):
+        assert state.plan.pace_s == pytest.approx(2.0 / 50, rel=0.5)
