@@ -189,10 +189,10 @@ class Ledger:
         self.lose_after(fragment, version, BRANCH)
         if version >= self._forgotten[fragment]:
             return
+        staying = _interpolated(self._marks[fragment], version)
         while self._recent[fragment]:  # they would crowd out the lower versions to come
             self._fold_oldest(fragment)
         marks = self._marks[fragment]
-        staying = _interpolated(marks, version)
         lost = min(marks[-1][1] - staying, self._old.merged) if marks else 0
         self._old.revise(self._old.merged - lost)
         self._merged -= lost

@@ -16,7 +16,7 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record
 from p2pdiloco.protocol.merge_limits import attest
 from p2pdiloco.protocol.mixing_plan import GossipPlan
-from p2pdiloco.protocol.orders import Amendment, Finish, Order, OrderLog, Revocation
+from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
 from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
@@ -152,7 +152,7 @@ def make_log(*orders: Order) -> OrderLog:
     return log
 
 
-def issue(*bodies: Revocation | Amendment | Finish) -> list[Order]:
+def issue(*bodies: OrderBody) -> list[Order]:
     """The owner's first orders."""
     log = make_log()
     return [log.issue(body, 0.0, FakeSigner(OWNER).sign) for body in bodies]

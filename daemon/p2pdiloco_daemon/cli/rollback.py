@@ -8,10 +8,11 @@ from collections.abc import Sequence
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.orders import Rollback
-from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import Scratch
 
@@ -88,7 +89,7 @@ def _choose(owned: OwnedRun, states: Sequence[KeptState], version: int | None) -
 
 def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
     owner, known = owned.owner, owned.members()
-    if not (is_current(known) and known.versions):
+    if not (is_in_use(owned.files.directory) and known.versions):
         raise UserError(
             "the first peer is not running or does not follow the merges, and only it can give "
             "the members that state; start `p2pdiloco bootstrap` again, and repeat this command"

@@ -82,7 +82,6 @@ class Keeper:
             digests=tuple(state.digest for state in states),
             tokens=min(chain[-1].tokens_total for chain in chains),
             taken_at=time.time(),
-            num_bytes=self._num_bytes,
         )
         return None if self._node.going_back else Candidate(kept, states, chains)
 

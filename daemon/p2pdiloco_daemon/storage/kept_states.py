@@ -51,7 +51,6 @@ class KeptState(BaseModel, frozen=True):
     tokens: int
     taken_at: float
     """In seconds since 1970."""
-    num_bytes: int
     loss: float | None = None
     """The held-out loss at that time, in nats per token."""
 

@@ -64,3 +64,14 @@ def test_an_aggregator_is_not_credited_with_its_group(tmp_path: Path) -> None:
     tally, group = Tally(tmp_path), GroupRecord(pack_members({A: 1, B: 2, C: 4}, GENESIS), b"")
     tally.update([chain_of([replace(merge([], a=7), groups=(group,))])], known=[B])
     assert tally.tokens == {A: 1, B: 2}
+
+
+def test_merges_count_again_after_a_rollback_behind_the_settled_ones(tmp_path: Path) -> None:
+    tally, lineage = Tally(tmp_path), [merge([], a=1)]
+    while len(lineage) < RECORDS_KEPT:
+        lineage.append(merge(lineage, a=1))
+    tally.update([chain_of(lineage)], ())
+    del lineage[3:]
+    lineage.append(replace(merge(lineage, b=7), epoch=1))
+    tally.update([chain_of(lineage)], ())
+    assert tally.tokens["b"] == 7

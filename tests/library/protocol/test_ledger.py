@@ -254,3 +254,22 @@ def test_every_token_has_one_fate_and_merged_is_what_the_lineage_says(
         assert totals.adds_up
         assert min([0, *totals.lost.values(), *totals.rejected.values()]) >= 0
         assert totals.merged == sum(history.lineage.values())
+
+
+@pytest.mark.parametrize("target", [990, 700, 3])
+def test_a_rollback_undoes_the_merged_tokens_however_far_it_goes(target: int) -> None:
+    def merge(versions: range) -> None:
+        for version in versions:
+            ledger.step(0, 10)
+            ledger.settle(0, version, merged=10, offered=10, kind="lost", reason=NOT_ASKED)
+
+    ledger = Ledger(1)
+    merge(range(1, 1001))
+    ledger = Ledger.load(json.loads(json.dumps(ledger.save())))
+    ledger.go_back(0, target)
+    ledger.go_back(0, target)
+    merge(range(target + 1, target + 6))
+    ledger.revise(0, target + 5, 0)
+    totals = Ledger.load(ledger.save()).totals()
+    assert totals == ledger.totals() and totals.adds_up
+    assert (totals.merged, totals.processed) == (10 * (target + 4), 10_050)

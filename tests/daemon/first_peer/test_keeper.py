@@ -1,0 +1,184 @@
+"""The first peer keeps its best state and spaced others, and `rollback` names only a whole one."""
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from full_disk import FullDisk
+from protocol_builders import make_record
+
+from p2pdiloco.errors import StoreError
+from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
+from p2pdiloco.protocol.lineage import Chain
+from p2pdiloco.protocol.orders import Target, targets_of
+from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.cli import owner
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.first_peer import keeper
+from p2pdiloco_daemon.first_peer.directory import kept_folder
+from p2pdiloco_daemon.first_peer.keeper import KEPT, STATES_MAX, Keeper, num_places, thinned
+from p2pdiloco_daemon.first_peer.members_file import MembersFile, write_members
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.storage import write_budget
+from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.kept_states import KeptState
+from p2pdiloco_daemon.storage.scratch import Scratch
+
+GB = 10**9
+
+
+@dataclass
+class Run:
+    """A first peer whose model is one fragment."""
+
+    files: OwnerFiles
+    capsys: pytest.CaptureFixture[str]
+    running: ExitStack
+
+    def start(self) -> None:
+        self.chain = Chain(0, make_record().parent)
+        self.storage: Any = SimpleNamespace(
+            replica=SimpleNamespace(state=lambda _: self.state, state_bytes=lambda _: 32),
+            store=SimpleNamespace(scratch=Scratch(None)),
+            disk=SimpleNamespace(save=lambda _, write: write()),
+            put_off={},
+            keeps_budget=True,
+        )
+        node: Any = SimpleNamespace(registers=[FragmentProgress(0, self.chain)], going_back=set())
+        self.keeper = Keeper(self.files, node, self.storage)
+
+    def merge(self, *losses: float | None) -> None:
+        for loss in losses:
+            version = self.chain.version + 1
+            self.state = make_state(0, version, np.full(8, version, np.float32), NO_MOMENTUM)
+            self.chain.append(make_record(self.chain.head, state_digest=self.state.digest))
+            candidate = self.keeper.candidate()
+            assert candidate
+            self.keeper.offer(candidate, loss)
+
+    def kept(self) -> list[str]:
+        return sorted(path.name for path in kept_folder(self.files.directory).glob("*"))
+
+    def say(self, *arguments: str, code: int = 0) -> str:
+        try:
+            got = main(["rollback", *arguments, "--dir", str(self.files.directory)])
+        except SystemExit as error:
+            got = error.code
+        said = self.capsys.readouterr()
+        assert got == code, said
+        return said.err if code else said.out
+
+
+@pytest.fixture
+def run(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    request: pytest.FixtureRequest,
+) -> Iterator[Run]:
+    monkeypatch.setattr(owner, "CONFIRM_S", 0.0)
+    key, tensors = Identity.load_or_create(tmp_path / "key"), (TensorLayout(name="w", shape=(8,)),)
+    genesis = GenesisSpec(num_parameters=8, tensors=tensors, state_digests=("0" * 64,))
+    security = SecuritySpec(
+        members_only=True, robust=True, by_invite=getattr(request, "param", True)
+    )
+    draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), security=security)
+    spec = canonical_bytes(draft.with_genesis(genesis))
+    signed = SignedSpec(spec, key.public_key, key.sign(bytes_to_sign(spec)))
+    (directory := tmp_path / "first").mkdir()
+    with ExitStack() as running:
+        running.enter_context(lock_directory(directory))
+        (directory / "run.spec").write_bytes(signed.pack())
+        (files := OwnerFiles(directory, signed)).remember_key(tmp_path / "key")
+        write_members(directory, MembersFile(versions=(7,), written_at=time.time()))
+        (run := Run(files, capsys, running)).start()
+        yield run
+
+
+def test_after_a_night_the_best_is_kept_and_others_of_all_ages() -> None:
+    states: list[KeptState] = []
+    for minute in range(1, 720):
+        targets, loss = (Target(minute, "0" * 64),), abs(minute - 100)
+        new = KeptState(targets=targets, digests=(), tokens=0, taken_at=60 * minute, loss=loss)
+        states = thinned([*states, new], STATES_MAX)
+    ages = [720 - state.version for state in states]
+    assert len(ages) == STATES_MAX and 620 in ages and ages[-1] == 1
+    assert max(older / newer for older, newer in pairwise(ages)) < 10
+
+
+@pytest.mark.parametrize(
+    ("state_gb", "free_gb", "num"),
+    [(0.5, 500, 8), (30, 500, 2), (7, 30, 1), (7, 9, 0)],
+)
+def test_kept_states_leave_most_of_the_disk_free(state_gb: float, free_gb: int, num: int) -> None:
+    assert num_places(int(state_gb * GB), free_gb * GB) == num
+
+
+def test_only_the_best_waits_for_the_budget(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", 1)
+    run.merge(3, 2, 9)
+    assert run.kept() == [] and run.keeper.best and run.keeper.best.loss == 2
+    run.storage.put_off.pop(KEPT)()
+    assert run.kept() == ["2"]
+
+
+def test_a_full_disk_or_a_crash_leaves_only_whole_states(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run.merge(3)
+    disk = FullDisk(monkeypatch)
+    disk.is_full = True
+    with pytest.raises(StoreError):
+        run.merge(2)
+    assert run.kept() == ["1"] and run.keeper.best and run.keeper.best.loss == 3
+    assert "free some space" in run.say("--best", code=1) and not run.files.issued()
+    (kept_folder(run.files.directory) / "5").mkdir()
+    run.start()
+    assert run.kept() == ["1"]
+
+
+def test_the_order_names_a_listed_state_which_then_stays(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run.merge(3, 2, 9)
+    rows = [line.split() for line in run.say().splitlines()[1:]]
+    assert [(row[0], row[-1]) for row in rows] == [("3", "9.0000"), ("2", "best"), ("1", "3.0000")]
+    assert not run.files.issued()
+    assert "goes back to version 2 " in run.say("--best")
+    assert "goes back to version 1 " in run.say("--to", "v1")
+    monkeypatch.setattr(keeper, "STATES_MAX", 1)
+    run.merge(1)
+    assert run.kept() == ["1", "4"]
+    [target] = targets_of(run.files.orders().rollback)
+    records, [snapshot] = run.storage.kept.page(0, target)
+    assert records == (run.chain.record(1),)
+    assert run.storage.kept.read_state(0, snapshot.state_digest).anchor[0] == 1
+
+
+def test_no_order_is_signed_for_a_state_that_members_could_not_get(run: Run) -> None:
+    assert "kept no state yet" in run.say() and "no state yet" in run.say("--best", code=2)
+    run.merge(None, None)
+    assert "no kept state has a held-out loss" in run.say("--best", code=2)
+    assert "version 0 is not kept" in run.say("--to", "0", code=2)
+    assert "expected a version" in run.say("--to", "yesterday", code=2)
+    [path] = kept_folder(run.files.directory).glob("1/*.snapshot")
+    path.write_bytes(path.read_bytes()[:-1] + b"!")
+    assert "choose another" in run.say("--to", "1", code=2)
+    run.running.close()
+    assert "first peer is not running" in run.say("--to", "2", code=2)
+    assert not run.files.issued()
+
+
+@pytest.mark.parametrize("run", [False], indirect=True)
+def test_a_run_that_counts_by_key_is_refused(run: Run) -> None:
+    assert "lacks security.by_invite" in run.say("--best", code=2)

@@ -1,0 +1,88 @@
+"""The owner of a real run takes it back after its loss has exploded."""
+
+import re
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
+from benchmarks.harness.small_run import SPEC
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.first_peer.directory import kept_folder
+from p2pdiloco_daemon.storage.kept_states import KeptStates, best_of
+from p2pdiloco_daemon.storage.scratch import Scratch
+
+pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
+
+SCORED_S = 2 * PATIENCE_S
+"""The first peer scores once a minute."""
+
+
+def has_jumped(status: dict[str, list[dict[str, str]]]) -> bool:
+    return any(finding["cause"] == "loss_jumped" for finding in status["findings"])
+
+
+@pytest.mark.timeout(900)
+def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    spec, port = f"{SPEC}[security]\nby_invite = true\n", probe_port("127.0.0.1", 0)
+    with ExitStack() as stack:
+
+        def start_first_peer() -> BootstrapProcess:
+            first = BootstrapProcess(tmp_path, port=port, spec=spec, evaluates=True)
+            stack.callback(first.end)
+            return first
+
+        def owner(*words: str, code: int = 0) -> str:
+            capsys.readouterr()
+            assert main([*words, "--dir", str(first.directory)]) == code
+            return capsys.readouterr()[bool(code)]
+
+        def join(name: str, invite: str | None = None) -> NodeProcess:
+            node = NodeProcess(tmp_path / name, invite)
+            stack.callback(node.end)
+            return node
+
+        first = start_first_peer()
+        steady, away = (join(name, owner("invite").strip()) for name in ("steady", "away"))
+        first.until("a score", lambda s: s["overview"]["evaluation"]["loss"], SCORED_S)
+        owner("amend", "--inner-lr", "1", "--muon-lr", "1", "--outer-lr", "10")
+        first.until("the offer of a rollback", has_jumped, SCORED_S)
+        away.end()
+        first.end()
+        assert "first peer is not running" in owner("rollback", "--best", code=2)
+
+        first = start_first_peer()
+        first.until("the offer after a restart", has_jumped)
+        owner("amend", "--inner-lr", "1e-3", "--muon-lr", "1e-2", "--outer-lr", "1")
+        best = best_of(KeptStates(kept_folder(first.directory), Scratch(None)).listed())
+        assert best and best.loss
+        assert re.search(rf"^ *{best.version} .* best$", owner("rollback"), re.MULTILINE)
+        assert f"goes back to version {best.version} " in owner("rollback", "--best")
+        first.end()
+        first, away = start_first_peer(), join("away")
+        for node in (steady, away):
+            wait_until("the rollback", lambda node=node: "has gone back" in node.words())
+        status = first.until("a sound score", lambda s: _loss(s) < 1.1 * best.loss, SCORED_S)
+        assert not has_jumped(status)
+        for node in (steady, away):
+            node.until("merges", lambda s: s["completion"]["tokens_merged"] > best.tokens)
+            assert node.get()["tokens"]["adds_up"]
+
+        owner("finish")
+        for node in (steady, away):
+            assert node.process.wait(PATIENCE_S) == 0, node.words()
+        assert "its final model" in owner("rollback", "--to", str(best.version))
+        late = join("steady")
+        assert late.process.wait(PATIENCE_S) == 0 and "Traceback" not in late.words()
+    for source in (late.directory, first.directory):
+        assert main(["export", str(source.with_suffix(".model")), "--from", str(source)]) == 0
+        versions = ", ".join(str(target.version) for target in best.targets)
+        assert f"fragment versions: {versions}\n" in capsys.readouterr().out
+
+
+def _loss(status: dict[str, dict[str, dict[str, float]]]) -> float:
+    return status["overview"]["evaluation"]["loss"]
