@@ -1,6 +1,6 @@
 """What faulty members cost in held-out loss, and who is named.
 
-python -m benchmarks.convergence.faulty        20 minutes, one core; stored runs are not repeated
+python -m benchmarks.convergence.faulty        30 minutes, one core; stored runs are not repeated
 
 The nodes are those of `benchmarks.harness.virtual_swarm`, with the settings of a new run and real
 inner steps. Every run of a group lasts the same virtual time.
@@ -8,13 +8,15 @@ inner steps. Every run of a group lasts the same virtual time.
 
 import argparse
 import copy
+import inspect
 import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from pydoc_data.topics import topics
+from random import Random
 from typing import Any
 
 import numpy as np
@@ -56,7 +58,10 @@ Unless the group says otherwise, a step takes 1 s, and a run 150 s, or 100 s wit
 
 Loss is in held-out nats per byte of the King James Bible, and is compared with the first row of its
 group. "Named" lists every member that an honest one ever named, with the second from which all
-honest members named it. "Identical" compares their replicas at the end."""
+honest members named it. "Identical" compares their replicas at the end.
+
+"By invite" is `security.by_invite`. Members read the Bible, unless the group gives them Python's
+manual, its source code, or sums of random numbers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +75,9 @@ class Case:
     num_faulty: int = 0
     is_own_data: bool = False
     """Whether the run has `data.source = "own"`, so that directions are not compared."""
-    has_other_text: bool = False
-    """Whether h1 reads Python's reference manual."""
+    texts: tuple[str, ...] = ()
+    """What h1, h2, ... read; see `_texts`. All others read the Bible."""
+    by_invite: bool = False
 
 
 def cases() -> Iterator[tuple[str, str, Case]]:
@@ -79,7 +85,7 @@ def cases() -> Iterator[tuple[str, str, Case]]:
     unlike = Case((1, 1, 2, 4), 150)
     honest = {
         "honest, steps of 1, 1, 2, 4 s": unlike,
-        "the same, one with other text": replace(unlike, is_own_data=True, has_other_text=True),
+        "the same, one with other text": replace(unlike, is_own_data=True, texts=("manual",)),
         "honest, steps of 1, 10, 10, 10 s": Case((1, 10, 10, 10), 150),
     }
     for group, case in honest.items():
@@ -99,22 +105,46 @@ def cases() -> Iterator[tuple[str, str, Case]]:
     yield "1 of 4", "sign flipped, in a run on own data", flipped
     for name, fault in FAULTS.items():
         yield "1 of 4", f"{name}, undefended", replace(one, is_robust=False, fault=fault)
+    yield from _cases_by_invite(replace(three, is_robust=True), late, flipped)
+
+
+def _cases_by_invite(alone: Case, late: Case, flipped: Case) -> Iterator[tuple[str, str, Case]]:
+    group, invited = "1 of 4, by invite", partial(replace, by_invite=True)
+    yield group, "honest alone", invited(alone)
+    yield group, "false merges from v10 on", invited(late)
+    yield group, "sign flipped, in a run on own data", invited(flipped)
+    yield group, "false merges from v10 on, not by invite", late
+    own = invited(alone, step_times_s=(1,) * 4, is_own_data=True)
+    unlike = {
+        "one reads sums, 450 s": replace(own, texts=("sums",), seconds=450),
+        "two read sums": replace(own, texts=("sums", "sums")),
+        "four texts": replace(own, texts=("manual", "code", "sums")),
+        "steps of 1, 1, 2, 4 s": replace(own, texts=("manual",), step_times_s=(1, 1, 2, 4)),
+    }
+    for name, case in unlike.items():
+        yield f"own data by invite, {name}", "honest", case
+    mixed = invited(flipped, texts=("bible", "manual"))
+    yield "own data by invite, one reads the manual", "honest alone", replace(mixed, num_faulty=0)
+    yield "own data by invite, one reads the manual", "sign flipped", mixed
 
 
 def spec_of(case: Case, seed: int) -> RunSpec:
     data = DataSpec(source="own" if case.is_own_data else "kjv", sequence_length=LENGTH)
     draft = with_defaults(RunSpec(name="faulty", seed=seed, model=MODEL, data=data))
-    return made_up_spec(draft.model_copy(update={"security": SecuritySpec(robust=case.is_robust)}))
+    security = SecuritySpec(
+        robust=case.is_robust, members_only=case.by_invite, by_invite=case.by_invite
+    )
+    return made_up_spec(draft.model_copy(update={"security": security}))
 
 
 def measure(case: Case, seed: int) -> dict[str, Any]:
     begun, spec = time.process_time(), spec_of(case, seed)
     model, fragments = build_model(spec.model, seed, LENGTH), fragments_of(spec)
-    bible, manual = _texts()
+    bible = _texts()["bible"]
+    texts = {f"h{m}": _texts()[name] for m, name in enumerate(case.texts, 1)}
 
     def trainer(name: str) -> InnerLoop:
-        text = manual if case.has_other_text and name == "h1" else bible
-        stream = TextStream(text, LENGTH, seed, name)
+        stream = TextStream(texts.get(name, bible), LENGTH, seed, name)
         return InnerLoop(copy.deepcopy(model), stream, spec.inner, fragments)
 
     honest = [Member(f"h{m}", trainer(f"h{m}"), s) for m, s in enumerate(case.step_times_s, 1)]
@@ -142,9 +172,16 @@ def measure(case: Case, seed: int) -> dict[str, Any]:
 
 
 @cache
-def _texts() -> tuple[Text, Text]:
-    manual = " ".join(" ".join(topics.values()).split()).encode()
-    return open_text(DataSpec()), split_text(manual, ByteTokenizer())
+def _texts() -> dict[str, Text]:
+    rng = Random(0)
+    pairs = ((rng.randrange(1000), rng.randrange(1000)) for _ in range(50_000))
+    others = {
+        "manual": " ".join(" ".join(topics.values()).split()),
+        "code": "".join(map(inspect.getsource, (argparse, inspect, tempfile))),
+        "sums": "".join(f"{a}+{b}={a + b};" for a, b in pairs),
+    }
+    split = {name: split_text(text.encode(), ByteTokenizer()) for name, text in others.items()}
+    return {"bible": open_text(DataSpec()), **split}
 
 
 async def _watch(swarm: VirtualSwarm, honest: list[str], seconds: int) -> dict[str, Any]:

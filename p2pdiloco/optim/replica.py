@@ -9,6 +9,7 @@ momentum: large ones are processed piece by piece, so that they can live in scra
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from random import Random
 
 import numpy as np
 
@@ -30,6 +31,7 @@ from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.optim.outer import OuterStep, outer_step
 from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
+from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import (
     candidates,
     check_finite,
@@ -286,6 +288,10 @@ class Replica:
         rule, wire = self._rule_of(record.fragment), self.wire_of(record.fragment, cut_to)
         allowed = self._wires_of(record.fragment)
         return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to, allowed)
+
+    def cosine(self, fragment: int, own: Buffer, merge: Buffer, rng: Random) -> float | None:
+        """Compares two valid payloads; see `cosine_of`."""
+        return cosine_of(self.open(fragment, own), self.open(fragment, merge), rng)
 
     def _merged(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float

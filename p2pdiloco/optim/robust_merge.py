@@ -9,7 +9,7 @@ import numpy as np
 from p2pdiloco.compress.codec import EncodedVector, encode_parts
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
-from p2pdiloco.optim.bounds import Counters, bounds_of, size_of
+from p2pdiloco.optim.bounds import Claim, bounds_of, size_of
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm_of_parts
 from p2pdiloco.optim.merge_payload import merge_payload
@@ -32,7 +32,7 @@ class RobustMerge:
 
 def robust_merge(
     deltas: Sequence[EncodedVector],
-    counters: Sequence[Counters],
+    counters: Sequence[Claim],
     fragment: Fragment,
     rule: MergeRule,
     wire: WireFormat,

@@ -4,14 +4,16 @@ A test that cannot tell makes no finding. See docs/explanation/security.md.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from random import Random
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.compress.codec import PIECE_VALUES, EncodedVector
-from p2pdiloco.optim.bounds import LENGTH_SLACK, OTHERS_MIN, STEPS_SLACK, Excess, Size, excesses_of
+from p2pdiloco.optim.bounds import LENGTH_SLACK, STEPS_SLACK, Excess, Size, excesses_of, voices_on
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor
 from p2pdiloco.protocol.suspicion import Finding
@@ -29,6 +31,18 @@ COSINE_MIN, DEVIATIONS_MIN = 0.015, 4.0
 """The others must agree by this cosine, and by so many standard deviations of a random one."""
 HARMFUL_BELOW, HELPFUL_ABOVE = 0.2, 0.5
 """Shares of the agreement among the others."""
+OPPOSED_BELOW, UNRELATED_ABOVE = -0.5, -0.2
+"""The same for changes. Other data gives 0 to 1, and a flipped sign the negative of that."""
+OPPOSED_CLARITY = 2.0
+"""So many times the least cosine that counts. Where members agree in pairs, one that is honest
+opposes a flipped partner, but hardly the median."""
+RESPONSE_VERSIONS = 16
+"""Changes are taken over at least so many versions, once there are. Over fewer, noise dominates."""
+SKETCH_VALUES = 1 << 16
+"""Chance stays near `COSINE_MIN`, and a fragment's sketches take 16 MiB for 64 contributors."""
+
+_Matrix = npt.NDArray[np.float64]
+_Sketch = npt.NDArray[np.float16]
 
 
 def size_findings(parts: Sequence[Contributor], sizes: Sequence[Size]) -> list[Finding]:
@@ -45,23 +59,101 @@ def direction_findings(
 ) -> list[Finding]:
     """Tells who disagrees with others that agree, or sends zeros while they do. All must train on
     the same data."""
-    cosines, num_values = _cosines(deltas, rng)
-    floor = max(COSINE_MIN, DEVIATIONS_MIN / math.sqrt(num_values))
-    overlap = np.array([size.density for size in sizes]) ** 0.25  # sparser payloads agree less
-    agreement = cosines / np.outer(overlap, overlap)
-    present = [i for i in range(len(parts)) if cosines[i, i]]
+    cosines, num_values = _cosines(_sampled(deltas, rng))
     findings = []
-    for i in present + [i for i, size in enumerate(sizes) if not size.norm]:
-        others = np.array([j for j in present if j != i and _are_alike(parts[i], parts[j])])
-        if len(others) < OTHERS_MIN:
-            continue
-        pairs = tuple(others[side] for side in np.triu_indices(len(others), 1))
-        own, usual = np.median(agreement[i, others]), np.median(agreement[pairs])
-        if np.median(cosines[pairs]) > floor and own < HARMFUL_BELOW * usual:
-            findings.append(Finding(PeerId(parts[i].peer), "harmful", EVIDENCE))
+    for peer, (own, usual), clarity in _agreements(parts, sizes, cosines, num_values):
+        if clarity.usual > 1 and own < HARMFUL_BELOW * usual:
+            findings.append(Finding(peer, "harmful", EVIDENCE))
         elif own > max(0, HELPFUL_ABOVE * usual):
-            findings.append(Finding(PeerId(parts[i].peer), "harmful", -EVIDENCE))
+            findings.append(Finding(peer, "harmful", -EVIDENCE))
     return findings
+
+
+class Responses:
+    """Compares how the members' contributions to one fragment change, whatever their data.
+
+    An honest member can oppose the others for good: where the model has settled between them, the
+    gradients add up to zero. But when the model moves by d, each gradient changes by its own
+    Hessian times d, and those changes agree or are unrelated. With a flipped sign they oppose.
+    """
+
+    def __init__(self, rng: Random) -> None:
+        self._seed = rng.getrandbits(64)
+        self._earlier: deque[tuple[int, dict[PeerId, _Sketch]]] = deque(maxlen=2)
+        """Two versions, so that one of them is old enough, with a sketch of each contribution."""
+
+    def findings(
+        self,
+        version: int,
+        parts: Sequence[Contributor],
+        sizes: Sequence[Size],
+        deltas: Sequence[EncodedVector],
+    ) -> list[Finding]:
+        """Tells whose change opposes those of most others, who do not oppose each other."""
+        now = dict(zip((part.peer for part in parts), self._sketches(deltas), strict=True))
+        if not self._earlier or abs(version - self._earlier[-1][0]) >= RESPONSE_VERSIONS:
+            self._earlier.append((version, now))
+        before = self._earlier[0][1]
+        known = [i for i, part in enumerate(parts) if part.peer in before]
+        if before is now or not known:
+            return []
+        parts, sizes = [parts[i] for i in known], [sizes[i] for i in known]
+        changes = np.array([now[p.peer] - before[p.peer] for p in parts], np.float64)
+        findings = []
+        for peer, (own, usual), clarity in _agreements(parts, sizes, *_cosines([changes])):
+            if clarity.own < -OPPOSED_CLARITY and own < OPPOSED_BELOW * usual < 0:
+                findings.append(Finding(peer, "harmful", EVIDENCE))
+            elif own > min(0, UNRELATED_ABOVE * usual):
+                findings.append(Finding(peer, "harmful", -EVIDENCE))
+        return findings
+
+    def _sketches(self, deltas: Sequence[EncodedVector]) -> Iterator[_Sketch]:
+        """Folds the same sample of each contribution, and scales it to length 1."""
+        rng = Random(self._seed)
+        sums = np.zeros((len(deltas), min(SKETCH_VALUES, deltas[0].shape[0])))
+        for rows in _sampled(deltas, rng):
+            for start in range(0, rows.shape[1], SKETCH_VALUES):
+                fold = rows[:, start : start + SKETCH_VALUES]
+                sums[:, : fold.shape[1]] += rng.choice((-1, 1)) * fold
+        return ((row / (np.linalg.norm(row) or 1)).astype(np.float16) for row in sums)
+
+
+def cosine_of(one: EncodedVector, other: EncodedVector, rng: Random) -> float | None:
+    """Returns the cosine on a sample, or None if `one` is zero there."""
+    cosines, _ = _cosines(_sampled([one, other], rng))
+    return float(cosines[0, 1]) if cosines[0, 0] else None
+
+
+class _Agreement(NamedTuple):
+    """Medians: of one member with the others of its speed, and of those with each other."""
+
+    own: float
+    usual: float
+
+
+def _agreements(
+    parts: Sequence[Contributor], sizes: Sequence[Size], cosines: _Matrix, num_values: int
+) -> Iterator[tuple[PeerId, _Agreement, _Agreement]]:
+    """Yields each peer's agreement corrected for density, and as a multiple of the least cosine
+    that counts."""
+    clarity = cosines / max(COSINE_MIN, DEVIATIONS_MIN / math.sqrt(num_values))
+    overlap = np.array([size.density for size in sizes]) ** 0.25  # sparser payloads agree less
+    corrected = cosines / np.outer(overlap, overlap)
+    present = [i for i in range(len(parts)) if cosines[i, i]]
+    for i in present + [i for i, size in enumerate(sizes) if not (size.norm or cosines[i, i])]:
+        if voices := voices_on(i, (j for j in present if _are_alike(parts[i], parts[j])), parts):
+            peer = PeerId(parts[i].peer)
+            yield peer, _agreement(corrected, i, voices), _agreement(clarity, i, voices)
+
+
+def _agreement(matrix: _Matrix, index: int, voices: Sequence[list[int]]) -> _Agreement:
+    columns = _by_voice(matrix, voices).T
+    pairs = _by_voice(columns, voices)[np.triu_indices(len(voices), 1)]
+    return _Agreement(float(np.median(columns[index])), float(np.median(pairs)))
+
+
+def _by_voice(rows: _Matrix, voices: Sequence[list[int]]) -> _Matrix:
+    return np.array([np.median(rows[v], axis=0) if v[1:] else rows[v[0]] for v in voices])
 
 
 def _judge(peer: PeerId, excess: Excess) -> Iterator[Finding]:
@@ -81,16 +173,22 @@ def _are_alike(one: Contributor, other: Contributor) -> bool:
     return 1 / STEPS_RATIO_MAX <= one.steps / other.steps <= STEPS_RATIO_MAX
 
 
-def _cosines(deltas: Sequence[EncodedVector], rng: Random) -> tuple[npt.NDArray[np.float64], int]:
-    """The cosines of all pairs on a sample of pieces, and the number of values in that sample."""
+def _sampled(deltas: Sequence[EncodedVector], rng: Random) -> Iterator[_Matrix]:
+    """Yields a sample of pieces, each with one row for each delta."""
     size = deltas[0].shape[0]
     starts = range(0, size, PIECE_VALUES)
-    products, num_values = np.zeros((len(deltas), len(deltas))), 0
     for start in rng.sample(starts, min(PIECES_MAX, len(starts))):
         rows = np.empty((len(deltas), min(PIECE_VALUES, size - start)))
         for index, delta in enumerate(deltas):
             rows[index] = delta[start : start + PIECE_VALUES]
-        products += rows @ rows.T
+        yield rows
+
+
+def _cosines(pieces: Iterable[_Matrix]) -> tuple[_Matrix, int]:
+    """The cosines of all pairs of rows, and the number of values in a row."""
+    products, num_values = np.zeros((1, 1)), 0
+    for rows in pieces:
+        products = products + rows @ rows.T
         num_values += rows.shape[1]
     norms = np.sqrt(products.diagonal())
     norms[norms == 0] = 1

@@ -258,6 +258,8 @@ class StateReached:
     version: int
     state_digest: str
     record: Record | None
+    cosine: float | None = None
+    """In a run that counts by invite: of the merge with our contribution, if it lists one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,6 +82,8 @@ class Contributor:
     steps: Annotated[int, Field(ge=1, lt=2**40)]
     attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
     """Every contributor of a robust run has one."""
+    member: Annotated[int, Field(ge=0, lt=CONTRIBUTORS_MAX), OMITTED_IF_EMPTY] = 0
+    """In a run that counts by invite, the synchronizer gives the keys of each invite one number."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,7 +71,10 @@ def has_possible_tokens(part: Contributor, config: NodeConfig) -> bool:
 def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> list[int]:
     """Returns the steps of each part that count. If they are `grouped`, the parts are sums."""
     steps = [part.steps for part in parts]
-    usual = max(_steps_floor(parts, config, grouped), median_low(sorted(steps)[:-1] or [0]))
+    members = {part.member for part in parts}
+    voices = [median_low(p.steps for p in parts if p.member == each) for each in members]
+    others = sorted(voices if len(voices) > 1 else steps)[:-1]
+    usual = max(_steps_floor(parts, config, grouped), median_low(others or [0]))
     most = max(STEPS_RATIO_MAX * usual, _planned_steps(1, config))
     return [min(num, most) for num in steps]
 
@@ -114,6 +117,8 @@ def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | 
     parts = record.contributors
     if len({part.peer for part in parts}) < len(parts):
         return "it lists a contributor twice"
+    if not config.by_invite and any(part.member for part in parts):
+        return "it groups its contributors in a run that does not count by invite"
     if record.tokens < 1 or record.discounted < discount_min(parts, config, bool(record.groups)):
         return "it counts more tokens than its contributors can have"
     if record.norm > record.norm_limit > 0:

@@ -151,7 +151,9 @@ class CatchUpHandlers:
                 f"{short_id(record.synchronizer)}"
             )
         self._shell.merged()
-        self._shell.post(events.StateReached(p, version, state.digest, record))
+        compares = self._shell.node.state.config.by_invite
+        cosine = await self._storage.cosine_with_own(record, payload) if compares else None
+        self._shell.post(events.StateReached(p, version, state.digest, record, cosine))
 
 
 async def fetch_checked(

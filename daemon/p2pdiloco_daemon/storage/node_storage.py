@@ -21,6 +21,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from random import SystemRandom
 from typing import Any, ParamSpec, TypeVar
 
 from p2pdiloco.compress.codec import EncodedVector, wire_among
@@ -275,6 +276,13 @@ class NodeStorage:
         if digest := await self._digest(own.payload):
             self._keep_for_audits(own.round, {digest: own.payload})
         return digest
+
+    async def cosine_with_own(self, record: Record, payload: Buffer) -> float | None:
+        """Compares a valid merge with our contribution, if it lists one."""
+        own, p = self._contributions.get(record.fragment), record.fragment
+        if not (own and own.round.version == record.version and record.tokens_of(self.me)):
+            return None
+        return await self.compute(self.replica.cosine, p, own.payload, payload, SystemRandom())
 
     async def _digest(self, payload: Buffer) -> str:
         return await self.compute(payload_digest, payload) if self.replica.is_robust else ""

@@ -5,9 +5,10 @@ anybody who fetches them. Nobody takes a dispute on trust. Each member draws its
 the synchronizer cannot foresee.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from statistics import median_high
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, invites, verdicts
@@ -26,6 +27,11 @@ more."""
 AUDITS_PER_ODD_MERGE = 2.0
 """The expected audits of a merge that is final, stands out, or comes from an untried
 synchronizer."""
+AUDITS_PER_UNLIKE_MERGE = 4.0
+"""The same for a merge that has far less of the contributions than usual. That is seen without a
+download, so a merge that turns the model round is audited at once."""
+COSINES_KEPT, COSINE_FALL_MIN = 7, 0.05
+"""Far less is under half the median of so many earlier cosines, and this much under it."""
 UNTRIED_MEMBERS_MAX = 8
 """In a larger swarm most synchronizers are untried by most members."""
 TOKENS_LEAP = 4
@@ -53,6 +59,7 @@ class Auditor:
         self._on_conviction = on_conviction
         self._running: dict[str, _Audit] = {}
         self._tried: set[PeerId] = set()
+        self._cosines = [deque[float](maxlen=COSINES_KEPT) for _ in node.registers]
         self._is_included = False
         """Whether we were in the last merge that another node made of several members."""
         self._told = Backoff(REPEAT_S, REPEAT_MAX_S)
@@ -62,9 +69,11 @@ class Auditor:
     def is_busy(self) -> bool:
         return bool(self._running)
 
-    def merge_applied(self, register: QuorumRegister, record: Record, is_news: bool) -> None:
+    def merge_applied(
+        self, register: QuorumRegister, record: Record, is_news: bool, cosine: float | None = None
+    ) -> None:
         """Takes note of another member's merge, and may audit it. One that `is_news` was made
-        while we were there."""
+        while we were there. `cosine` compares it with our contribution."""
         node, maker = self.node, record.synchronizer
         if not node.config.is_robust or not node.ready or maker == node.me:
             return
@@ -77,6 +86,8 @@ class Auditor:
         if others and node.me not in others:
             return
         wanted = AUDITS_PER_ODD_MERGE if self._is_odd(register, record) else AUDITS_PER_MERGE
+        if cosine is not None and self._is_unlike_ours(record.fragment, cosine):
+            wanted = AUDITS_PER_UNLIKE_MERGE
         if node.rng.random() * node.count_members(others or node.membership.members) < wanted:
             self.audit(record)
 
@@ -172,6 +183,12 @@ class Auditor:
         parent = register.chain.record(record.version - 1) if register.chain else None
         leaps = parent is not None and record.tokens > TOKENS_LEAP * parent.tokens
         return leaps or 2 * record.norm > record.norm_limit > 0
+
+    def _is_unlike_ours(self, fragment: int, cosine: float) -> bool:
+        earlier = self._cosines[fragment]
+        usual = median_high(earlier or [0.0])
+        earlier.append(cosine)
+        return cosine < min(usual / 2, usual - COSINE_FALL_MIN)
 
     def _judge_company(self, register: QuorumRegister, record: Record, is_alone: bool) -> None:
         """Gathers evidence against a synchronizer that merges only itself, and so escapes every

@@ -281,7 +281,7 @@ class Follower(StateFetcher):
             if pursuit.is_news:
                 self.synchronizer.announcer.announce(event.record, pursuit.source)
             if pursuit.catch_up.snapshot is None and pursuit.target - event.version < AUDITED_LAG:
-                self.auditor.merge_applied(register, event.record, pursuit.is_news)
+                self.auditor.merge_applied(register, event.record, pursuit.is_news, event.cosine)
         register.failures = 0
         if event.version == pursuit.target:
             register.pursuit = None

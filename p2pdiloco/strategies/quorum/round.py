@@ -32,6 +32,7 @@ class RoundStage(enum.Enum):
 class Pulled:
     tokens: int
     steps: int
+    invite: str = ""
 
 
 @dataclass
@@ -82,9 +83,10 @@ class Round:
     @property
     def parts(self) -> tuple[Contributor, ...]:
         """The contributors that were pulled and not left out."""
+        number = sorted({got.invite for got in self.pulled.values()}).index
         return tuple(
-            Contributor(peer, got.tokens, got.steps, self.reports[peer].attestation)
-            for peer, got in sorted(self.pulled.items())
+            Contributor(p, got.tokens, got.steps, self.reports[p].attestation, number(got.invite))
+            for p, got in sorted(self.pulled.items())
         )
 
     def leave_out(self, peer: PeerId, reason: str) -> None:

@@ -316,7 +316,8 @@ class Synchronizer:
                 self.node.refuse(reason, event.peer)
                 round_.pull_failed(event.peer, reason)
             else:
-                round_.pull_done(event.peer, Pulled(event.tokens, event.steps))
+                invite = self.node.invite_of(event.peer) if self.node.config.by_invite else ""
+                round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite))
 
     def pull_failed(self, event: events.PullFailed) -> None:
         if event.hostile:

@@ -21,6 +21,7 @@ pytestmark = [
 class Work(NamedTuple):
     tokens: int
     steps: int
+    member: int = 0
 
 
 SIZE = 9000

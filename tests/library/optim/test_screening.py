@@ -1,5 +1,6 @@
 """Bounds and findings single out a faulty contribution, and spare honest ones."""
 
+from dataclasses import replace
 from random import Random
 
 import numpy as np
@@ -7,7 +8,7 @@ import pytest
 
 from p2pdiloco.compress.codec import EncodedVector, encode
 from p2pdiloco.optim.bounds import Bound, Size, bounds_of, size_of
-from p2pdiloco.optim.screening import direction_findings, size_findings
+from p2pdiloco.optim.screening import Responses, direction_findings, size_findings
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Contributor
 
@@ -56,3 +57,42 @@ def test_only_the_fault_is_found(signal: int, scale: int, steps: int, faults: li
 def test_a_fast_member_is_not_blamed_for_its_lead_in_the_warm_up() -> None:
     found = size_findings(parts_of(10, 1, 1), [Size(80), Size(1), Size(1)])
     assert all(finding.evidence < 0 for finding in found)
+
+
+def grouped(parts: list[Contributor], *members: int) -> list[Contributor]:
+    return [replace(part, member=each) for part, each in zip(parts, members, strict=True)]
+
+
+def test_ten_keys_of_one_member_are_bounded_by_three_other_members() -> None:
+    parts, sizes = grouped(parts_of(*[1] * 13), 1, 2, 3, *[0] * 10), [Size(1)] * 3 + [Size(10)] * 10
+    assert [bound.scale for bound in bounds_of(parts, sizes)] == [1] * 3 + [0.2] * 10
+    assert {int(f.peer) for f in size_findings(parts, sizes) if f.evidence > 0} == {*range(3, 13)}
+
+
+def test_of_two_members_each_is_compared_only_with_its_own_keys() -> None:
+    parts, sizes = grouped(parts_of(1, 1, 1, 1), 1, 0, 0, 0), [Size(10), Size(10), Size(1), Size(1)]
+    assert [bound.scale for bound in bounds_of(parts, sizes)] == [1, 0.2, 1, 1]
+
+
+def test_ten_flipped_keys_of_one_member_do_not_set_the_direction() -> None:
+    flipped, *honest = deltas_of(1, -1)
+    parts, deltas = grouped(parts_of(*[6] * 13), 1, 2, 3, *[0] * 10), honest + [flipped] * 10
+    found = direction_findings(parts, [size_of(delta) for delta in deltas], deltas, Random(0))
+    assert {int(f.peer) for f in found if f.evidence > 0} == {*range(3, 13)}
+
+
+@pytest.mark.parametrize(
+    ("lasting", "response", "found"), [(-3, 1, []), (-3, 0, []), (-1, -1, ["0"])]
+)
+def test_on_own_data_only_an_opposed_response_is_evidence(
+    lasting: int, response: int, found: list[str]
+) -> None:
+    rng, responses, parts = np.random.default_rng(0), Responses(Random(0)), parts_of(6, 6, 6, 6)
+    pull = rng.standard_normal(150_000, np.float32)
+    for version in (1, 2):
+        move, *noise = rng.standard_normal((5, pull.size), np.float32)
+        signals = [lasting * pull + response * move, *[pull + move] * 3]
+        payloads = [encode(a + b, "sparse") for a, b in zip(signals, noise, strict=True)]
+        deltas = [EncodedVector(each, pull.size, "sparse") for each in payloads]
+        findings = responses.findings(version, parts, [size_of(each) for each in deltas], deltas)
+    assert len(findings) == 4 and [f.peer for f in findings if f.evidence > 0] == found

@@ -100,3 +100,10 @@ def test_a_record_keeps_the_limits_that_follow_from_its_parent() -> None:
 def test_the_norm_limit_follows_the_norms_slowly() -> None:
     assert next_norm_limit(0.0, 0.0) == 0
     assert [next_norm_limit(norm, 10.0) for norm in (0.0, 3.0, 10.0)] == [8.0, 12.0, 20.0]
+
+
+def test_keys_of_one_member_do_not_vouch_for_each_others_steps() -> None:
+    honest, keys = Contributor(B, 1, 1, member=1), [Contributor(B, 1, 10**6)] * 10
+    assert counted_steps(keys, CONFIG, False) == [10**6] * 10
+    alone = counted_steps([honest, keys[0]], CONFIG, False)
+    assert set(counted_steps([honest, *keys], CONFIG, False)) == set(alone) and max(alone) < 10**6

@@ -7,10 +7,10 @@ from random import SystemRandom
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.optim.bounds import OTHERS_MIN, size_of
-from p2pdiloco.optim.screening import direction_findings, size_findings
+from p2pdiloco.optim.screening import Responses, direction_findings, size_findings
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor, describe
+from p2pdiloco.protocol.lineage import describe
 from p2pdiloco.strategies.quorum.contributor import NO_NEW_STEP
 from p2pdiloco_bootstrap.http.peer_api import Contribution
 from p2pdiloco_daemon.learner import learner as learners
@@ -181,6 +181,7 @@ class Screener:
         self._shell = shell
         self._shares_data = shares_data
         self._is_busy = False
+        self._responses = [Responses(SystemRandom()) for _ in shell.storage.replica.fragments]
 
     def start(self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]) -> None:
         """Returns at once. It abstains in rl, where an honest step may have no gradient, and for
@@ -190,16 +191,23 @@ class Screener:
         if self._is_busy or abstains or len(action.parts) <= OTHERS_MIN:
             return
         self._is_busy = True
-        self._shell.start(self._screen(action.parts, deltas), f"screen {action.round}")
+        self._shell.start(self._screen(action, deltas), f"screen {action.round}")
 
-    async def _screen(self, parts: Sequence[Contributor], deltas: Sequence[EncodedVector]) -> None:
+    async def _screen(
+        self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]
+    ) -> None:
         """Each payload is a job of its own, so that merges get the worker thread in between."""
-        compute, me = self._shell.storage.compute, self._shell.node.state.me
+        compute, node, parts = self._shell.storage.compute, self._shell.node.state, action.parts
         try:
             sizes = [await compute(size_of, delta) for delta in deltas]
             findings = await compute(size_findings, parts, sizes)
             if self._shares_data:
                 findings += await compute(direction_findings, parts, sizes, deltas, SystemRandom())
+            elif node.config.by_invite:
+                compare = self._responses[action.round.fragment].findings
+                findings += await compute(compare, action.round.version, parts, sizes, deltas)
         finally:
             self._is_busy = False
-        self._shell.post(events.ContributionsScreened(tuple(f for f in findings if f.peer != me)))
+        self._shell.post(
+            events.ContributionsScreened(tuple(f for f in findings if f.peer != node.me))
+        )
