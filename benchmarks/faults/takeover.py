@@ -2,20 +2,22 @@
 
     python -m benchmarks.faults.takeover [--seeds N] [PART ...]
 
-The parts are `attacks` and `churn`; one that is not named keeps its stored result. Both run in the
-simulator with kills and partitions, counted by invite and, as runs of 0.2.0 are, by key. A broken
-promise, such as an honest member that is named, ends the run and names its seed.
+The parts are `attacks`, `churn`, and `long-stays`, which is churn ten times as slow on a tenth of
+the seeds. Those that are not named keep their stored results. All run in the simulator with kills
+and partitions, counted by invite and, as runs of 0.2.0 are, by key. A broken promise, such as an
+honest member that is named, ends the run and names its seed.
 """
 
 import argparse
 from statistics import fmean
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from p2pdiloco.simulation.takeover import ATTACKS, run_churn_trial, run_takeover_trial
+from p2pdiloco.simulation.takeover import ATTACKS, ONLINE_S, run_churn_trial, run_takeover_trial
 
 OUTPUT = RESULTS / "takeover"
 BY_KEY_SEEDS = 10
 """The attacks on runs that count by key show only that they are real."""
+LONGER = 10
 
 Rows = list[list[str]]
 
@@ -35,21 +37,30 @@ def attacks(num_seeds: int) -> Rows:
     return rows
 
 
-def churn(num_seeds: int) -> Rows:
-    rows = [["Honest members come and go, counted by", "trials", "tokens merged, mean", "least"]]
-    for by_invite in (True, False):
-        shares = [run_churn_trial(seed, by_invite) for seed in range(num_seeds)]
-        rows.append(
-            [_rule(by_invite), str(num_seeds), f"{fmean(shares):.1%}", f"{min(shares):.1%}"]
-        )
+def churn(num_seeds: int, online_s: float = ONLINE_S) -> Rows:
+    shares: dict[bool, list[tuple[float, float]]] = {True: [], False: []}
+    for seed in range(num_seeds):
+        ours, by_key = (run_churn_trial(seed, rule, online_s) for rule in (True, False))
+        shares[ours.world.swarm.has_observer].append((ours.share, by_key.share))
+    title = f"Honest members, online for {online_s:.0f} s at a time"
+    rows = [[title, "trials", "merged, by invite", "by key", "points lost"]]
+    for name, pairs in zip(("with", "without"), shares.values(), strict=True):
+        if pairs:
+            new, old = map(fmean, zip(*pairs, strict=True))
+            cells = f"{new:.1%}", f"{old:.1%}", f"{100 * (old - new):.1f}"
+            rows.append([f"{name} a first peer", str(len(pairs)), *cells])
     return rows
+
+
+def long_stays(num_seeds: int) -> Rows:
+    return churn(max(1, num_seeds // LONGER), LONGER * ONLINE_S)
 
 
 def _rule(by_invite: bool) -> str:
     return "invite" if by_invite else "key"
 
 
-PARTS = {"attacks": attacks, "churn": churn}
+PARTS = {"attacks": attacks, "churn": churn, "long-stays": long_stays}
 
 
 def main() -> None:

@@ -116,7 +116,7 @@ class FragmentProgress(Generic[RoundT]):
     unchecked: dict[str, int] = field(default_factory=dict)
     """The versions of that work, by digest."""
     awaits_check: bool = False
-    """Whether lone work is on offer that will be fetched once the check is ready for it."""
+    """Whether lone work is on offer that the check under way has yet to fetch."""
     first_try: tuple[int, float] = (-1, 0.0)
     """The version on which we last wanted a round with a second member, and since when."""
 

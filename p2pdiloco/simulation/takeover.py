@@ -30,9 +30,9 @@ RUN_S = 150.0
 ATTACK_AT_S, FORGE_S = 45.0, 4.0
 NIGHT_S = (40.0, 70.0)
 """In two trials of three, all honest members or all but one are away this long as it begins."""
-CHURN_S, ONLINE_S, OFFLINE_S = 600.0, 60.0, 120.0
-"""Members come and go for the first time, and stay for the others on average. So none is online a
-fifth of the time, and one two fifths."""
+ONLINE_S, NUM_SESSIONS = 60.0, 10
+"""Members stay this long on average and are away twice as long, for so many times this. None is
+online a fifth of the time, and one two fifths."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +43,14 @@ class Takeover:
     world: World
     num_ruined: int
     shortfall: float
+
+
+@dataclass(frozen=True, slots=True)
+class Churn:
+    """`share` of the members' tokens is merged once all are back."""
+
+    world: World
+    share: float
 
 
 class Forger:
@@ -77,14 +85,15 @@ class Forger:
         if self._attack != ATTACKS[2]:
             world.model_checks.ruined.add(record.digest)
         machine.forged.add(record.payload_digest)
-        world.handle(machine, events.MessageArrived(self._keys[-1], Committed(record)))
+        shown = credential_for(self._keys[-1], machine.credential.invite)
+        world.handle(machine, events.MessageArrived(shown.peer, Committed(record), shown))
         world.at(world.now + 0.1, partial(self._forge, fragment, num_merges - 1, life))
 
     def _tokens(self, parent: Record | None, end: int) -> int:
-        """What the member could have trained meanwhile, or all that the run lacks."""
+        """All that the run lacks, or for the head so few that only the loss can tell."""
         learner, total = self._machine.learner, parent.tokens_total if parent else 0
-        plausible = int(FORGE_S / learner.step_s) * learner.tokens_per_step
-        return end - total if self._attack == ATTACKS[2] else plausible
+        trainable = int(FORGE_S / learner.step_s) * learner.tokens_per_step
+        return (trainable, NUM_KEYS, end - total)[ATTACKS.index(self._attack)]
 
     def _record_after(self, fragment: int, parent: Record | None, end: int) -> Record:
         world, config = self._world, self._world.node(self._machine.name).state.config
@@ -145,7 +154,7 @@ def run_takeover_trial(
     """One member of four attacks from some time on until the run ends, during kills and partitions.
     For a heavier lineage it is cut off at first."""
     rng = random.Random(seed)
-    world = _new_world(seed, by_invite, trace)
+    world = new_members(seed, by_invite, trace)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
     speed = sum(m.learner.tokens_per_step / m.learner.step_s for m in members)
     world.swarm = replace(world.swarm, end_tokens=int(RUN_S * speed))
@@ -163,25 +172,29 @@ def run_takeover_trial(
     world.at(ATTACK_AT_S, forger.begin)
     judged = [machine for machine in world.machines.values() if machine is not faulty]
     run_until(world, calm_from + 3 * RUN_S + END_S, partial(_have_ended, world, judged))
+    if not any(record.parent in forger.forged for record in world.records.values()):
+        raise world.checkers.broken(faulty.name, "its own node has not followed its forgeries")
     models = [_final_heads(world, machine) for machine in judged]
     num_ruined = sum(any(map(world.model_checks.is_ruined, heads)) for heads in models)
     trained = min(_real_tokens(world, head, forger.forged) for heads in models for head in heads)
     return Takeover(world, num_ruined, max(0.0, 1 - trained / (world.swarm.end_tokens or 1)))
 
 
-def run_churn_trial(seed: int, by_invite: bool = True, trace: Trace | None = None) -> float:
-    """Four honest members come and go, by kills or in order, and are partitioned twice. Returns
-    the share of their tokens that is merged once all are back."""
-    rng, world = random.Random(seed), _new_world(seed, by_invite, trace)
+def run_churn_trial(
+    seed: int, by_invite: bool = True, online_s: float = ONLINE_S, trace: Trace | None = None
+) -> Churn:
+    """Four honest members come and go, by kills or in order, and are partitioned twice."""
+    rng, world = random.Random(seed), new_members(seed, by_invite, trace)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
     schedule: list[tuple[float, faults.Fault]] = []
+    total_s = NUM_SESSIONS * online_s
     for machine in members:
-        at = rng.expovariate(1 / ONLINE_S)
-        while at < CHURN_S:
-            away_s = min(rng.expovariate(1 / OFFLINE_S), CHURN_S - at)
+        at = rng.expovariate(1 / online_s)
+        while at < total_s:
+            away_s = min(rng.expovariate(1 / (2 * online_s)), total_s - at)
             schedule.append((at, rng.choice((faults.Crash, faults.Leave))(machine.name, away_s)))
-            at += away_s + rng.expovariate(1 / ONLINE_S)
-    for begins in (rng.uniform(0, CHURN_S / 3), rng.uniform(CHURN_S / 2, CHURN_S * 5 / 6)):
+            at += away_s + rng.expovariate(1 / online_s)
+    for begins in (rng.uniform(0, total_s / 3), rng.uniform(total_s / 2, total_s * 5 / 6)):
         cut_off = rng.choice(members).name
         schedule.append((begins, faults.Partition((cut_off,), rng.uniform(5, 60))))
     world.start_all()
@@ -189,10 +202,11 @@ def run_churn_trial(seed: int, by_invite: bool = True, trace: Trace | None = Non
     finish(world, ADAPTIVE_RESUME_S)
     heads = world.node(members[0].name).state.heads
     trained = sum(m.learner.steps_total * m.learner.tokens_per_step for m in members)
-    return sum(head.tokens_total for head in heads) / len(heads) / trained
+    return Churn(world, sum(head.tokens_total for head in heads) / len(heads) / trained)
 
 
-def _new_world(seed: int, by_invite: bool, trace: Trace | None) -> World:
+def new_members(seed: int, by_invite: bool = True, trace: Trace | None = None) -> World:
+    """Half of these worlds have a first peer that follows the run."""
     swarm = new_world(seed, "scaled", NUM_MEMBERS).swarm
     return World(seed, replace(swarm, by_invite=by_invite), trace)
 

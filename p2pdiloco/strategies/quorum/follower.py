@@ -53,7 +53,7 @@ class Follower(StateFetcher):
         self.rollbacks = Rollbacks(node, self._replace_lineage)
         self.going_back = GoingBack(node, self._replace_lineage)
         self.auditor = Auditor(node, self.rollbacks.review_all)
-        self.check = ModelCheck(node, self.rollbacks.void)
+        self.check = ModelCheck(node, self.rollbacks.void, self.ask)
 
     def _replace_lineage(self, register: QuorumRegister) -> None:
         self._distrust(register)
@@ -152,7 +152,7 @@ class Follower(StateFetcher):
         except PeerError as error:
             node.refuse(str(error), event.peer)
             return
-        if self._forked(register, event.records):
+        if self._forked(register, event.records) or self._lacks_snapshot(register, event):
             self._fetch(register, event.peer, max(0, register.version - RECORDS_KEPT))
         elif (records := sound_part(node, register, event)) is None:
             self.back_off(register, event.peer, "its lineage may not be followed")
@@ -166,7 +166,7 @@ class Follower(StateFetcher):
         records, reason = self.check.admitted(register, page)
         if len(records) == len(page.records):
             return page.records
-        if records and register.gains_from(records[-1].weight):
+        if reason and records and register.gains_from(records[-1].weight):
             return tuple(records)
         if reason and register.asked is None:
             self.back_off(register, page.peer, reason)
@@ -214,6 +214,14 @@ class Follower(StateFetcher):
         if not chain or register.asked_after <= chain.base:
             return False
         return chain.common_version(records) is None
+
+    def _lacks_snapshot(self, register: QuorumRegister, page: events.RecordsFetched) -> bool:
+        """Whether older records are needed, for a snapshot before one that is not credible."""
+        chain = register.chain
+        if not chain or register.asked_after <= max(0, chain.version - RECORDS_KEPT):
+            return False
+        is_behind = chain.common_version(page.records) == chain.version and not register.distrusted
+        return not is_behind and lone_work.credible_snapshots(self.node, page) != page.snapshots
 
     def _had_nothing_newer(self, register: QuorumRegister, peer: PeerId) -> None:
         """Backs off from a donor that had nothing newer, unless we have caught up meanwhile."""

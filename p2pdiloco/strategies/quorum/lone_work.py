@@ -99,7 +99,7 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
         return page.snapshots
     if _is_target(node, last):
         return page.snapshots
-    return [each for each in page.snapshots if each.version != last.version]
+    return tuple(each for each in page.snapshots if each.version != last.version)
 
 
 def _is_trusted(node: QuorumState, record: Record) -> bool:

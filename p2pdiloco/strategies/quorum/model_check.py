@@ -4,8 +4,8 @@
              keeps a fallback,  fetches    scores  \\--> RETURNING --> IDLE
              scores the model   the work   again        loads the fallback
 
-A trial is about one member. The learner trains throughout, but a fragment on trial takes no part
-in rounds: an attestation would vouch for it.
+The learner trains throughout, but a fragment on trial takes no part in rounds: an attestation would
+vouch for it.
 """
 
 import enum
@@ -48,14 +48,23 @@ class Stage(enum.Enum):
 
 
 class ModelCheck:
-    """`void` has a register load an earlier state, from a version on and for a reason."""
+    """`void` has a register load an earlier state, from a version on and for a reason. `ask` has it
+    ask a donor again."""
 
-    def __init__(self, node: QuorumState, void: Callable[[QuorumRegister, int, str], None]) -> None:
-        self.node, self._void = node, void
+    def __init__(
+        self,
+        node: QuorumState,
+        void: Callable[[QuorumRegister, int, str], None],
+        ask: Callable[[QuorumRegister, PeerId], None],
+    ) -> None:
+        self.node, self._void, self._ask = node, void, ask
         self.stage = Stage.IDLE
         self._speeds = [Speeds() for _ in node.registers]
         self._started_at = node.now
-        self._invite = self._reason = ""
+        self._makers: list[PeerId] = []
+        """The invites on trial."""
+        self._donors: dict[int, PeerId] = {}
+        self._reason = ""
         self._duration_s = self._following_since = 0.0
         self._is_kept: bool | None = None
         self._is_scoring = False
@@ -87,14 +96,14 @@ class ModelCheck:
             return records, ""
         reason = self._why_refused(register, work)
         if not reason and (
-            self._is_only_member(register, work) or self._take(register, work, records)
+            self._is_only_member(register, work) or self._take(register, work, page)
         ):
             return records, ""
         return [record for record in records if record.version < work.start], reason
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
         """Whether an announced head would only be kept waiting once more."""
-        is_waiting = register.awaits_check and self.stage is not Stage.FOLLOWING
+        is_waiting = register.index in self._donors and self.stage is not Stage.FOLLOWING
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
     def _why_refused(self, register: QuorumRegister, work: LoneWork) -> str:
@@ -114,26 +123,39 @@ class ModelCheck:
         node = self.node
         if not node.config.is_observer or register.checked:
             return False
-        is_new = not head_of(register.chain).tokens_witnessed
+        head = register.chain.head if register.chain else None
+        is_new = head is None or (head.invite == work.invite and not head.tokens_witnessed)
         return is_new and node.training_invites() <= {work.invite}
 
-    def _take(self, register: QuorumRegister, work: LoneWork, records: Sequence[Record]) -> bool:
+    def _take(self, register: QuorumRegister, work: LoneWork, page: events.RecordsFetched) -> bool:
         """Whether the work can be fetched now. Begins its trial if none is under way."""
         if self.node.going_back:
             return False  # half of the model would be no fallback, and no score to compare with
         if self.stage is Stage.IDLE:
-            self._begin(work)
-        if work.invite != self._invite or self.stage is Stage.RETURNING:
+            self._begin()
+        if self.stage is Stage.RETURNING or not self._joins(PeerId(work.invite)):
+            self._fetched.add(register.index)
             return False
         self._duration_s = max(self._duration_s, work.duration_s)
-        register.awaits_check = self.stage is not Stage.FOLLOWING
-        if register.awaits_check:
+        register.awaits_check = True
+        if self.stage is not Stage.FOLLOWING:
+            self._donors[register.index] = page.peer
             return False
         register.checked = register.checked or head_of(register.chain)
         held = register.chain.records if register.chain else ()
         earlier = (r for r in held if r.digest in register.unchecked)
-        new = (r for r in records if r.version >= work.start)
+        new = (r for r in page.records if r.version >= work.start)
         register.unchecked = {record.digest: record.version for record in (*earlier, *new)}
+        return True
+
+    def _joins(self, invite: PeerId) -> bool:
+        """Fragments that several members left behind are tried together. A member that has failed
+        before is tried alone, or it could spoil the others' trials for ever."""
+        if invite not in self._makers:
+            has_failed = any(map(self.node.refused_work.count, [invite, *self._makers]))
+            if self._makers and (has_failed or self.stage is Stage.SCORING):
+                return False
+            self._makers.append(invite)
         return True
 
     # ---------------------------------------------------------------- the trial
@@ -141,6 +163,7 @@ class ModelCheck:
     def reached(self, register: QuorumRegister) -> None:
         """Notes that a catch-up has ended."""
         self._fetched.add(register.index)
+        register.awaits_check = False
 
     def kept(self, event: events.FallbackKept) -> None:
         self._is_kept = not event.failure
@@ -160,7 +183,7 @@ class ModelCheck:
         else:
             self._judge(event.loss)
 
-    def poll(self) -> None:
+    def poll(self, beats: bool) -> None:
         if self.stage is Stage.IDLE:
             return
         if self._epoch != self.node.epoch:  # the owner's rollback replaces the work anyway
@@ -168,6 +191,8 @@ class ModelCheck:
             return
         for register in self._on_trial:
             self._release(register)
+        if beats and self.stage in (Stage.PREPARING, Stage.FOLLOWING):
+            self._hold_the_rest()
         if self.stage is Stage.PREPARING:
             self._prepare()
         elif self.stage is Stage.FOLLOWING:
@@ -183,11 +208,17 @@ class ModelCheck:
     def _on_trial(self) -> list[QuorumRegister]:
         return [register for register in self.node.registers if register.checked]
 
-    def _begin(self, work: LoneWork) -> None:
-        self.stage, self._invite, self._duration_s = Stage.PREPARING, work.invite, 0.0
+    def _begin(self) -> None:
+        self.stage, self._makers, self._duration_s = Stage.PREPARING, [], 0.0
         self._is_kept, self._before, self._num_failures = None, None, 0
-        self._score_at, self._epoch = self.node.now, self.node.epoch
+        self._score_at, self._epoch, self._fetched = self.node.now, self.node.epoch, set()
         self.node.do(KeepFallback())
+
+    def _hold_the_rest(self) -> None:
+        """A merge with others would outweigh lone work that is not fetched yet."""
+        for register in self.node.registers:
+            if register.index not in self._fetched and self.node.better_heads(register):
+                register.awaits_check = True
 
     def _prepare(self) -> None:
         node = self.node
@@ -200,17 +231,29 @@ class ModelCheck:
         elif self._score_at is None:
             self.stage, self._following_since = Stage.FOLLOWING, node.now
             self._fetched, self._num_failures = set(), 0
+            while self._donors:
+                fragment, donor = self._donors.popitem()
+                self._ask(node.registers[fragment], donor)
 
     def _follow(self) -> None:
         """Fragments of different ages score badly together, so all are fetched first."""
         node = self.node
         waited_s = node.now - self._following_since
         lacking = (r for r in node.registers if r.index not in self._fetched)
-        is_partial = any(r.busy or node.better_heads(r) for r in lacking)
-        if is_partial and waited_s < min(max(self._duration_s, FOLLOW_S[0]), FOLLOW_S[1]):
+        if any(r.busy or (r.awaits_check and self._is_on_offer(r)) for r in lacking):
+            if waited_s < min(max(self._duration_s, FOLLOW_S[0]), FOLLOW_S[1]):
+                return
+            self._refuse("it could not be fetched in time")
+        elif node.config.is_observer and not node.is_ending and waited_s < OBSERVER_S:
             return
-        if not node.config.is_observer or node.is_ending or waited_s > OBSERVER_S:
-            self.stage, self._score_at = Stage.SCORING, node.now
+        self.stage, self._score_at = Stage.SCORING, node.now
+
+    def _is_on_offer(self, register: QuorumRegister) -> bool:
+        """Unlike `better_heads`, this counts a donor that has failed a few times."""
+        node = self.node
+        heard = node.membership.recent_heartbeats(node.now)
+        heads = (h.heads[register.index] for m, h in heard if node.cooled_down(m.peer))
+        return any(map(register.gains_from_head, heads))
 
     def _score_if_due(self) -> None:
         node = self.node
@@ -244,9 +287,11 @@ class ModelCheck:
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
         if rise <= RISE_MAX:
             self._rise = rise
-            self.node.refused_work.forgive(PeerId(self._invite))
+            for invite in self._makers:
+                if self.node.refused_work.over(invite, self.node.now):
+                    self.node.refused_work.forgive(invite)
             if not self.node.config.is_observer:
-                self.node.note(f"what invite {self._invite[:8]} trained alone is kept: {losses}")
+                self.node.note(f"{self._work} is kept: {losses}")
             self._end()
         else:
             self._refuse(losses)
@@ -254,10 +299,13 @@ class ModelCheck:
             self._stop_waiting()
 
     def _refuse(self, reason: str) -> None:
-        node, self._reason = self.node, sentence(reason)
-        pause_s = node.refused_work.begin(PeerId(self._invite), node.now)
-        what = f"what invite {self._invite[:8]} trained alone"
-        node.note(f"{what} is refused for {pause_s:.0f} s: {self._reason}")
+        node = self.node
+        pause_s = min(node.refused_work.begin(invite, node.now) for invite in self._makers)
+        node.note(f"{self._work} is refused for {pause_s:.0f} s: {sentence(reason)}")
+
+    @property
+    def _work(self) -> str:
+        return f"the lone work of invite {' and '.join(invite[:8] for invite in self._makers)}"
 
     def _go_back(self) -> None:
         for register in self._on_trial:
@@ -272,6 +320,7 @@ class ModelCheck:
             register.checked, register.unchecked = None, {}
 
     def _stop_waiting(self) -> None:
+        self._donors.clear()
         for register in self.node.registers:
             register.awaits_check = False
 

@@ -6,6 +6,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.policies import Moment
 from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.membership import REPORTERS_MAX
 from p2pdiloco.protocol.state import Lease
 from p2pdiloco.protocol.wire import (
@@ -67,6 +68,8 @@ class QuorumStrategy(Strategy):
 
     def ledger_restored(self) -> None:
         self.fetcher.rollbacks.resume()
+        for register in self.state.registers if self.state.config.by_invite else ():
+            self.state.ledger.lose_after(register.index, register.version, BRANCH)  # a fallback
 
     def before_event(self) -> None:
         self._beats = self.heartbeats.is_due
@@ -88,7 +91,7 @@ class QuorumStrategy(Strategy):
         self._answer_early()
         contributor.resume_for_last_step(self.state)
         self.fetcher.rollbacks.poll(beats)
-        self.fetcher.check.poll()
+        self.fetcher.check.poll(beats)
         self.synchronizer.poll()
         self.synchronizer.announcer.poll()
 

@@ -1,0 +1,112 @@
+"""In a run that counts by invite, one member cannot take the run, and a lone one trains on."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pdiloco.protocol.wire import head_of
+from p2pdiloco.simulation.faults import FullDisk
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.schedule import inflict
+from p2pdiloco.simulation.takeover import (
+    ATTACKS,
+    Forger,
+    new_members,
+    run_churn_trial,
+    run_takeover_trial,
+)
+from p2pdiloco.simulation.world import World
+
+MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 10)]
+WITH_FIRST_PEER, WITHOUT = 3, 1
+
+
+@pytest.mark.parametrize("seed", [1, *MORE_SEEDS])
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_no_honest_member_ends_ruined_or_early(attack: str, seed: int) -> None:
+    outcome = run_takeover_trial(seed, attack)
+    assert outcome.num_ruined == 0 and outcome.shortfall <= 0.05
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_the_same_attacks_take_a_run_that_counts_by_key(attack: str) -> None:
+    outcome = run_takeover_trial(1, attack, by_invite=False)
+    assert outcome.num_ruined or outcome.shortfall > 0.05
+
+
+@pytest.mark.parametrize("seed", [1, *MORE_SEEDS])
+def test_members_that_come_and_go_agree_and_name_nobody(seed: int) -> None:
+    assert run_churn_trial(seed).share > 0.5
+
+
+def left_alone(seed: int) -> tuple[World, Machine, list[Machine]]:
+    """Four have trained together, and all but one have left."""
+    world = new_members(seed)
+    alone, *others = (m for m in world.machines.values() if not m.is_observer)
+    world.start_all()
+    world.run(until=40.0)
+    for machine in others:
+        world.leave(machine)
+    return world, alone, others
+
+
+def digests(world: World, machine: Machine) -> set[str]:
+    chains = [register.chain for register in world.node(machine.name).state.registers]
+    return {r.digest for chain in chains if chain for r in world.checkers.chain_of(chain.head)}
+
+
+@pytest.mark.parametrize("seed", [WITH_FIRST_PEER, WITHOUT])
+def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
+    world, alone, others = left_alone(seed)
+    before = digests(world, alone)
+    world.run(until=120.0)
+    lone = digests(world, alone) - before
+    for machine in others:
+        world.start(machine)
+    world.run(until=160.0)
+    assert len(lone) > 10 and all(lone <= digests(world, machine) for machine in world.up)
+    assert all(world.records[head.digest].witnesses for head in world.node(alone.name).state.heads)
+
+
+def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:
+    world, alone, (other, *_) = left_alone(WITHOUT)
+    world.run(until=80.0)
+    inflict(world, [(80.0, FullDisk(other.name, 20.0))])
+    world.run(until=81.0)
+    world.start(other)
+    world.run(until=99.0)
+    assert not digests(world, alone) <= digests(world, other)
+    world.run(until=260.0)
+    assert all(world.records[head.digest].witnesses for head in world.node(other.name).state.heads)
+
+
+def test_a_kill_during_the_check_leaves_no_unchecked_model() -> None:
+    world, alone, (other, *_) = left_alone(WITHOUT)
+    world.swarm = replace(world.swarm, end_tokens=10**9)
+    Forger(world, alone, ATTACKS[1]).begin()
+    world.run(until=80.0)
+    world.start(other)
+    while not is_ruined(world, other):
+        assert world.now < 120.0
+        world.run(until=world.now + 0.1)
+    world.crash(other)
+    world.start(other)
+    assert not is_ruined(world, other)
+
+
+def test_a_newcomer_takes_no_lone_work_that_the_first_peer_has_refused() -> None:
+    world, alone, (newcomer, *_) = left_alone(WITH_FIRST_PEER)
+    world.swarm = replace(world.swarm, end_tokens=10**9)
+    newcomer.disk = newcomer.disk.empty(world.swarm.num_fragments, newcomer.disk.incarnation)
+    Forger(world, alone, ATTACKS[1]).begin()
+    world.run(until=80.0)
+    world.start(newcomer)
+    world.run(until=140.0)
+    assert world.node(newcomer.name).state.ready and not is_ruined(world, newcomer)
+    assert not any(world.model_checks.is_ruined(r) for r in world.records.values() if r.witnesses)
+
+
+def is_ruined(world: World, machine: Machine) -> bool:
+    heads = [head_of(register.chain) for register in world.node(machine.name).state.registers]
+    return any(world.model_checks.is_ruined(world.records.get(head.digest)) for head in heads)
