@@ -240,6 +240,25 @@ def test_training_from_real_text_lowers_the_held_out_loss(play: Play) -> None:
     play(scene)
 
 
+def test_it_scores_another_model_and_keeps_its_own(play: Play) -> None:
+    async def own_values(stage: Stage) -> Snapshot:
+        since, _ = len(stage.events), stage.learner.snapshot(0, 0)
+        return await stage.next(Snapshot, since)
+
+    async def scene(stage: Stage) -> None:
+        await stage.steps(2)
+        while_training = await stage.learner.score(stage.values)
+        stage.learner.pause()
+        before = await own_values(stage)
+        ruined = [np.full_like(values, np.nan) for values in stage.values]
+        scores = await asyncio.gather(*map(stage.learner.score, (ruined, stage.values)))
+        assert np.isnan(scores[0]) and 1 < scores[1] == while_training < 7
+        after = await own_values(stage)
+        assert (after.values == before.values).all() and after.tokens == before.tokens
+
+    play(scene)
+
+
 def test_it_trains_in_the_background(play: Play) -> None:
     async def scene(stage: Stage) -> None:
         await stage.steps(1)

@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
-from functools import partial
 
 from aiohttp import web
 
 from p2pdiloco.errors import PayloadError, StoreError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
@@ -23,7 +23,13 @@ from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.keeper import Keeper
 from p2pdiloco_daemon.first_peer.messages import farewell
-from p2pdiloco_daemon.first_peer.scoring import held_out_score, why_no_room, why_unscored
+from p2pdiloco_daemon.first_peer.scoring import (
+    Measured,
+    held_out_loss,
+    held_out_score,
+    why_no_room,
+    why_unscored,
+)
 from p2pdiloco_daemon.first_peer.tally import Tally
 from p2pdiloco_daemon.limits.resources import relief_to_follow
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
@@ -91,6 +97,21 @@ class Observer:
             options.directory, shell.node, shell.storage, curves, node.average, self._keeper
         )
         self._evaluator.problem = self.why_unscored
+        self._scoring = asyncio.Lock()
+        """There is memory for one scoring child."""
+        shell.held_out_loss = self._held_out_loss
+
+    async def _held_out_loss(self, anchors: Sequence[Vector]) -> float | None:
+        if self.why_unscored:
+            return None
+        options = self._peer.options
+        async with self._scoring:
+            return await held_out_loss(options.signed.spec, options.directory, anchors)
+
+    async def _held_out_score(self, anchors: Sequence[Vector], is_final: bool) -> Measured:
+        options = self._peer.options
+        async with self._scoring:
+            return await held_out_score(options.signed.spec, options.directory, anchors, is_final)
 
     def application(self, genesis: GenesisContent) -> web.Application:
         shell, packed = self.shell, self._peer.options.signed.pack()
@@ -112,7 +133,7 @@ class Observer:
         registry.take_addresses(found[peer] for peer in found if node.state.is_alive(peer))
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
-        shell, options = self.shell, self._peer.options
+        shell = self.shell
         background = self._node.background_tasks() | {
             "curves": self._write_curves(),
             "the end": self._tell_of_end(),
@@ -125,8 +146,7 @@ class Observer:
         if self._keeper:
             background["kept states"] = self._keeper.run(is_scored=not self.why_unscored)
         if not self.why_unscored:
-            score = partial(held_out_score, options.signed.spec, options.directory)
-            background["evaluation"] = self._evaluator.run(score)
+            background["evaluation"] = self._evaluator.run(self._held_out_score)
         return background
 
     def invite_name_of(self, peer: PeerId) -> str | None:

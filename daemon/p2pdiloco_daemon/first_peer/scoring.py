@@ -87,17 +87,28 @@ async def held_out_score(
     spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_final: bool
 ) -> Measured:
     """Scores the anchors, at low priority unless they are final. Raises UserError or OSError."""
+    measured = await _measure(spec, directory, anchors, is_urgent=is_final)
+    if not math.isfinite(measured.loss):
+        raise NotFiniteError(f"its loss is {measured.loss}")
+    return measured
+
+
+async def held_out_loss(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
+    """Like `held_out_score`, for a check of lone work: at once, and the loss may be NaN."""
+    return (await _measure(spec, directory, anchors, is_urgent=True)).loss
+
+
+async def _measure(
+    spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_urgent: bool
+) -> Measured:
     weights = await asyncio.to_thread(_unnamed_file, spec, directory, anchors)
     try:
-        request = ScoreRequest(directory, is_urgent=is_final)
-        measured = await call_in_child(SCORE, request, TIMEOUTS, stdin=weights)
+        request = ScoreRequest(directory, is_urgent)
+        return await call_in_child(SCORE, request, TIMEOUTS, stdin=weights)
     except ChildFailed as error:
         raise UserError(str(error)) from error
     finally:
         await asyncio.to_thread(weights.close)
-    if not math.isfinite(measured.loss):
-        raise NotFiniteError(f"its loss is {measured.loss}")
-    return measured
 
 
 def _unnamed_file(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:

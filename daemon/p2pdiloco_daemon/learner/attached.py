@@ -7,7 +7,7 @@ meaning: the run is finished, and `incoming` holds its final model.
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, suppress
 
@@ -114,6 +114,10 @@ class AttachedLearner(Learner):
         self._stopping.set()
         if self._script:
             self._script.writer.transport.abort()
+
+    async def score(self, anchors: Sequence[Vector]) -> float | None:
+        """A script has no held-out set that the daemon knows of."""
+        return None
 
     def _has_model(self) -> bool:
         return self._anchors() is not None

@@ -6,6 +6,8 @@ the snapshots that were asked for.
 
 from collections.abc import Callable
 
+import numpy as np
+
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
@@ -86,6 +88,14 @@ class FragmentServer:
                 self._send_snapshot(
                     TakeSnapshot(messages.UNREQUESTED, p, version, self._serials[p])
                 )
+
+    def swap_with_incoming(self) -> None:
+        """Exchanges all local values with `incoming`, one fragment at a time. The counters stay."""
+        local = self._local
+        for p, incoming in enumerate(self._memory.incoming):
+            local.read_fragment(p, own := np.empty_like(incoming))
+            local.rebase_fragment(p, incoming, 0.0, local.steps[p], local.tokens[p])
+            incoming[:] = own
 
     def _receive(self) -> None:
         for command in self._control.commands():

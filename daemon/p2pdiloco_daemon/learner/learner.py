@@ -7,6 +7,7 @@ The process exits whenever the daemon does (see `learner.process`).
 
 import asyncio
 import signal
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager
@@ -16,6 +17,7 @@ from typing import get_args
 
 import numpy as np
 
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.orders import Amendment
@@ -37,6 +39,7 @@ from p2pdiloco_daemon.learner.messages import (
     ExpectInstall,
     Fitted,
     Idle,
+    IncomingScored,
     Install,
     Installed,
     Message,
@@ -46,6 +49,7 @@ from p2pdiloco_daemon.learner.messages import (
     RoundEnded,
     Routed,
     Saving,
+    ScoreIncoming,
     SetEager,
     SetPaused,
     SetPeaks,
@@ -197,6 +201,13 @@ class LearnerOptions:
     """At least this many steps between evaluations, and at least 19 times the time one takes."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Scoring:
+    anchors: Sequence[Vector]
+    answer: asyncio.Future[IncomingScored | None]
+    """None if the process has ended."""
+
+
 def running_learner(
     options: LearnerOptions, on_event: OnEvent, executor: Executor
 ) -> AbstractAsyncContextManager["Learner"]:
@@ -241,6 +252,8 @@ class Learner(Supervisor[Command, Message]):
         self._returns_memory = True
         self._to_discard: set[int] = set()
         """Fragments whose `incoming` vector the process has read."""
+        self._to_score: deque[_Scoring] = deque()
+        """Once the first one is sent, it stays until the process has answered."""
         self._num_oom_kills = 0
         self._system_oom_kills = 0
         """The kernel's count when the present process was started."""
@@ -371,6 +384,25 @@ class Learner(Supervisor[Command, Message]):
         if child := self._ready_child():
             child.send(Evaluate())
 
+    async def score(self, anchors: Sequence[Vector]) -> float | None:
+        """Returns the held-out loss of these values, or None if the run has none. Training goes on
+        from the learner's own, and a paused learner answers too. Raises P2PDilocoError."""
+        if self._options.spec.traits.why_unscored:
+            return None
+        if self._ready_child() is None:
+            raise P2PDilocoError("the learner is not running")
+        scoring = _Scoring(anchors, asyncio.get_running_loop().create_future())
+        self._to_score.append(scoring)
+        self._installable.set()
+        scored = await scoring.answer
+        if not (scored and scored.was_scored):
+            raise P2PDilocoError("the learner gave no score" if scored else "the learner died")
+        return scored.loss
+
+    def _answer_score(self, scored: IncomingScored | None) -> None:
+        if not (answer := self._to_score.popleft().answer).cancelled():
+            answer.set_result(scored)
+
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
         """Sends checked, packed episodes of an rl step. `ShareProcessed` follows once they are used
         or dropped, unless the learner dies. Returns False if it is not running."""
@@ -413,6 +445,8 @@ class Learner(Supervisor[Command, Message]):
         self._starts.clear()
         self._last_snapshots.clear()
         self._is_eager = False
+        while self._to_score:
+            self._answer_score(None)
 
     def _start_command(self) -> Start:
         options = self._options
@@ -444,6 +478,12 @@ class Learner(Supervisor[Command, Message]):
                 values = await self._take_out(child, p)
                 self._was_read(child, p)
                 self._on_event(RoundLeft(p, version, steps, tokens, values))
+                return
+            case IncomingScored():
+                if self._to_score:  # an attached script may say anything
+                    self._answer_score(message)
+                    for p in range(len(self._sizes)):
+                        self._was_read(child, p)
                 return
             case Ready():
                 child.is_ready = True
@@ -486,9 +526,20 @@ class Learner(Supervisor[Command, Message]):
             while self._to_discard:  # emptied first, so that no new values are discarded
                 read = self._memory.incoming[self._to_discard.pop()]
                 await loop.run_in_executor(self._executor, self._memory.discard, read)
+            if self._to_score and not child.installing:
+                await self._lend(child, self._to_score[0].anchors)
+                continue
             for p in sorted(self._to_install.keys() - child.installing):
                 child.installing.add(p)
                 await self._write(child, self._to_install.pop(p))
+
+    async def _lend(self, child: Connection[Command], anchors: Sequence[Vector]) -> None:
+        """Takes all of `incoming` for a score. Installs wait meanwhile."""
+        loop = asyncio.get_running_loop()
+        child.installing.update(range(len(anchors)))
+        for target, anchor in zip(self._memory.incoming, anchors, strict=True):
+            await loop.run_in_executor(self._executor, np.copyto, target, anchor)
+        child.send(ScoreIncoming())
 
     async def _write(self, child: Connection[Command], delivery: Delivery) -> None:
         target = self._memory.incoming[delivery.command.fragment]

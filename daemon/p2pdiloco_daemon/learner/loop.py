@@ -3,6 +3,7 @@
 It waits only while it is paused, lacks a fragment, or has no episodes in an rl run.
 """
 
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -70,6 +71,7 @@ class LearnerProcess:
         self._is_idle = False
         self._after_step = after_step
         self._evaluation_wanted = evaluates_first
+        self._has_incoming_model = False
         self._evaluated_at = clock()
         self._evaluated_step = trainer.num_steps
         self._next_evaluation = clock()
@@ -92,6 +94,7 @@ class LearnerProcess:
                     self._between_steps()
                     if stepped:
                         self._server.send_eager_snapshots()
+                self._score_incoming_if_asked()
                 self._evaluate_if_due()
                 if stepped := self._may_step():
                     self._step()
@@ -134,6 +137,8 @@ class LearnerProcess:
                 self._trainer.deal(unpacked(command.spans))
             case messages.Evaluate():
                 self._evaluation_wanted = True
+            case messages.ScoreIncoming():
+                self._has_incoming_model = True
             case messages.Learn():
                 self._receive_share(command)
             case messages.Advise():
@@ -163,6 +168,17 @@ class LearnerProcess:
             self._control.post(messages.CheckpointFailed(str(error)))
         spaced_s = (self._clock() - started) / CHECKPOINT_SHARE_MAX
         self._next_checkpoint = started + max(self._checkpoint_period_s, spaced_s)
+
+    def _score_incoming_if_asked(self) -> None:
+        """Scores another model in the place of the local one, so that none is built beside it."""
+        if not self._has_incoming_model or self._server.is_stopping:
+            return
+        self._has_incoming_model = False
+        self._server.swap_with_incoming()
+        score = self._evaluator.score()
+        self._server.swap_with_incoming()
+        loss = score.nats_per_token if score else math.nan
+        self._control.post(messages.IncomingScored(loss, was_scored=score is not None))
 
     def _evaluate_if_due(self) -> None:
         """Evaluates if requested or due. This does not count as a stall."""

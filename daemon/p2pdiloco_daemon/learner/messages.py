@@ -177,6 +177,12 @@ class Evaluate:
 
 
 @dataclass(frozen=True, slots=True)
+class ScoreIncoming:
+    """All of `incoming` holds a model to score. Answered by `IncomingScored`; until then the
+    learner has those vectors to itself."""
+
+
+@dataclass(frozen=True, slots=True)
 class Learn:
     """Carries a piece of a share (see `pieces_of_share`). `ShareProcessed` answers once the whole
     share has been trained on or dropped."""
@@ -198,7 +204,7 @@ class Advise:
     text: str
 
 
-TrainingCommand = SetProgress | SetPeaks | Steer | Deal | Evaluate | Learn | Advise
+TrainingCommand = SetProgress | SetPeaks | Steer | Deal | Evaluate | ScoreIncoming | Learn | Advise
 """The commands that concern the trainer and not the exchange of fragments."""
 
 Command = (
@@ -325,6 +331,15 @@ class Evaluated:
 
 
 @dataclass(frozen=True, slots=True)
+class IncomingScored:
+    """The learner has its own values and counters again."""
+
+    loss: float
+    """Nats per token."""
+    was_scored: bool
+
+
+@dataclass(frozen=True, slots=True)
 class ShardOpened:
     """The learner has begun to read this training shard; it will want the ones after it."""
 
@@ -431,6 +446,7 @@ Message = (
     | SnapshotTaken
     | SnapshotRefused
     | Evaluated
+    | IncomingScored
     | ShardOpened
     | Fitted
     | Remarked

@@ -21,6 +21,8 @@ from p2pdiloco_daemon.storage.part_files import PartInfo
 SNAPSHOTS_MAX = 8
 """A donor may offer this many snapshots of a fragment; ours offer at most five."""
 
+_Page = tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]
+
 
 class DivergedError(P2PDilocoError):
     """The same merge led to another state here than at its synchronizer."""
@@ -33,9 +35,11 @@ class CatchUpHandlers:
 
     async def fetch_records(self, peer: PeerId, fragment: int, after_version: int) -> None:
         try:
-            records, snapshots = await self._records_of(peer, fragment, after_version)
+            kept = await self._fallback(peer, fragment)
+            records, snapshots = kept or await self._records_of(peer, fragment, after_version)
             begun = await self._storage.disk.run(self._storage.arrivals.begun, fragment)
             held = await self._storage.disk.run(self._storage.snapshots, fragment)
+            held = snapshots if kept else held
             if records and (built := await self._built(fragment)):
                 snapshots, begun = (*snapshots, built), built  # preferred, if the records reach it
         except Expected as error:
@@ -63,9 +67,14 @@ class CatchUpHandlers:
             return None
         return events.SnapshotInfo(0, node.config.genesis_digests[fragment])
 
-    async def _records_of(
-        self, peer: PeerId, fragment: int, after_version: int
-    ) -> tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]:
+    async def _fallback(self, peer: PeerId, fragment: int) -> _Page | None:
+        """Returns all of its records, since it may lie far behind the version asked for."""
+        node = self._shell.node.state
+        if peer != node.me or fragment in node.going_back:
+            return None
+        return await self._storage.disk.run(self._storage.fallback.lineage, fragment)
+
+    async def _records_of(self, peer: PeerId, fragment: int, after_version: int) -> _Page:
         node, kept = self._shell.node.state, self._storage.kept
         if peer == node.me and kept and fragment in node.going_back:
             target = targets_of(node.rollback)[fragment]
@@ -182,9 +191,7 @@ def _accuse(shell: Shell, invalid_senders: Sequence[str]) -> None:
         shell.post(events.WrongBytes(PeerId(sender), "it sent bytes of another digest"))
 
 
-def unpack_page(
-    page: RecordsPage,
-) -> tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]:
+def unpack_page(page: RecordsPage) -> _Page:
     """Raises PeerError unless the records are well-formed and the snapshots few."""
     if (num_snapshots := len(page.snapshots)) > SNAPSHOTS_MAX:
         raise PeerError(f"{num_snapshots} snapshots are too many; at most {SNAPSHOTS_MAX} are kept")

@@ -1,6 +1,6 @@
 """The interfaces of shell and learner, as the handlers of actions see them."""
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from p2pdiloco.errors import P2PDilocoError
@@ -15,6 +15,9 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 Expected = (OSError, TimeoutError, P2PDilocoError)
 """The errors of networks, peers and disks, which a handler turns into events."""
+
+HeldOutLoss = Callable[[Sequence[Vector]], Awaitable[float | None]]
+"""Scores anchors, in nats per token; None if this node never can. Raises `Expected` errors."""
 
 
 class LearnerCommands(Protocol):
@@ -34,6 +37,7 @@ class LearnerCommands(Protocol):
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int: ...
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool: ...
     def blend(self, fragment: int, version: int, change: Vector) -> bool: ...
+    async def score(self, anchors: Sequence[Vector]) -> float | None: ...
 
 
 class Shell(Protocol):
@@ -41,6 +45,7 @@ class Shell(Protocol):
     storage: NodeStorage
     exchange: Exchange
     learner: LearnerCommands | None
+    held_out_loss: HeldOutLoss
 
     def post(self, event: events.Event) -> None: ...
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None: ...

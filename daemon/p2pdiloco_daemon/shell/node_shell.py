@@ -12,15 +12,17 @@ from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import StateDamagedError
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Order
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.shell.catch_up import CatchUpHandlers
-from p2pdiloco_daemon.shell.interface import Expected, LearnerCommands, Shell
+from p2pdiloco_daemon.shell.interface import Expected, HeldOutLoss, LearnerCommands, Shell
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
@@ -58,6 +60,8 @@ class NodeShell:
         self.learner: LearnerCommands | None = None
         self.credential_of: Callable[[str], Credential | None] = lambda _: None
         """Returns the checked credential of a peer that was admitted."""
+        self.held_out_loss: HeldOutLoss = self._score_in_learner
+        """A node without a learner replaces it."""
         self.finished = asyncio.Event()
         """Set while the run is finished."""
         self.storage = storage
@@ -183,6 +187,11 @@ class NodeShell:
             self.learner.pause()
         elif not self.node.state.settling:
             self.learner.resume()
+
+    async def _score_in_learner(self, anchors: Sequence[Vector]) -> float | None:
+        if self.learner is None:
+            raise P2PDilocoError("the learner is not running")
+        return await self.learner.score(anchors)
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = self._tasks.create_task(work, name=name)

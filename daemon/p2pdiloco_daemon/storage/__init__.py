@@ -6,6 +6,7 @@ average_files   The running average of a fragment's anchors, as a sealed file.
 content_source  Serves this node's storage and merge records through the peer API.
 disk_queue      The disk thread, which runs all blocking file access in order.
 error_buffers   Error feedback for sparse payloads: progress that no merge has taken yet.
+fallback        The model to which a node goes back if another member's lone work fails its check.
 files           Atomic writes and checksummed files for a node's directory.
 genesis_states  Version 0 of each fragment at the first peer, packed as donors serve it.
 join_options    The options of the last `join`, with which the service repeats it.

@@ -94,6 +94,7 @@ class LineageLog:
         self._depth = ROLLBACK_MAX if replica.is_robust else 0
         self._keeps_budget = keeps_budget
         self._adopting: dict[int, Adopting] = {}
+        self._void: set[int] = set()
         self._sizes = [replica.state_bytes(p.index) for p in replica.fragments]
         self._missed: list[dict[int, bytes]] = [{} for _ in self._sizes]
         """Records of merges that were not written."""
@@ -112,6 +113,11 @@ class LineageLog:
     @property
     def has_put_off(self) -> bool:
         return any(each.newest or each.average for each in self._unwritten)
+
+    @property
+    def unswitched(self) -> list[int]:
+        """The fragments whose log on disk has a lineage that was rolled back."""
+        return sorted(self._void)
 
     def begin(
         self,
@@ -136,6 +142,7 @@ class LineageLog:
         """Switches to a lighter lineage at once. If the disk refuses, each merge tries again."""
         records = {record.version: record for record in vouching}
         self._adopting[state.fragment] = Adopting(Weight(), records)
+        self._void.add(state.fragment)
         self._restart(state, records, following)
 
     def extend(
@@ -168,7 +175,11 @@ class LineageLog:
     def _spending(self, fragment: int) -> Iterator[None]:
         before = self._store.num_bytes_written
         yield
-        self._unwritten[fragment].allowance.spend(self._store.num_bytes_written - before)
+        self.charge(fragment, self._store.num_bytes_written - before)
+
+    def charge(self, fragment: int, num_bytes: int) -> None:
+        """Takes a write from the fragment's budget. If it was not earned, later ones wait."""
+        self._unwritten[fragment].allowance.spend(num_bytes)
 
     def _save_merge(self, record: Record, payload: Buffer) -> None:
         try:
@@ -196,6 +207,7 @@ class LineageLog:
         self._store.restart_log(state, made, earlier, wanted, missed, keeps_past=self._depth > 0)
         missed.clear()
         self._adopting.pop(state.fragment, None)
+        self._void.discard(state.fragment)
 
     def snapshot(
         self, state: FragmentState, record: bytes, leased: Sequence[int], period: int | None = None

@@ -45,6 +45,7 @@ from p2pdiloco_daemon.storage.arriving import Arrivals
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
+from p2pdiloco_daemon.storage.fallback import Fallback
 from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.lineage_log import LineageLog, Weight, replay, snapshot_period
 from p2pdiloco_daemon.storage.rounds import (
@@ -119,6 +120,7 @@ class NodeStorage:
         self.arrivals = Arrivals(store.parts, self.disk, store.scratch, worker)
         self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
         self.log = LineageLog(store, replica, keeps_budget, clock)
+        self.fallback = Fallback(store, self.log, num)
         self.ledger_allowance = Allowance(LEDGER_SHARE, 0, clock)
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
@@ -405,7 +407,11 @@ class NodeStorage:
 
     async def merge_payload(self, fragment: int, version: int, digest: str) -> Buffer | None:
         """A merge payload, from memory or disk."""
-        return await self._find_merge(fragment, version, digest, self.store.read_merge)
+        return await self._find_merge(fragment, version, digest, self._stored_merge)
+
+    def _stored_merge(self, fragment: int, version: int, digest: str) -> bytes | None:
+        key = fragment, version, digest
+        return self.store.read_merge(*key) or self.fallback.read_merge(*key)
 
     async def _find_merge(
         self, fragment: int, version: int, digest: str, on_disk: Callable[[int, int, str], T]
@@ -435,8 +441,10 @@ class NodeStorage:
 
     async def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         """A state that this node has, from memory or disk, checked."""
-        held = await self._held_state(fragment, version, digest)
-        return held or await self.disk.run(self.store.read_state, fragment, version, digest)
+        key = fragment, version, digest
+        return await self._held_state(*key) or await self.disk.run(
+            lambda: self.store.read_state(*key) or self.fallback.read_state(*key)
+        )
 
     async def _held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         held = self.replica.state(fragment)

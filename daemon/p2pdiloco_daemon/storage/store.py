@@ -9,6 +9,7 @@
     DIR/fragments/P/average            the average of recent anchors, see `average_files`
     DIR/fragments/unsaved              memory may be ahead of the disk, see `save_request`
     DIR/fragments/audit                what auditors may fetch, see `audit_files`
+    DIR/fragments/fallback             the log before a check of lone work, see `fallback`
 
 Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
 atomic. A damaged file fails its digests and is skipped with a warning: an older snapshot and a
@@ -20,9 +21,11 @@ All calls block; the shell makes them in a thread. Records are opaque bytes here
 
 import json
 import re
+import shutil
 import struct
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -64,6 +67,11 @@ Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | Non
 LEASED_MAX = 2
 """Old snapshots of a fragment kept for readers, beside the newest two."""
 
+FALLBACK = Path("fragments", "fallback")
+UNFINISHED_FALLBACK = FALLBACK.with_suffix(".tmp")
+"""A fallback that is being made or removed."""
+
+_OF_LOG = re.compile(r"\d{10}\.(snapshot|merge)|records")
 _HALF_WRITTEN = re.compile(r"(\d{10}\.(snapshot|merge)|records|average)\.tmp")
 
 _RECORD_HEAD = struct.Struct("<QI")
@@ -106,9 +114,10 @@ class Store:
         is_locked: bool = False,
         has_scratch_files: bool = True,
     ) -> None:
-        """Creates what is missing, and removes what a crash left half-written.
+        """Creates what is missing, and removes what a crash left half-written. A fallback takes
+        the place of the log, whose check did not end.
 
-        Read-only it does neither, and may be opened beside the daemon that has the directory.
+        Read-only it changes nothing, and may be opened beside the daemon that has the directory.
         `is_locked`: the caller has the directory already, by `lock_directory`.
 
         Raises UserError if another daemon has the directory, StoreError if it cannot be written.
@@ -119,12 +128,15 @@ class Store:
         self.num_bytes_written = 0
         self._max_snapshots = max_snapshots
         self._fragments = [directory / "fragments" / f"{p:04d}" for p in range(num_fragments)]
+        self._fallbacks = [directory / FALLBACK / f.relative_to(directory) for f in self._fragments]
         self.parts = PartFiles(self._fragments)
         self.scratch = Scratch(
             directory / "fragments" if has_scratch_files and not read_only else None
         )
         self._lock: BinaryIO | None = None
         if read_only:
+            pairs = zip(self._fallbacks, self._fragments, strict=True)
+            self._fragments = [kept if kept.exists() else folder for kept, folder in pairs]
             return
         kept = max_snapshots + 1 + LEASED_MAX
         self._verified: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
@@ -138,6 +150,7 @@ class Store:
             raise
 
     def _prepare_folders(self) -> None:
+        self.end_fallback(restored=range(len(self._fragments)))
         with disk_access(self.directory):
             for name in TEMPORARY_NAMES:
                 (self.directory / name).unlink(missing_ok=True)
@@ -211,6 +224,37 @@ class Store:
             for version in self._versions(p, "merge"):
                 if not self._has(p, version, "merge", wanted):
                     self._path(p, version, "merge").unlink()
+
+    def link_log(self, fragment: int, records: Mapping[int, bytes], other: "Store") -> None:
+        """Gives `other` the files that these records made, without copying them. On a file system
+        without hard links it gets none."""
+        p, made = fragment, {0: b"", **records}
+        paths = [
+            self._path(p, version, kind)
+            for kind in ("snapshot", "merge")
+            for version in self._versions(p, kind)
+            if self._has(p, version, kind, made)
+        ]
+        with suppress(OSError):  # the caller looks at what has arrived
+            for path in (*paths, self._fragments[p] / "records"):
+                (other._fragments[p] / path.name).hardlink_to(path)
+
+    def leads_to(self, fragment: int, version: int) -> bool:
+        """Whether the newest snapshot and the merges after it reach that version."""
+        snapshots, merges = self._versions(fragment, "snapshot"), self._versions(fragment, "merge")
+        return bool(snapshots) and set(range(snapshots[-1] + 1, version + 1)) <= set(merges)
+
+    def end_fallback(self, restored: Iterable[int]) -> None:
+        """Removes the fallback, after it has replaced the log of the fragments `restored`. That
+        needs no free space, and can be repeated after a crash."""
+        folder, unfinished = self.directory / FALLBACK, self.directory / UNFINISHED_FALLBACK
+        shutil.rmtree(unfinished, ignore_errors=True)
+        with disk_access(folder):
+            for p in restored:
+                _replace_log(self._fragments[p], self._fallbacks[p])
+            if folder.exists():
+                folder.rename(unfinished)
+        shutil.rmtree(unfinished, ignore_errors=True)
 
     def _has(self, fragment: int, version: int, kind: str, records: Mapping[int, bytes]) -> bool:
         """Whether that file was made by the record of its version in `records`."""
@@ -408,3 +452,15 @@ class Store:
         except P2PDilocoError as error:
             warn_skipped(entry.path, f"is damaged: {error}")
             return None
+
+
+def _replace_log(folder: Path, kept: Path) -> None:
+    """Moves `kept`, if it exists, to `folder`, whose average and partial downloads stay."""
+    if not kept.exists():
+        return
+    for path in list(folder.glob("*")):
+        if _OF_LOG.fullmatch(path.name):
+            path.unlink()
+        else:
+            path.replace(kept / path.name)
+    kept.replace(folder)

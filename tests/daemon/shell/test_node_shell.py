@@ -112,6 +112,56 @@ def play(directory: Path, scenario: Scenario) -> None:
     run_virtual(main())
 
 
+# -------------------------------------------------------------------- checks of lone work
+
+
+def hold_genesis(bench: Bench) -> None:
+    for state, register in zip(GENESIS, bench.core.state.registers, strict=True):
+        bench.storage.load(state, (), (), None)
+        register.chain = Chain(0, state.digest)
+
+
+def test_a_node_answers_itself_with_its_fallback_until_that_is_dropped(tmp_path: Path) -> None:
+    async def scenario(bench: Bench) -> None:
+        async def follow(versions: slice) -> None:
+            for pair in zip(history.records[versions], history.payloads[versions], strict=True):
+                await bench.storage.apply(*pair)
+                bench.core.state.registers[P].chain.append(pair[0])
+
+        history, question = make_history(20), actions.FetchRecords(A, P, 18)
+        hold_genesis(bench)
+        await follow(slice(5))
+        assert not (await bench.answer(actions.KeepFallback(), events.FallbackKept)).failure
+        await follow(slice(5, 20))
+        page = await bench.answer(question, events.RecordsFetched)
+        assert (page.records, page.snapshots[0].version) == (history.records[:5], 4)
+        bench.want(actions.DropFallback())
+        await asyncio.sleep(1)
+        assert (await bench.answer(question, events.RecordsFetched)).records == history.records[18:]
+
+    play(tmp_path, scenario)
+
+
+def test_a_score_is_of_the_heads_that_the_core_knows(tmp_path: Path) -> None:
+    async def diverged(anchors: object) -> float:
+        return float("nan")
+
+    async def scenario(bench: Bench) -> None:
+        history = make_history(1)
+        hold_genesis(bench)
+        failed = await bench.answer(actions.ScoreModel(), events.ModelScored)
+        assert failed.failure == "the learner is not running"
+        bench.shell.held_out_loss = diverged
+        await bench.storage.apply(history.records[0], history.payloads[0])
+        bench.want(actions.ScoreModel())
+        await asyncio.sleep(1)
+        bench.core.state.registers[P].chain.append(history.records[0])
+        scored = await bench.told(events.ModelScored)
+        assert (scored.loss, scored.digests[P]) == (float("inf"), history.records[0].digest)
+
+    play(tmp_path, scenario)
+
+
 # -------------------------------------------------------------------- messages in
 
 

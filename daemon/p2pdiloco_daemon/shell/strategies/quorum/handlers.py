@@ -17,6 +17,7 @@ from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.shell.strategies.quorum.audits import Audits
+from p2pdiloco_daemon.shell.strategies.quorum.checks import Checks
 
 
 class QuorumHandlers(StrategyHandlers):
@@ -25,6 +26,7 @@ class QuorumHandlers(StrategyHandlers):
         super().__init__(shell)
         self._screener = Screener(shell, shares_data)
         self._audits = Audits(shell)
+        self._checks = Checks(shell)
         self._snapshots: dict[int, actions.PrepareContribution] = {}
         self._num_installs: Counter[int] = Counter()
 
@@ -47,6 +49,12 @@ class QuorumHandlers(StrategyHandlers):
                 self._shell.start(self._audits.audit(action), f"audit {describe(record)}")
             case actions.DropProof(digest):
                 self._audits.drop_proof(digest)
+            case actions.KeepFallback():
+                self._shell.start(self._checks.keep_fallback(), "keep a fallback")
+            case actions.DropFallback():
+                self._shell.start(self._checks.drop_fallback(), "drop the fallback")
+            case actions.ScoreModel():
+                self._shell.start(self._checks.score(), "score the model")
             case actions.DropRound(round_id):
                 self._storage.drop_round(round_id)
             case actions.CommitRecord(record):

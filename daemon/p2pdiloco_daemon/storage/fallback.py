@@ -1,0 +1,87 @@
+"""The model to which a node goes back if another member's lone work fails its check.
+
+It is a second store, in DIR/fragments/fallback. Its files are hard links to those of the log, which
+are never changed in place, so it costs no write unless the log lags behind the state. The folder
+appears and vanishes by a rename. A `Store` that is opened beside one starts from it.
+
+All calls block, and are made in the disk thread.
+"""
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.optim.fragment_state import FragmentState, verify_digest
+from p2pdiloco.protocol.events import SnapshotInfo
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.lineage_log import LineageLog
+from p2pdiloco_daemon.storage.store import FALLBACK, UNFINISHED_FALLBACK, Store
+
+
+class Held(NamedTuple):
+    """A fragment's state, and the newest records that lead to it."""
+
+    state: FragmentState
+    records: tuple[Record, ...]
+
+
+class Fallback:
+    def __init__(self, store: Store, log: LineageLog, num_fragments: int) -> None:
+        self._store, self._log, self._num_fragments = store, log, num_fragments
+        self._kept: Store | None = None
+        self._records: dict[int, tuple[Record, ...]] = {}
+
+    @property
+    def is_kept(self) -> bool:
+        """Any thread may ask."""
+        return self._kept is not None
+
+    def keep(self, model: Sequence[Held]) -> None:
+        """Replaces the fallback. Raises StoreError or StateDamagedError, and then there is none."""
+        self.drop()
+        unfinished, folder = (self._store.directory / f for f in (UNFINISHED_FALLBACK, FALLBACK))
+        try:
+            with self._open(unfinished) as kept:
+                for held in model:
+                    self._pin(held, kept)
+            with disk_access(folder):
+                unfinished.replace(folder)
+        except P2PDilocoError:
+            shutil.rmtree(unfinished, ignore_errors=True)
+            raise
+        self._kept = Store(folder, self._num_fragments, read_only=True)
+        self._kept.scratch = self._store.scratch
+        self._records = {held.state.fragment: held.records for held in model}
+
+    def _open(self, directory: Path) -> Store:
+        return Store(directory, self._num_fragments, is_locked=True, has_scratch_files=False)
+
+    def _pin(self, held: Held, kept: Store) -> None:
+        state, packed = held.state, {record.version: record.pack() for record in held.records}
+        self._store.link_log(state.fragment, packed, kept)
+        if not kept.leads_to(state.fragment, state.version):
+            verify_digest(state)
+            before = kept.num_bytes_written
+            kept.save_snapshot(state, packed.get(state.version), missed=packed)
+            self._log.charge(state.fragment, kept.num_bytes_written - before)
+
+    def drop(self) -> None:
+        """Ends the pin. If the disk has refused a rollback, the log still has the void lineage, and
+        the fallback takes its place. Raises StoreError."""
+        self._kept, self._records = None, {}
+        self._store.end_fallback(restored=self._log.unswitched)
+
+    def lineage(self, fragment: int) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
+        """Returns the records and snapshots, as a donor would offer them."""
+        if self._kept is None or fragment not in self._records:
+            return None
+        return self._records[fragment], tuple(self._kept.snapshots(fragment))
+
+    def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
+        return self._kept.read_state(fragment, version, digest) if self._kept else None
+
+    def read_merge(self, fragment: int, version: int, digest: str) -> bytes | None:
+        return self._kept.read_merge(fragment, version, digest) if self._kept else None

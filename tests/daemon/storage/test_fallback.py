@@ -1,0 +1,182 @@
+"""A fallback can be loaded again, whatever follows it."""
+
+import errno
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+from full_disk import FullDisk
+from merge_history import P, make_history
+from tiny_run import FRAGMENTS, GENESIS, RUN, A, open_storage, rot
+
+from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.errors import StoreError
+from p2pdiloco.optim.fragment_state import StateDamagedError
+from p2pdiloco.simulation.machine import KeyedSigner
+from p2pdiloco_daemon.storage.fallback import Held
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+
+KEPT, HEAD = 6, 26
+HISTORY = make_history(HEAD, is_robust=True)
+
+
+def play(directory: Path, scenario: Callable[[NodeStorage], Awaitable[None]]) -> None:
+    """The storage is left as by `kill -9`."""
+
+    async def main() -> None:
+        async with open_storage(directory, is_robust=True) as storage:
+            await scenario(storage)
+
+    run_virtual(main())
+
+
+async def advance(storage: NodeStorage, head: int) -> None:
+    if storage.replica.state(P) is None:
+        storage.load(GENESIS[P], (), (), None)
+    for index in range(storage.replica.state(P).version, head):
+        await storage.apply(HISTORY.records[index], HISTORY.payloads[index])
+    await storage.disk.run(lambda: None)
+
+
+async def keep(storage: NodeStorage) -> None:
+    state = storage.replica.state(P)
+    await storage.disk.run(storage.fallback.keep, [Held(state, HISTORY.records[: state.version])])
+
+
+async def keep_and_go_on(storage: NodeStorage) -> None:
+    await advance(storage, KEPT)
+    await keep(storage)
+    await advance(storage, HEAD)
+    assert all(snapshot.version > KEPT for snapshot in storage.snapshots(P))
+
+
+async def go_back(storage: NodeStorage) -> None:
+    records, (snapshot, *_) = storage.fallback.lineage(P)
+    state = await storage.read_state(P, snapshot.version, snapshot.state_digest)
+    vouching, following = records[: state.version], records[state.version :]
+    storage.load(state, vouching, following, HISTORY.records[-1].weight, rolls_back=True)
+    for record in following:
+        payload = await storage.merge_payload(P, record.version, record.payload_digest)
+        await storage.apply(record, payload)
+    assert storage.replica.state(P).digest == HISTORY.states[KEPT].digest
+
+
+def version_after_restart(directory: Path) -> int:
+    async def scenario(storage: NodeStorage) -> None:
+        chain = storage.resume(RUN, [s.digest for s in GENESIS], KeyedSigner(A))[P]
+        assert tuple(chain.records) == HISTORY.records[: chain.version]
+        versions.append(chain.version)
+
+    versions: list[int] = []
+    play(directory, scenario)
+    assert not list(directory.glob("fragments/fallback*"))
+    return versions[0]
+
+
+def test_it_outlasts_the_pruning_of_the_log_and_copies_nothing(tmp_path: Path) -> None:
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, KEPT)
+        await keep(storage)
+        files = [path for path in tmp_path.glob("fragments/fallback/**/*") if path.is_file()]
+        assert files and all(path.stat().st_nlink == 2 for path in files)
+        await advance(storage, HEAD)
+        await go_back(storage)
+        await storage.disk.run(storage.fallback.drop)
+
+    play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == KEPT
+
+
+@pytest.mark.parametrize("obstacle", ["the write budget", "no hard links"])
+def test_a_state_that_cannot_be_linked_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, 1)
+        if obstacle == "no hard links":
+            monkeypatch.setattr(Path, "hardlink_to", refuse)
+        else:
+            storage.log.charge(P, BYTES_PER_DAY)
+        await advance(storage, KEPT)
+        await keep(storage)
+        await advance(storage, HEAD)
+        await go_back(storage)
+
+    play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == KEPT
+
+
+def test_a_restart_and_an_export_take_the_fallback(tmp_path: Path) -> None:
+    play(tmp_path, keep_and_go_on)
+    (average := tmp_path / "fragments" / f"{P:04d}" / "average").touch()
+    with Store(tmp_path, len(FRAGMENTS), read_only=True) as store:
+        assert store.load(P).merges[-1].version == KEPT
+    assert version_after_restart(tmp_path) == version_after_restart(tmp_path) == KEPT
+    assert average.exists()
+
+
+def test_a_restart_that_is_cut_short_is_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    play(tmp_path, keep_and_go_on)
+    disk = FullDisk(monkeypatch)
+    disk.is_full, disk.only_for = True, f"{P:04d}"
+    with pytest.raises(StoreError):
+        Store(tmp_path, len(FRAGMENTS))
+    disk.is_full = False
+    assert version_after_restart(tmp_path) == KEPT
+
+
+def test_once_it_is_dropped_the_new_work_stays(tmp_path: Path) -> None:
+    async def scenario(storage: NodeStorage) -> None:
+        await keep_and_go_on(storage)
+        await storage.disk.run(storage.fallback.drop)
+        assert storage.fallback.lineage(P) is None
+
+    play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == HEAD
+
+
+def test_a_full_disk_leaves_no_part_of_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, KEPT)
+        disk.is_full = True
+        with pytest.raises(StoreError, match="free some space"):
+            await keep(storage)
+        assert not (storage.fallback.is_kept or list(tmp_path.glob("fragments/fallback*")))
+        disk.is_full = False
+        await keep(storage)
+
+    disk = FullDisk(monkeypatch)
+    play(tmp_path, scenario)
+
+
+def test_work_that_was_undone_on_a_full_disk_does_not_come_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(storage: NodeStorage) -> None:
+        await keep_and_go_on(storage)
+        disk.is_full, disk.only_for = True, "records"
+        await go_back(storage)
+        await storage.disk.run(storage.fallback.drop)
+
+    disk = FullDisk(monkeypatch)
+    play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == KEPT
+
+
+def test_a_damaged_state_is_no_fallback(tmp_path: Path) -> None:
+    async def scenario(storage: NodeStorage) -> None:
+        await advance(storage, 1)
+        storage.log.charge(P, BYTES_PER_DAY)
+        await advance(storage, KEPT)
+        rot(storage.replica.state(P))
+        with pytest.raises(StateDamagedError):
+            await keep(storage)
+
+    play(tmp_path, scenario)
