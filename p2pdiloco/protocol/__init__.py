@@ -2,6 +2,7 @@
 
 actions        The actions that a node asks its shell to carry out.
 backoff        Exponential backoff for each peer.
+credentials    Ties a node's key to the invite that it has joined with.
 dealer         Deals out the training data, so that an epoch shows each example once.
 deck           The order of the data that all members share, as endless numbered blocks.
 ending         Ends a run: stop the learner, merge the last work, wait until all agree.
@@ -29,4 +30,5 @@ suspicion      Turns noisy findings into suspicions, and shared suspicions into 
 tally          Counts the tokens of a run without a lineage, by a grow-only counter.
 verdicts       Keeps the list of the members that are taken to be faulty.
 wire           Control messages between nodes, and their bytes.
+witnesses      Tells merges that two members made from those that one made alone.
 """

@@ -32,6 +32,7 @@ learner             Simulates learners: inner steps, with installs and snapshots
 machine             A simulated host without tensors: clock, disk, learner and replica.
 misconduct          Trials of a robust run whose members send well-formed but false content.
 mixing              Simulates gossip's actions: exchanging, mixing and installing vectors.
+model_checks        Simulates the fallback and the scores with which a node checks lone work.
 network             A simulated network: bandwidth, delay, loss, duplicates, partitions, NATs.
 order_trials        Trials of protocol 4: random faults in robust runs and during orders.
 owner               Simulates the owner, who signs orders and hands them to the first peer.
@@ -39,6 +40,7 @@ promises            The invariants, as pure functions of the externally visible 
 rollback_trials     Trials of the owner's rollback, during outages and after the run's end.
 runtime             The simulator's bottom layer: a virtual-time event queue and machines.
 schedule            Draws a schedule of faults from a seed and injects it into a world.
+takeover            Trials by invite: one member tries to take the run, or all come and go.
 trial               Injects faults drawn from a seed, and checks that the swarm recovers.
 world               Runs production nodes on simulated machines and executes their actions.
 """

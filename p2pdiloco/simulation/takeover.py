@@ -1,4 +1,4 @@
-"""Trials of a run that counts by invite: one member tries to take it, or all come and go.
+"""Trials by invite: one member tries to take the run, or all come and go.
 
 Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
 """
@@ -61,6 +61,7 @@ class Forger:
         self._world, self._machine, self._attack = world, machine, attack
         self._keys = [machine.name, *(PeerId(f"key-{n}") for n in range(1, NUM_KEYS))]
         self.forged: set[str] = set()
+        self.is_followed = False
 
     def begin(self) -> None:
         self._machine.is_faulty = True
@@ -77,6 +78,7 @@ class Forger:
         if not (machine.node and machine.life == life and num_merges):
             return
         register, end = machine.node.state.registers[fragment], world.swarm.end_tokens or 0
+        self.is_followed |= bool(register.chain and register.chain.digest in self.forged)
         if not register.chain or register.chain.tokens_total >= end or register.busy:
             return
         record = self._record_after(fragment, register.chain.head, end)
@@ -172,7 +174,7 @@ def run_takeover_trial(
     world.at(ATTACK_AT_S, forger.begin)
     judged = [machine for machine in world.machines.values() if machine is not faulty]
     run_until(world, calm_from + 3 * RUN_S + END_S, partial(_have_ended, world, judged))
-    if not any(record.parent in forger.forged for record in world.records.values()):
+    if not forger.is_followed:
         raise world.checkers.broken(faulty.name, "its own node has not followed its forgeries")
     models = [_final_heads(world, machine) for machine in judged]
     num_ruined = sum(any(map(world.model_checks.is_ruined, heads)) for heads in models)

@@ -39,7 +39,7 @@ from p2pdiloco.optim.replica import Replica, StaleBaseError
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer
+from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer, Weight
 from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.arriving import Arrivals
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
@@ -47,7 +47,7 @@ from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
 from p2pdiloco_daemon.storage.fallback import Fallback
 from p2pdiloco_daemon.storage.kept_states import KeptStates
-from p2pdiloco_daemon.storage.lineage_log import LineageLog, Weight, replay, snapshot_period
+from p2pdiloco_daemon.storage.lineage_log import LineageLog, replay, snapshot_period
 from p2pdiloco_daemon.storage.rounds import (
     Merge,
     OurRound,

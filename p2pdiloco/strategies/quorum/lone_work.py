@@ -1,4 +1,4 @@
-"""Finds the merges that another member made alone, and judges the tokens that they claim.
+"""Finds the merges that another member made alone, and judges their tokens.
 
 A member's speed is *witnessed*: it follows from its tokens in merges that others timed. Nothing
 here needs the model; `model_check.py` judges that.

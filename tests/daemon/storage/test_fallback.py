@@ -79,7 +79,7 @@ def test_it_outlasts_the_pruning_of_the_log_and_copies_nothing(tmp_path: Path) -
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, KEPT)
         await keep(storage)
-        files = [path for path in tmp_path.glob("fragments/fallback/**/*") if path.is_file()]
+        files = [path for path in found(tmp_path, "fragments/fallback/**/*") if path.is_file()]
         assert files and all(path.stat().st_nlink == 2 for path in files)
         await advance(storage, HEAD)
         await go_back(storage)
@@ -148,7 +148,7 @@ def test_a_full_disk_leaves_no_part_of_one(tmp_path: Path, monkeypatch: pytest.M
         disk.is_full = True
         with pytest.raises(StoreError, match="free some space"):
             await keep(storage)
-        assert not (storage.fallback.is_kept or list(tmp_path.glob("fragments/fallback*")))
+        assert not (storage.fallback.is_kept or found(tmp_path, "fragments/fallback*"))
         disk.is_full = False
         await keep(storage)
 
@@ -180,3 +180,7 @@ def test_a_damaged_state_is_no_fallback(tmp_path: Path) -> None:
             await keep(storage)
 
     play(tmp_path, scenario)
+
+
+def found(folder: Path, pattern: str) -> list[Path]:
+    return list(folder.glob(pattern))

@@ -9,7 +9,7 @@ import pytest
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Ledger
-from p2pdiloco.protocol.lineage import Chain, Record
+from p2pdiloco.protocol.lineage import Chain, Record, Weight
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
@@ -33,7 +33,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def any_lineage_wins(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Chain, "weight", property(lambda chain: (-1, 0)))
+    patch.setattr(Chain, "weight", property(lambda chain: Weight(tokens_total=-1)))
     patch.setattr(FragmentProgress, "gains_from_head", _differs)
 
 
@@ -42,7 +42,7 @@ def _differs(register: FragmentProgress, head: Head) -> bool:
 
 
 def lighter_lineage_wins(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Record, "weight", property(lambda record: (2**50 - record.tokens_total, 0)))
+    patch.setattr(Record, "weight", property(lambda r: Weight(tokens_total=2**50 - r.tokens_total)))
 
 
 def nothing_is_settled(patch: pytest.MonkeyPatch) -> None:
