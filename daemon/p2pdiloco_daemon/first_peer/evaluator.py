@@ -131,7 +131,6 @@ class Evaluator:
             states = self._unscored()
             is_due = is_due and (self._average is None or self._average.can_add(states))
             is_due = is_due and (self._keeper is None or self._keeper.candidate() is not None)
-            is_due = is_due and not self._storage.fallback.is_kept  # the model may be undone
             if states and (is_final or is_due):
                 started = now()
                 await self._evaluate(states, score)

@@ -82,7 +82,7 @@ class RunningAverage:
         state, before = storage.replica.state(fragment), self._labels.get(fragment)
         if self._node.state.end_tokens or storage.disk.is_busy or not (state and state.version):
             return 0.0
-        position = None if storage.fallback.is_kept else self._position(state)
+        position = self._position(state)
         if position is None or (before and not before.average.is_due(position)):
             return 0.0
         started, tokens = now(), self._node.strategy.tokens_merged

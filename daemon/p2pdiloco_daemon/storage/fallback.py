@@ -1,8 +1,8 @@
 """The model to which a node goes back if another member's lone work fails its check.
 
 It is a second store, in DIR/fragments/fallback. Its files are hard links to those of the log, which
-are never changed in place, so it costs no write unless the log lags behind the state. The folder
-appears and vanishes by a rename. A `Store` that is opened beside one starts from it.
+are never changed in place, so it costs no write. A state that the log has not reached stays in
+memory. The folder appears and vanishes by a rename, and a `Store` that finds it starts from it.
 
 All calls block, and are made in the disk thread.
 """
@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.optim.fragment_state import FragmentState, verify_digest
+from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, verify_digest
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco_daemon.storage.files import disk_access
@@ -33,11 +33,7 @@ class Fallback:
         self._store, self._log, self._num_fragments = store, log, num_fragments
         self._kept: Store | None = None
         self._records: dict[int, tuple[Record, ...]] = {}
-
-    @property
-    def is_kept(self) -> bool:
-        """Any thread may ask."""
-        return self._kept is not None
+        self._unwritten: dict[int, Held] = {}
 
     def keep(self, model: Sequence[Held]) -> None:
         """Replaces the fallback. Raises StoreError or StateDamagedError, and then there is none."""
@@ -45,8 +41,7 @@ class Fallback:
         unfinished, folder = (self._store.directory / f for f in (UNFINISHED_FALLBACK, FALLBACK))
         try:
             with self._open(unfinished) as kept:
-                for held in model:
-                    self._pin(held, kept)
+                unwritten = [held for held in model if not self._pin(held, kept)]
             with disk_access(folder):
                 unfinished.replace(folder)
         except P2PDilocoError:
@@ -55,33 +50,58 @@ class Fallback:
         self._kept = Store(folder, self._num_fragments, read_only=True)
         self._kept.scratch = self._store.scratch
         self._records = {held.state.fragment: held.records for held in model}
+        self._unwritten = {held.state.fragment: held for held in unwritten}
 
     def _open(self, directory: Path) -> Store:
         return Store(directory, self._num_fragments, is_locked=True, has_scratch_files=False)
 
-    def _pin(self, held: Held, kept: Store) -> None:
-        state, packed = held.state, {record.version: record.pack() for record in held.records}
-        self._store.link_log(state.fragment, packed, kept)
-        if not kept.leads_to(state.fragment, state.version):
-            verify_digest(state)
-            before = kept.num_bytes_written
-            kept.save_snapshot(state, packed.get(state.version), missed=packed)
-            self._log.charge(state.fragment, kept.num_bytes_written - before)
+    def _pin(self, held: Held, kept: Store) -> bool:
+        """Returns whether `kept` leads to the state. It gets at least an earlier one."""
+        p = held.state.fragment
+        self._store.link_log(p, _packed(held), kept)
+        if not kept.snapshots(p):
+            self._write(held, kept)
+        return kept.leads_to(p, held.state.version)
+
+    def _write(self, held: Held, kept: Store) -> None:
+        state, packed, before = held.state, _packed(held), kept.num_bytes_written
+        verify_digest(state)
+        kept.save_snapshot(state, packed.get(state.version), missed=packed)
+        self._log.charge(state.fragment, kept.num_bytes_written - before)
+
+    def flush(self) -> None:
+        """Writes the states that are only in memory, beside the budget. Raises StoreError."""
+        for p, held in list(self._unwritten.items()):
+            try:
+                self._write(held, self._open(self._store.directory / FALLBACK))
+            except StateDamagedError as error:
+                raise StoreError(str(error)) from error
+            del self._unwritten[p]
 
     def drop(self) -> None:
         """Ends the pin. If the disk has refused a rollback, the log still has the void lineage, and
         the fallback takes its place. Raises StoreError."""
-        self._kept, self._records = None, {}
+        self._kept, self._records, self._unwritten = None, {}, {}
         self._store.end_fallback(restored=self._log.unswitched)
 
     def lineage(self, fragment: int) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
         """Returns the records and snapshots, as a donor would offer them."""
         if self._kept is None or fragment not in self._records:
             return None
+        if held := self._unwritten.get(fragment):
+            return held.records, (SnapshotInfo(held.state.version, held.state.digest),)
         return self._records[fragment], tuple(self._kept.snapshots(fragment))
 
     def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
+        """Raises StateDamagedError."""
+        if (held := self._unwritten.get(fragment)) and held.state.digest == digest:
+            verify_digest(held.state)
+            return held.state
         return self._kept.read_state(fragment, version, digest) if self._kept else None
 
     def read_merge(self, fragment: int, version: int, digest: str) -> bytes | None:
         return self._kept.read_merge(fragment, version, digest) if self._kept else None
+
+
+def _packed(held: Held) -> dict[int, bytes]:
+    return {record.version: record.pack() for record in held.records}

@@ -378,6 +378,7 @@ class NodeStorage:
         """Queues all writes that the budget has put off."""
         while self.put_off:
             self.disk.save(*self.put_off.popitem())
+        self.disk.save("fallback", self.fallback.flush)
         for p in range(len(self.replica.fragments)):
             if held := self.replica.state(p):
                 self.disk.save(_snapshots_name(p), self.log.flush, p, self._leased(p, held.version))

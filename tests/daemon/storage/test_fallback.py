@@ -75,12 +75,22 @@ def version_after_restart(directory: Path) -> int:
     return versions[0]
 
 
+def link_counts(directory: Path) -> set[int]:
+    return {p.stat().st_nlink for p in directory.glob("fragments/fallback*/**/*") if p.is_file()}
+
+
+def refuse_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr(Path, "hardlink_to", refuse)
+
+
 def test_it_outlasts_the_pruning_of_the_log_and_copies_nothing(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, KEPT)
         await keep(storage)
-        files = [path for path in found(tmp_path, "fragments/fallback/**/*") if path.is_file()]
-        assert files and all(path.stat().st_nlink == 2 for path in files)
+        assert link_counts(tmp_path) == {2}
         await advance(storage, HEAD)
         await go_back(storage)
         await storage.disk.run(storage.fallback.drop)
@@ -89,25 +99,28 @@ def test_it_outlasts_the_pruning_of_the_log_and_copies_nothing(tmp_path: Path) -
     assert version_after_restart(tmp_path) == KEPT
 
 
-@pytest.mark.parametrize("obstacle", ["the write budget", "no hard links"])
-def test_a_state_that_cannot_be_linked_is_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, obstacle: str
+@pytest.mark.parametrize(("is_killed", "restarts_at"), [(True, 1), (False, KEPT)])
+def test_a_state_that_waits_for_the_budget_is_written_only_at_a_stop(
+    tmp_path: Path, is_killed: bool, restarts_at: int
 ) -> None:
-    def refuse(*_: object) -> None:
-        raise OSError(errno.EPERM, "Operation not permitted")
-
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, 1)
-        if obstacle == "no hard links":
-            monkeypatch.setattr(Path, "hardlink_to", refuse)
-        else:
-            storage.log.charge(P, BYTES_PER_DAY)
+        storage.log.charge(P, BYTES_PER_DAY)
         await advance(storage, KEPT)
         await keep(storage)
+        assert link_counts(tmp_path) == {2}
         await advance(storage, HEAD)
+        if not is_killed:
+            storage.flush()
         await go_back(storage)
 
     play(tmp_path, scenario)
+    assert version_after_restart(tmp_path) == restarts_at
+
+
+def test_without_hard_links_it_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    refuse_links(monkeypatch)
+    play(tmp_path, keep_and_go_on)
     assert version_after_restart(tmp_path) == KEPT
 
 
@@ -148,7 +161,7 @@ def test_a_full_disk_leaves_no_part_of_one(tmp_path: Path, monkeypatch: pytest.M
         disk.is_full = True
         with pytest.raises(StoreError, match="free some space"):
             await keep(storage)
-        assert not (storage.fallback.is_kept or found(tmp_path, "fragments/fallback*"))
+        assert not (storage.fallback.lineage(P) or link_counts(tmp_path))
         disk.is_full = False
         await keep(storage)
 
@@ -170,17 +183,12 @@ def test_work_that_was_undone_on_a_full_disk_does_not_come_back(
     assert version_after_restart(tmp_path) == KEPT
 
 
-def test_a_damaged_state_is_no_fallback(tmp_path: Path) -> None:
+def test_a_damaged_state_is_not_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(storage: NodeStorage) -> None:
-        await advance(storage, 1)
-        storage.log.charge(P, BYTES_PER_DAY)
+        refuse_links(monkeypatch)
         await advance(storage, KEPT)
         rot(storage.replica.state(P))
         with pytest.raises(StateDamagedError):
             await keep(storage)
 
     play(tmp_path, scenario)
-
-
-def found(folder: Path, pattern: str) -> list[Path]:
-    return list(folder.glob(pattern))
