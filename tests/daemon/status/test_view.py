@@ -100,7 +100,7 @@ members[].invite_name orders[].issued_at orders[].kind orders[].number orders[].
 OVERVIEW_KEYS = """
 accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].name accounts[].peer
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
-evaluation.accuracy evaluation.accuracy_curve[]
+evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump
 evaluation.loss evaluation.problem num_accounts tokens_per_s
 """
 OVERVIEW = whole_run.Overview(
