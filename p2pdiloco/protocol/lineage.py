@@ -86,14 +86,28 @@ class Contributor:
     """In a run that counts by invite, the synchronizer gives the keys of each invite one number."""
 
 
+class Subject(NamedTuple):
+    """What the contributors of a round attest in a run that counts by invite. `tokens_total` is the
+    parent's."""
+
+    fragment: FragmentIndex
+    version: Count
+    parent: Digest
+    epoch: Count
+    tokens_total: Count
+    tokens_attested: Count
+    synchronizer: PeerText
+
+    def __str__(self) -> str:
+        return "/".join(map(str, self))
+
+
 @dataclass(frozen=True, slots=True)
 class Voucher:
     """What two members have signed for the last witnessed merge of a lineage. It proves the
     lineage's weight to a node that lacks that record."""
 
-    parent: Digest
-    synchronizer: PeerText
-    tokens_attested: Count
+    subject: Subject
     witnesses: tuple[Contributor, Contributor]
     credentials: tuple[Credential, Credential]
 
@@ -202,11 +216,18 @@ class Record:
         return self.credentials[0].invite if self.credentials else ""
 
     @property
+    def subject(self) -> Subject:
+        tokens = self.tokens_total - self.tokens, self.tokens_attested
+        return Subject(
+            self.fragment, self.version, self.parent, self.epoch, *tokens, self.synchronizer
+        )
+
+    @property
     def tokens_witnessed(self) -> int:
         """What two members have signed of the lineage. Lone merges add nothing to it."""
         if self.witnesses:
             return self.tokens_attested
-        return self.voucher.tokens_attested if self.voucher else 0
+        return self.voucher.subject.tokens_attested if self.voucher else 0
 
     @property
     def num_members(self) -> int:

@@ -33,17 +33,9 @@ NORM_FALL, NORM_RISE = 0.8, 2.0
 NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
 
 
-def subject(fragment: int, parent: str, epoch: int, tokens_attested: int, leader: str) -> str:
-    """Stands for the parent in the attestations of a run that counts by invite."""
-    return f"{fragment}/{parent}/{epoch}/{tokens_attested}/{leader}"
-
-
 def subject_of(record: Record) -> str:
-    if not record.credentials:
-        return record.parent
-    return subject(
-        record.fragment, record.parent, record.epoch, record.tokens_attested, record.synchronizer
-    )
+    """Returns what the record's contributors have attested beside their own counters."""
+    return str(record.subject) if record.credentials else record.parent
 
 
 def attest(
@@ -82,9 +74,12 @@ def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: boo
 def steps_limit(
     parent: Record | None, parts: Sequence[Contributor], config: NodeConfig, grouped: bool
 ) -> int:
-    """Returns how many steps of all parts together count at most."""
+    """Returns how many steps of all parts together count at most. Where keys cost nothing, only one
+    part may be far beyond H at once: a synchronizer can make up the others."""
     grown = int(STEPS_GROWTH * parent.tokens) // config.step_tokens_max if parent else 0
     usual = len(parts) * STEPS_RATIO_MAX * _steps_floor(parts, config, grouped)
+    if config.by_invite:
+        usual = (len(parts) - 1 + STEPS_RATIO_MAX) * config.times.inner_steps
     return max(usual, _planned_steps(len(parts), config), grown)
 
 

@@ -25,6 +25,8 @@ class Offer:
     report: ContributionReady | None = None
     parent: str = ""
     is_dense: bool = False
+    upstream: PeerId | None = None
+    """The round's leader, if `synchronizer` is only its aggregator."""
 
     @property
     def tokens(self) -> int:

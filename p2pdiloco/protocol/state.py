@@ -90,6 +90,8 @@ class NodeConfig:
     is_robust: bool = False
     by_invite: bool = False
     """Whether all keys of an invite are one member, whose lone work the others check."""
+    shares_data: bool = True
+    """Otherwise each member has its own, and scores the model on that."""
     owner: str = ""
     """The owner's public key, in hex."""
     deck: Deck | None = None

@@ -1,7 +1,7 @@
 """Tells merges that two members made from those that one made alone.
 
 In a run that counts by invite, a contributor signs the *subject* of its round: the parent, the
-weight of the lineage, and the synchronizer that it takes to be elected. A merge with such
+lineage's version and tokens, and the elected synchronizer. A merge with such
 attestations from two invites is *witnessed*. One of the two is honest, so the record proves its
 weight and, by its parent's digest, every record before it. Only its own merge rests on the
 synchronizer's word. Any other merge is *lone*, and adds no weight against a witnessed lineage.
@@ -14,8 +14,16 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import credentials
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer, Voucher, describe
-from p2pdiloco.protocol.merge_limits import is_attested, subject, subject_of
+from p2pdiloco.protocol.lineage import (
+    Chain,
+    Contributor,
+    Record,
+    Signer,
+    Subject,
+    Voucher,
+    describe,
+)
+from p2pdiloco.protocol.merge_limits import is_attested, subject_of
 from p2pdiloco.protocol.state import NodeConfig
 
 CREDENTIALS_KEPT = 4096
@@ -34,7 +42,8 @@ def tokens_attested_after(parent: Record | None, epoch: int) -> int:
 
 def subject_after(chain: Chain, fragment: int, epoch: int, leader: PeerId) -> str:
     """Returns what is attested in the round that `leader` has opened on the chain's head."""
-    return subject(fragment, chain.digest, epoch, tokens_attested_after(chain.head, epoch), leader)
+    tokens = chain.tokens_total, tokens_attested_after(chain.head, epoch)
+    return str(Subject(fragment, chain.version + 1, chain.digest, epoch, *tokens, leader))
 
 
 def voucher_after(parent: Record | None, epoch: int) -> Voucher | None:
@@ -46,9 +55,7 @@ def voucher_after(parent: Record | None, epoch: int) -> Voucher | None:
     first, second = parent.witnesses
     parts = {part.peer: part for part in parent.contributors}
     attested = parts[first.peer], parts[second.peer]
-    return Voucher(
-        parent.parent, parent.synchronizer, parent.tokens_attested, attested, (first, second)
-    )
+    return Voucher(parent.subject, attested, (first, second))
 
 
 def credentials_to_show(
@@ -99,10 +106,9 @@ def _check_voucher(record: Record, voucher: Voucher, config: NodeConfig, signer:
     if first.invite == second.invite or peers != (first.peer, second.peer):
         raise PeerError(f"the voucher of {describe(record)} is not of two members")
     _check_credentials(voucher.credentials, config, signer)
-    signed = subject(
-        record.fragment, voucher.parent, record.epoch, voucher.tokens_attested, voucher.synchronizer
-    )
-    _check_attestations(voucher.witnesses, signed, config, signer)
+    if (voucher.subject.fragment, voucher.subject.epoch) != (record.fragment, record.epoch):
+        raise PeerError(f"the voucher of {describe(record)} is of another lineage")
+    _check_attestations(voucher.witnesses, str(voucher.subject), config, signer)
 
 
 def _check_credentials(shown: Sequence[Credential], config: NodeConfig, signer: Signer) -> None:

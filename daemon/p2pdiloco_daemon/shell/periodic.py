@@ -88,14 +88,12 @@ async def discover(
         credentials: tuple[Credential, ...] = ()
         try:
             await discovery.announce(roles)
-            records = await discovery.members()
+            records = [
+                m for m in await discovery.members() if {LEARNER_ROLE, OBSERVER_ROLE} & set(m.roles)
+            ]
             if state.config.by_invite:
                 credentials = tuple(filter(None, map(credential_in, records)))
-            found = {
-                PeerId(m.peer): m.addresses
-                for m in records
-                if {LEARNER_ROLE, OBSERVER_ROLE} & set(m.roles) and m.peer != host.peer_id
-            }
+            found = {PeerId(m.peer): m.addresses for m in records if m.peer != host.peer_id}
             members = tuple(found)
             remembered = dict(islice((found | remembered | found).items(), PEERS_REMEMBERED))
             storage.save_peers(remembered)  # known or not: a full disk may have refused it

@@ -49,13 +49,18 @@ def round_opened(
         is_repeated = (offer.synchronizer, offer.opening) == (sender, message.opening)
         if is_repeated or not offer.report:
             offer.synchronizer, offer.opening = sender, message.opening
-            offer.is_dense = message.is_dense
+            offer.is_dense, offer.upstream = message.is_dense, message.upstream
             return offer.report
     register.fence = round_id.fence
     if offer:
         node.do(DropContribution(register.index))
     register.offer = Offer(
-        round_id, sender, message.opening, parent=message.parent, is_dense=message.is_dense
+        round_id,
+        sender,
+        message.opening,
+        parent=message.parent,
+        is_dense=message.is_dense,
+        upstream=message.upstream,
     )
     prepare_if_possible(node, register)
     return None
@@ -174,7 +179,7 @@ def prepared(node: QuorumState, event: events.ContributionPrepared) -> Contribut
     report = ContributionReady(
         event.round, offer.opening, event.steps, event.tokens, event.num_bytes, node.step_s
     )
-    subject = node.subject(register.index, offer.parent, offer.synchronizer)
+    subject = node.subject(register.index, offer.parent, offer.upstream or offer.synchronizer)
     offer.report = attested(node, report, subject, event.payload_digest)
     return offer.report
 

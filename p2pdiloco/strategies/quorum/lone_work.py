@@ -56,11 +56,13 @@ def find(
     node: QuorumState, register: QuorumRegister, records: Sequence[Record], speeds: Speeds
 ) -> LoneWork | None:
     """Returns the lone work at the end of a donor's records, if some of it is new to this node."""
-    if not records or _is_trusted(node, records[-1]) or _is_checked(register, records[-1]):
+    if not records:
         return None
     head, lineage = records[-1], _with_ours(register, records)
+    if _is_trusted(node, head, lineage) or _is_checked(register, head):
+        return None
     first = len(lineage)
-    while first and not _ends_lone_work(node, register, lineage[first - 1], head.invite):
+    while first and not _ends_lone_work(node, register, lineage[first - 1], lineage):
         first -= 1
     new = next(r for r in lineage[first:] if not _is_checked(register, r))
     is_linked = first > 0 or lineage[0].version == 1 or _is_checked(register, lineage[0])
@@ -78,7 +80,7 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
     """A newcomer has no model to compare with. It takes lone work as far as a donor of another
     invite has checked it, and from its maker only if nobody else is there."""
     records, p = page.records, page.fragment
-    if not records or _is_trusted(node, records[-1]):
+    if not records or _is_trusted(node, records[-1], records):
         return records
     maker = records[-1].invite
     heard = node.membership.recent_heartbeats(node.now)
@@ -86,8 +88,9 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
     held = {head.digest for head in heads.values() if head.version >= 0 and node.obeys(p, head)}
     if not held and node.now > started_at + LISTEN_S:
         return records
-    last = (i for i, r in enumerate(records, 1) if r.digest in held or _is_trusted(node, r))
-    return records[: max(last, default=0)]
+    sound = (r for r in records if r.digest in held or _is_trusted(node, r, records))
+    last = max((record.version for record in sound), default=0)
+    return [record for record in records if record.version <= last]
 
 
 def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[SnapshotInfo]:
@@ -102,9 +105,11 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
     return tuple(each for each in page.snapshots if each.version != last.version)
 
 
-def _is_trusted(node: QuorumState, record: Record) -> bool:
+def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
+    """Witnesses do not sign a merge's own tokens, and only its parent shows their limit."""
+    is_witnessed = bool(record.witnesses) and (record.version == 1 or record is not lineage[0])
     is_own = record.invite == node.invite_of(node.me)
-    return bool(record.witnesses) or is_own or _is_target(node, record)
+    return is_witnessed or is_own or _is_target(node, record)
 
 
 def _is_target(node: QuorumState, record: Record) -> bool:
@@ -119,10 +124,11 @@ def _is_checked(register: QuorumRegister, record: Record) -> bool:
 
 
 def _ends_lone_work(
-    node: QuorumState, register: QuorumRegister, record: Record, maker: str
+    node: QuorumState, register: QuorumRegister, record: Record, lineage: Sequence[Record]
 ) -> bool:
     """The maker's earlier lone work is counted again, or each check would grant it new slack."""
-    return _is_trusted(node, record) or (record.invite != maker and _is_checked(register, record))
+    is_of_another = record.invite != lineage[-1].invite
+    return _is_trusted(node, record, lineage) or (is_of_another and _is_checked(register, record))
 
 
 def _with_ours(register: QuorumRegister, records: Sequence[Record]) -> list[Record]:

@@ -23,6 +23,8 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 RISE_MAX = 0.1
 """Lone work may raise the held-out loss by this share, in all trials together."""
+RISE_MAX_OWN_DATA = 1.0
+"""Where each member has its own data, a night on one's makes the model worse on the others'."""
 LOSS_FLOOR = 0.2
 """A smaller loss counts as this much, since its relative noise is large."""
 BRIEF_S = 30.0
@@ -285,7 +287,7 @@ class ModelCheck:
             return
         rise = max(0.0, self._rise + (after - before) / max(before, LOSS_FLOOR))
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
-        if rise <= RISE_MAX:
+        if rise <= (RISE_MAX if self.node.config.shares_data else RISE_MAX_OWN_DATA):
             self._rise = rise
             for invite in self._makers:
                 if self.node.refused_work.over(invite, self.node.now):

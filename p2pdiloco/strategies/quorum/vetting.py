@@ -25,7 +25,7 @@ def check_report(node: QuorumState, round_: Round, peer: PeerId, report: Contrib
     if report.attestation and not config.is_robust:
         raise PeerError("a signed report in a run that has none")
     needs_check = config.is_robust and peer != node.me
-    subject = node.subject(round_.id.fragment, round_.parent, node.me)
+    subject = node.subject(round_.id.fragment, round_.parent, round_.upstream or node.me)
     if needs_check and not is_attested(node.signer, config.run_id, subject, part):
         raise PeerError("a report whose counters it has not signed")
 

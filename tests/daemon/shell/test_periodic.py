@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
@@ -101,3 +102,25 @@ def test_the_dht_is_seldom_asked_while_it_agrees_with_the_heartbeats(
 
     run_virtual(scenario())
     assert len(looks) == expected
+
+
+def test_a_relay_is_no_second_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def members(_: OneMember) -> tuple[Announcement, ...]:
+        return BERT, replace(BERT, peer="relay", roles=("relay",))
+
+    monkeypatch.setattr(OneMember, "members", members)
+    monkeypatch.setattr(periodic, "Discovery", OneMember)
+    monkeypatch.setattr(periodic, "credential_in", lambda record: record.peer)
+    shell, looks = DeafShell(), list[events.Event]()
+    shell.node.state.config = replace(shell.node.state.config, by_invite=True)
+    monkeypatch.setattr(shell, "post", looks.append)
+
+    async def scenario() -> None:
+        async with open_storage(tmp_path) as storage:
+            host, woken = cast(Host, QuietHost()), asyncio.Event()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await periodic.discover(host, "run", cast(NodeShell, shell), storage, woken)
+
+    run_virtual(scenario())
+    assert looks == [events.PeersFound((B,), (B,))]

@@ -107,3 +107,8 @@ def test_keys_of_one_member_do_not_vouch_for_each_others_steps() -> None:
     assert counted_steps(keys, CONFIG, False) == [10**6] * 10
     alone = counted_steps([honest, keys[0]], CONFIG, False)
     assert set(counted_steps([honest, *keys], CONFIG, False)) == set(alone) and max(alone) < 10**6
+
+
+def test_made_up_contributors_add_one_period_each_in_a_run_by_invite() -> None:
+    parts = [Contributor(B, 1, 10**9, member=number) for number in range(64)]
+    assert steps_limit(None, parts, replace(CONFIG, by_invite=True), True) < 2 * 64 * H

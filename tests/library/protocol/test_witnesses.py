@@ -64,6 +64,8 @@ def _with_made_up_invite(record: Record) -> Record:
 
 FORGERIES: dict[str, Callable[[Record], Record]] = {
     "weight": lambda r: replace(r, tokens_attested=r.tokens_attested + 1),
+    "total": lambda r: replace(r, tokens_total=r.tokens_total + 1),
+    "version": lambda r: replace(r, version=10**6),
     "parent": lambda r: replace(r, parent="0" * 64),
     "fragment": lambda r: replace(r, fragment=1),
     "epoch": lambda r: replace(r, epoch=1),
@@ -84,8 +86,11 @@ def test_attestations_hold_for_their_round_alone(what: str) -> None:
 def test_a_voucher_cannot_be_raised_or_left_out() -> None:
     _, witnessed, lone = history()
     assert lone.voucher
+    raised = lone.voucher.subject._replace(tokens_attested=2**60)
     with pytest.raises(PeerError, match="have not signed"):
-        check(replace(lone, voucher=replace(lone.voucher, tokens_attested=2**60)))
+        check(replace(lone, voucher=replace(lone.voucher, subject=raised)))
+    with pytest.raises(PeerError, match="another lineage"):
+        check(replace(lone, fragment=1))
     with pytest.raises(PeerError, match="does not follow"):
         witnesses.check_successor(witnessed, replace(lone, voucher=None))
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from p2pdiloco.protocol.wire import head_of
+from p2pdiloco.protocol.wire import Message, RoundOpened, head_of
 from p2pdiloco.simulation.faults import FullDisk
-from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.machine import Conduct, Machine
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.takeover import (
     ATTACKS,
@@ -16,6 +16,7 @@ from p2pdiloco.simulation.takeover import (
     run_takeover_trial,
 )
 from p2pdiloco.simulation.world import World
+from p2pdiloco.strategies.quorum import lone_work
 
 MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 10)]
 WITH_FIRST_PEER, WITHOUT = 3, 1
@@ -105,6 +106,32 @@ def test_a_newcomer_takes_no_lone_work_that_the_first_peer_has_refused() -> None
     world.run(until=140.0)
     assert world.node(newcomer.name).state.ready and not is_ruined(world, newcomer)
     assert not any(world.model_checks.is_ruined(r) for r in world.records.values() if r.witnesses)
+
+
+def test_a_witnessed_merge_without_its_parent_claims_no_more_than_lone_work() -> None:
+    world, alone, (other, *_) = left_alone(WITHOUT)
+    world.start(other)
+    world.crash(alone)
+    node = world.node(other.name).state
+    register = node.registers[0]
+    last = next(r for r in reversed(register.chain.records) if r.invite == alone.credential.invite)
+    orphan = replace(last, version=last.version + 99, parent="0" * 64, tokens_total=10**9)
+    work = lone_work.find(node, register, [orphan], lone_work.Speeds())
+    assert orphan.witnesses and work and work.flaw
+
+
+def test_a_member_that_poses_as_an_aggregator_gets_no_witness() -> None:
+    def posing(message: Message) -> Message:
+        is_opening = isinstance(message, RoundOpened)
+        return replace(message, upstream=others[0].name) if is_opening else message
+
+    world = new_members(WITHOUT)
+    poser, *others = world.machines.values()
+    poser.conduct, poser.is_faulty = Conduct(rewrite=posing), True
+    world.start_all()
+    world.run(until=30.0)
+    assert not any(r.witnesses for r in world.records.values() if r.synchronizer == poser.name)
+    assert any("not signed" in reason for reason in world.node(poser.name).state.refusals)
 
 
 def is_ruined(world: World, machine: Machine) -> bool:

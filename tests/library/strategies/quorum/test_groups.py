@@ -5,9 +5,21 @@ from dataclasses import replace
 import pytest
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.credentials import NEVER, Credential, Grant
 from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord, bytes_to_sign, pack_members
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor, Record, check_groups, refusal, unpack_record
+from p2pdiloco.protocol.lineage import (
+    CONTRIBUTORS_MAX,
+    Attestation,
+    Contributor,
+    Record,
+    Subject,
+    Voucher,
+    check_groups,
+    refusal,
+    unpack_record,
+)
+from p2pdiloco.protocol.orders import Amendment, Order
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.strategies.quorum.election import draw_groups
 from p2pdiloco.strategies.quorum.records import GROUP_REFUSALS_MAX
@@ -49,13 +61,24 @@ def test_a_member_reads_its_tokens_from_the_record() -> None:
     assert [record.tokens_of(peer) for peer in PEERS[:102]] == [TOKENS] * 100 + [0, 0]
 
 
-def test_the_largest_record_is_within_the_size_limit() -> None:
-    record = record_of(2500)
+@pytest.mark.parametrize("is_grouped", [True, False])
+def test_the_largest_record_is_within_the_size_limit(is_grouped: bool) -> None:
+    record, signature, most = record_of(2500), bytes(64), 2**52
+    attested = Attestation(DIGEST, 2**39, signature)
+    parts = [Contributor(peer, 2**50, 2**39, attested, 63) for peer in PEERS[:CONTRIBUTORS_MAX]]
+    shown = Credential(PEERS[0], Grant(DIGEST, NEVER, signature), signature)
+    subject = Subject(0, most, DIGEST, most, most, most, PEERS[0])
+    groups = tuple(replace(group, signature=signature) for group in record.groups)
+    num_refused = GROUP_REFUSALS_MAX if is_grouped else CONTRIBUTORS_MAX
     largest = replace(
         record,
-        groups=tuple(replace(group, signature=bytes(64)) for group in record.groups),
-        refused=(refusal(PEERS[0], "€" * 200),) * GROUP_REFUSALS_MAX,
-        signature=bytes(64),
+        contributors=tuple(parts[: len(groups)] if is_grouped else parts),
+        groups=groups if is_grouped else (),
+        refused=(refusal(PEERS[0], "€" * 200),) * num_refused,
+        signature=signature,
+        amendment=Order(1, 0, Amendment(1.0, 1.0, 1.0, most, most), signature),
+        credentials=(shown,) * 3,
+        voucher=Voucher(subject, (parts[0], parts[1]), (shown, shown)),
     )
     assert unpack_record(largest.pack()) == largest
 
