@@ -115,9 +115,8 @@ def costs(_: int) -> Rows:
             num_machines=num, step_s=1.0, links=HOME_LINKS, discovery_s=DISCOVERY_S, quiet_steps=2
         )
         for is_robust in (False, True):
-            world = MeteredWorld(
-                1, replace(swarm.with_defaults(NUM_PARAMETERS), is_robust=is_robust)
-            )
+            settings = swarm.with_defaults(NUM_PARAMETERS)
+            world = MeteredWorld(1, replace(settings, is_robust=is_robust, by_invite=is_robust))
             world.start_all(JOINING_S)
             world.run(until=WARM_UP_S)
             measured = [*_share_and_traffic(world, seconds), *_revoke_and_finish(world)]

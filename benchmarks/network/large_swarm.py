@@ -38,7 +38,8 @@ COLUMNS = {
 
 
 def with_default_settings(num: int) -> Swarm:
-    return replace(volunteers(num).with_defaults(NUM_PARAMETERS), quiet_steps=2, is_robust=False)
+    swarm = volunteers(num).with_defaults(NUM_PARAMETERS)
+    return replace(swarm, quiet_steps=2, is_robust=False, by_invite=False)
 
 
 SETTINGS = {"defaults": with_default_settings, "one stage": volunteers}

@@ -191,6 +191,8 @@ class CoreState:
     active_at: float = 0.0
     step_s_before: float = 0.0
     """These three are kept by `standstill.py`."""
+    check_is_put_off: bool = False
+    """Whether lone work waits for this node's learner, which is paused, idle or starting."""
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     orders: OrderLog | None = None
@@ -367,7 +369,8 @@ class CoreState:
         """Whether this node holds every fragment and takes part in rounds."""
         if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
-        return self._whole and not (self.settling or self.gone or self.going_back)
+        is_behind = self.going_back or self.check_is_put_off
+        return self._whole and not (self.settling or self.gone or is_behind)
 
     @property
     def ready_peers(self) -> list[PeerId]:

@@ -1,4 +1,4 @@
-"""Trials of protocol 4: random faults in robust runs and during orders.
+"""Trials from protocol 4 on: random faults in robust runs and during orders.
 
 Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
 """
@@ -27,7 +27,7 @@ STRATEGIES: Mapping[str, Callable[[Swarm], Swarm]] = {
     ),
     "two-stage": lambda swarm: replace(STRATEGIES["adaptive"](swarm), contributors_max=3),
     "scaled": lambda swarm: replace(
-        STRATEGIES["adaptive"](swarm), keep_in_flight=1.0, autoscales=True
+        STRATEGIES["adaptive"](swarm), keep_in_flight=1.0, autoscales=True, by_invite=True
     ),
     "scaled two-stage": lambda swarm: replace(STRATEGIES["scaled"](swarm), contributors_max=3),
     "diloco": lambda swarm: replace(swarm, blocks=True, num_fragments=1, overlap_steps=1),
@@ -69,7 +69,7 @@ def new_world(
     end_tokens: int | None = None,
     has_observer: bool | None = None,
 ) -> World:
-    """Returns a world of protocol 4 in which nothing has started. Its details follow the seed."""
+    """Returns a world with orders in which nothing has started. Its details follow the seed."""
     rng = random.Random(f"swarm {seed}")
     swarm = Swarm(
         num_machines=num_machines,

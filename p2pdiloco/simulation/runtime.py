@@ -105,6 +105,7 @@ class Swarm:
             keep_in_flight=sync.keep_in_flight,
             takes_orders=True,
             is_robust=True,
+            by_invite=spec.security.by_invite,
             autoscales=spec.autoscales,
         )
 

@@ -70,7 +70,8 @@ def find(
     trusted = lineage[:first] if is_linked else [r for r in ours if _is_checked(register, r)]
     _observe(node, speeds, trusted, lineage, head.invite)
     now_s = node.now + node.clock_offset_s
-    duration_s = max(0.0, now_s - speeds.made_at_s.get(head.invite, 0.0))
+    began_s = speeds.made_at_s.get(head.invite, lineage[first].made_at_ms / 1000)
+    duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
     flaw = _flaw_of_tokens(head, speeds, makers, duration_s)
     return LoneWork(head.invite, new.version, duration_s, flaw)

@@ -36,7 +36,8 @@ RESCORE_S = 5.0
 SCORE_TRIES = 12
 """A node whose learner fails to score so many times takes the work unchecked, and says so."""
 LEARNER_S = 600.0
-"""So does one whose learner has not started in this time."""
+"""So does one that has had no learner for this long at the end of the run. Until then a paused or
+idle node puts the check off."""
 OBSERVER_S = 30.0
 """The first peer follows a lone member all the time, and scores at this interval."""
 
@@ -186,8 +187,12 @@ class ModelCheck:
             self._judge(event.loss)
 
     def poll(self, beats: bool) -> None:
-        if self.stage is Stage.IDLE:
-            return
+        if self.is_busy:
+            self._advance(beats)
+        is_due = self._score_at is not None
+        self.node.check_is_put_off = is_due and not self._can_score
+
+    def _advance(self, beats: bool) -> None:
         if self._epoch != self.node.epoch:  # the owner's rollback replaces the work anyway
             self._end()
             return
@@ -257,14 +262,20 @@ class ModelCheck:
         heads = (h.heads[register.index] for m, h in heard if node.cooled_down(m.peer))
         return any(map(register.gains_from_head, heads))
 
+    @property
+    def _can_score(self) -> bool:
+        node = self.node
+        is_awake = node.is_ending or not node.stands_still
+        return node.config.is_observer or (node.learner_alive and is_awake)
+
     def _score_if_due(self) -> None:
         node = self.node
         if self._score_at is None or node.now < self._score_at:
             return
-        if node.learner_alive or node.config.is_observer:
+        if self._can_score:
             self._is_scoring, self._score_at = True, None
             node.do(ScoreModel())
-        elif node.now > self._score_at + LEARNER_S:
+        elif node.is_ending and node.now > self._score_at + LEARNER_S:
             self._give_up("no learner is running")
 
     def _failed_to_score(self, failure: str) -> None:

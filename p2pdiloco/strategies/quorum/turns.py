@@ -1,6 +1,7 @@
 """Who may lead a round, and when it may merge alone, in a run that counts by invite."""
 
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 TURNS_SEEN = 16
@@ -27,7 +28,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     if not node.config.by_invite or node.is_ending:
         return False
     own = node.invite_of(node.me)
-    others = [h for invite, h in node.company() if invite != own]
+    others = [h for invite, h in node.company() if invite != own] or _joining(node)
     if not others:
         return False
     if register.first_try[0] != register.version:
@@ -36,3 +37,16 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     if any(heartbeat.is_checking for heartbeat in others):
         patience_s = PATIENCE_MAX_S
     return node.now < register.first_try[1] + min(patience_s, PATIENCE_MAX_S)
+
+
+def _joining(node: QuorumState) -> list[Heartbeat]:
+    """Other members that are not ready yet. A first lone merge would cost each of them a check."""
+    if any(r.chain and r.chain.head and not r.chain.head.witnesses for r in node.registers):
+        return []
+    no_witnesses = node.invite_of(node.me), node.config.owner
+    heard = node.membership.recent_heartbeats(node.now)
+    return [
+        h
+        for m, h in heard
+        if not (h.ready or h.is_checking) and node.invite_of(m.peer) not in no_witnesses
+    ]
