@@ -1,6 +1,6 @@
 """How often tolerant verification bans an honest worker, and how soon it bans a cheat.
 
-    python -m benchmarks.rl.verification gsm8k-train.jsonl [--turns 10000] [--seed 1]
+    python -m benchmarks.rl.verification gsm8k-train.jsonl [--turns 10000] [--seed 1] [--emulated]
 
 Each worker answers other questions of the file with the rollout engine in bf16, and two verifiers
 replay all its tokens. The answers are cut into turns of 8 tokens, the hard case, and judged by the
@@ -16,6 +16,9 @@ shipped rule. After a ban the count starts again. Every token is generated with 
 Cheats claim the verifier's own log-probabilities, so only their tokens expose them. The policy's
 weights are moved slightly, as by training, so that bf16 must round them too. The limits were set
 with seed 0 on the first 32 questions, which are left out.
+
+A CPU without bf16 instructions needs days. There, `--emulated` runs the honest worker alone, and
+stores it apart: products and attention take bf16, sum in float32 and round, as the instructions do.
 """
 
 import argparse
@@ -24,13 +27,17 @@ import math
 import random
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import count, islice
 from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
 import torch
+from torch.nn.functional import linear, scaled_dot_product_attention
+from torch.overrides import TorchFunctionMode
 from transformers import AutoTokenizer, PreTrainedModel
 
 from benchmarks.harness import reporting
@@ -166,6 +173,24 @@ def figures(tokens: Sequence[Replayed]) -> dict[str, Any]:
     }
 
 
+class EmulatedBf16(TorchFunctionMode):
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func not in (linear, scaled_dot_product_attention) or args[0].dtype != torch.bfloat16:
+            return func(*args, **kwargs or {})
+        named = {name: _widened(value) for name, value in (kwargs or {}).items()}
+        if func is linear:
+            args = args[0], _widened_weight(args[1]), *args[2:]
+        return func(*map(_widened, args), **named).bfloat16()
+
+
+def _widened(value: Any) -> Any:
+    return value.float() if getattr(value, "dtype", None) == torch.bfloat16 else value
+
+
+_widened_weight = cache(_widened)
+"""Tensors hash by identity, and no weight changes once it has been used."""
+
+
 def engine_of(model: PreTrainedModel) -> Engine:
     return Engine(model, Limits(num_rows_max=ROWS), time.process_time, is_exact=False)
 
@@ -190,7 +215,8 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
         "temperature": replace(sampling, temperature=0.8),
         "other noise": replace(sampling, seed=-1),
     }
-    for worker, share in sorted(SHARES.items(), key=lambda item: item[1]):
+    shares = {"bf16": 1.0} if options.emulated else SHARES
+    for worker, share in sorted(shares.items(), key=lambda item: item[1]):
         engine = engine_of(other) if (other := other_weights(worker, options)) else own
         wanted = math.ceil(share * options.turns) * TURN_TOKENS
         found: dict[str, list[Replayed]] = {name: [] for name in verifiers}
@@ -211,7 +237,7 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
                 ]
         result[worker] = {name: figures(tokens[:wanted]) for name, tokens in found.items()}
         print(worker, result[worker], f"after {time.process_time():.0f} CPU s", flush=True)
-    return {worker: result[worker] for worker in SHARES}
+    return {worker: result[worker] for worker in shares}
 
 
 def other_weights(worker: str, options: argparse.Namespace) -> PreTrainedModel | None:
@@ -240,7 +266,7 @@ def report(result: dict[str, dict[str, dict[str, Any]]], cpu_s: float) -> str:
             f"{math.exp(-of['exponent'] * tolerance.EVIDENCE_MAX):.0e}",
         ]
         for worker in HONEST
-        for name, of in result[worker].items()
+        for name, of in result.get(worker, {}).items()
     ]
     more = ["worker", "verifier", "clipped ratios", "estimated t", "bans per token, at most"]
     return "\n\n".join(
@@ -259,12 +285,15 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--other-model", default="HuggingFaceTB/SmolLM2-135M")
+    parser.add_argument("--emulated", action="store_true", help="for a CPU without bf16")
     options = parser.parse_args()
-    result = measure(options)
+    with EmulatedBf16() if options.emulated else nullcontext():
+        result = measure(options)
     limits = {name: value for name, value in vars(tolerance).items() if name.isupper()}
     text = report(result, time.process_time())
     settings = {"options": options, "limits": limits}
-    reporting.write(reporting.RESULTS / "rl_verification", result, text, settings)
+    output = "rl_verification_emulated" if options.emulated else "rl_verification"
+    reporting.write(reporting.RESULTS / output, result, text, settings)
 
 
 if __name__ == "__main__":
