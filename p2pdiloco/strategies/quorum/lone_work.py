@@ -77,6 +77,12 @@ def find(
     return LoneWork(head.invite, new.version, duration_s, flaw)
 
 
+def to_try(register: QuorumRegister, records: Sequence[Record], work: LoneWork) -> list[Record]:
+    """Returns the records that a trial of the work covers. They begin with the merge before it if
+    that is new too, so that its maker's snapshot will do: it may be the only one."""
+    return [r for r in records if r.version >= work.start - 1 and not _is_checked(register, r)]
+
+
 def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> Sequence[Record]:
     """A newcomer has no model to compare with. It takes lone work as far as a donor of another
     invite has checked it, and from its maker only if nobody else is there."""
@@ -96,12 +102,12 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
 
 def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[SnapshotInfo]:
     """Witnesses sign the parent of a merge. So the state of the last witnessed one rests on its
-    synchronizer's word, unless it is replayed or comes from somebody else."""
+    synchronizer's word, unless it is replayed, comes from somebody else, or is on trial."""
     last = next((record for record in reversed(page.records) if record.witnesses), None)
     donor = node.invite_of(page.peer)
     if last is None or donor != last.invite or donor == node.invite_of(node.me):
         return page.snapshots
-    if _is_target(node, last):
+    if _is_target(node, last) or last.digest in node.registers[page.fragment].unchecked:
         return page.snapshots
     return tuple(each for each in page.snapshots if each.version != last.version)
 

@@ -147,7 +147,7 @@ class ModelCheck:
         register.checked = register.checked or head_of(register.chain)
         held = register.chain.records if register.chain else ()
         earlier = (r for r in held if r.digest in register.unchecked)
-        new = (r for r in page.records if r.version >= work.start)
+        new = lone_work.to_try(register, page.records, work)
         register.unchecked = {record.digest: record.version for record in (*earlier, *new)}
         return True
 
