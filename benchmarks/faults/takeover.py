@@ -5,14 +5,24 @@
 The parts are `attacks`, `churn`, and `long-stays`, which is churn ten times as slow on a tenth of
 the seeds. Those that are not named keep their stored results. All run in the simulator with kills
 and partitions, counted by invite and, as runs of 0.2.0 are, by key. A broken promise, such as an
-honest member that is named, ends the run and names its seed.
+honest member that is named, is printed with its seed, and its trial is counted apart.
 """
 
 import argparse
+from collections.abc import Callable, Iterator
+from functools import partial
 from statistics import fmean
+from typing import TypeVar
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from p2pdiloco.simulation.takeover import ATTACKS, ONLINE_S, run_churn_trial, run_takeover_trial
+from p2pdiloco.simulation.checkers import PromiseBroken
+from p2pdiloco.simulation.takeover import (
+    ATTACKS,
+    ONLINE_S,
+    Churn,
+    run_churn_trial,
+    run_takeover_trial,
+)
 
 OUTPUT = RESULTS / "takeover"
 BY_KEY_SEEDS = 10
@@ -20,27 +30,42 @@ BY_KEY_SEEDS = 10
 LONGER = 10
 
 Rows = list[list[str]]
+T = TypeVar("T")
 
 
 def attacks(num_seeds: int) -> Rows:
     early = "ended early by, worst"
-    rows = [["One of four, with ten keys", "counted by", "trials", "with a ruined model", early]]
+    rows = [
+        [
+            "One of four, with ten keys",
+            "counted by",
+            "trials",
+            "broken",
+            "with a ruined model",
+            early,
+        ]
+    ]
     for attack in ATTACKS:
         for by_invite in (True, False):
             ruined, shortfalls = 0, []
-            for seed in range(num_seeds if by_invite else min(num_seeds, BY_KEY_SEEDS)):
-                outcome = run_takeover_trial(seed, attack, by_invite)
+            num = num_seeds if by_invite else min(num_seeds, BY_KEY_SEEDS)
+            for outcome in _kept(
+                partial(run_takeover_trial, attack=attack, by_invite=by_invite), num
+            ):
                 ruined += outcome.num_ruined > 0
                 shortfalls.append(outcome.shortfall)
-            counts = map(str, (len(shortfalls), ruined))
+            counts = map(str, (num, num - len(shortfalls), ruined))
             rows.append([attack, _rule(by_invite), *counts, f"{max(shortfalls):.1%}"])
     return rows
 
 
 def churn(num_seeds: int, online_s: float = ONLINE_S) -> Rows:
     shares: dict[bool, list[tuple[float, float]]] = {True: [], False: []}
-    for seed in range(num_seeds):
-        ours, by_key = (run_churn_trial(seed, rule, online_s) for rule in (True, False))
+
+    def both(seed: int) -> list[Churn]:
+        return [run_churn_trial(seed, rule, online_s) for rule in (True, False)]
+
+    for ours, by_key in _kept(both, num_seeds):
         shares[ours.world.swarm.has_observer].append((ours.share, by_key.share))
     title = f"Honest members, online for {online_s:.0f} s at a time"
     rows = [[title, "trials", "merged, by invite", "by key", "points lost"]]
@@ -49,11 +74,21 @@ def churn(num_seeds: int, online_s: float = ONLINE_S) -> Rows:
             new, old = map(fmean, zip(*pairs, strict=True))
             cells = f"{new:.1%}", f"{old:.1%}", f"{100 * (old - new):.1f}"
             rows.append([f"{name} a first peer", str(len(pairs)), *cells])
-    return rows
+    num_broken = num_seeds - sum(map(len, shares.values()))
+    return [*rows, ["with a broken promise", str(num_broken), "", "", ""]]
 
 
 def long_stays(num_seeds: int) -> Rows:
     return churn(max(1, num_seeds // LONGER), LONGER * ONLINE_S)
+
+
+def _kept(trial: Callable[[int], T], num_seeds: int) -> Iterator[T]:
+    """Yields the outcomes of the seeds that keep every promise."""
+    for seed in range(num_seeds):
+        try:
+            yield trial(seed)
+        except PromiseBroken as broken:
+            print(broken, flush=True)
 
 
 def _rule(by_invite: bool) -> str:

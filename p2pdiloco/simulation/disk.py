@@ -75,6 +75,7 @@ class FragmentLog:
         first = vouching[0].version if vouching else 0
         self.records = {v: r for v, r in (self.records | self.missed).items() if v < first}
         self.records |= {record.version: record for record in vouching}
+        self.records = {v: r for v, r in self.records.items() if v > state.version - RECORDS_KEPT}
         wanted = {record.digest for record in following}
         self.merges = {v: r for v, r in self.merges.items() if r.digest in wanted}
         self.snapshots = [Snapshot(state, vouching[-1] if vouching else None)]

@@ -82,9 +82,10 @@ class Run(Swarm):
     def judge_end(self) -> None:
         """Counts none of the tokens that Dora has had merged since it began to attack."""
         ends = [node.until("the end", has_ended) for node in (*self.honest, self.first)]
+        ledgers = [end["tokens"] for end in ends[:-1]]
         assert len({tuple(f["digest"] for f in end["fragments"]) for end in ends}) == 1
-        assert all(end["tokens"]["adds_up"] for end in ends)
-        trained = self._true_tokens + sum(end["tokens"]["merged"] for end in ends)
+        assert all(ledger["adds_up"] for ledger in ledgers)
+        trained = self._true_tokens + sum(ledger["merged"] for ledger in ledgers)
         share = trained / len(ends[0]["fragments"]) / self.end_tokens
         told = self.first.line_starting("the final model (held-out loss")
         loss, best = float(re.findall(r"\d+\.\d+", told)[0]), self._best_loss()
