@@ -97,7 +97,7 @@ def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypa
     assert median(world.errands.copies.values()) <= 3  # of five
 
 
-@pytest.mark.parametrize(("settings", "least"), [({}, 0.9), (UNSCALED, 0.8)])
+@pytest.mark.parametrize(("settings", "least"), [({}, 0.75), (UNSCALED, 0.85)])
 def test_two_stages_merge_more_members_than_one_admits(settings, least) -> None:
     world = trained(10, [1] * 12, [5] * 12, seconds=80, most=4, **settings)
     assert median(len(record.contributors) for record in world.records.values()) == 4
