@@ -75,7 +75,7 @@ def test_false_claims_of_many_keys_win_no_turns_and_leave_the_period() -> None:
     plain, lied_to = new_world(4), new_world(7, num_sharing=4)
     for machine in list(lied_to.machines.values())[:4]:
         machine.conduct, machine.is_faulty = Conduct(rewrite=boasting), True
-    usual, state = run(plain, 15)[-1], run(lied_to, 15)[-1]
+    usual, state = run(plain, 30)[-1], run(lied_to, 30)[-1]
     turns = Counter(state.invite_of(state.drawing(0, term, 0).first) for term in range(1000))
 
     assert max(turns.values()) < 370
