@@ -85,23 +85,29 @@ def test_addresses_that_a_full_disk_refused_are_kept_once_there_is_room(
     run_virtual(scenario())
 
 
-@pytest.mark.parametrize(("alive", "expected"), [((B,), 2), ((), 7), ((B, PeerId("new")), 7)])
-def test_the_dht_is_seldom_asked_while_it_agrees_with_the_heartbeats(
-    alive: tuple[PeerId, ...], expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def looks_in_100_s(
+    shell: DeafShell, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> list[events.Event]:
+    looks = list[events.Event]()
     monkeypatch.setattr(periodic, "Discovery", OneMember)
-    shell, looks = DeafShell(*alive), list[events.Event]()
     monkeypatch.setattr(shell, "post", looks.append)
 
     async def scenario() -> None:
-        async with open_storage(tmp_path) as storage:
+        async with open_storage(folder) as storage:
             host, woken = cast(Host, QuietHost()), asyncio.Event()
             with suppress(TimeoutError):
                 async with asyncio.timeout(100):
                     await periodic.discover(host, "run", cast(NodeShell, shell), storage, woken)
 
     run_virtual(scenario())
-    assert len(looks) == expected
+    return looks
+
+
+@pytest.mark.parametrize(("alive", "expected"), [((B,), 2), ((), 7), ((B, PeerId("new")), 7)])
+def test_the_dht_is_seldom_asked_while_it_agrees_with_the_heartbeats(
+    alive: tuple[PeerId, ...], expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert len(looks_in_100_s(DeafShell(*alive), tmp_path, monkeypatch)) == expected
 
 
 def test_a_relay_is_no_second_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,18 +115,7 @@ def test_a_relay_is_no_second_member(tmp_path: Path, monkeypatch: pytest.MonkeyP
         return BERT, replace(BERT, peer="relay", roles=("relay",))
 
     monkeypatch.setattr(OneMember, "members", members)
-    monkeypatch.setattr(periodic, "Discovery", OneMember)
     monkeypatch.setattr(periodic, "credential_in", lambda record: record.peer)
-    shell, looks = DeafShell(), list[events.Event]()
+    shell = DeafShell()
     shell.node.state.config = replace(shell.node.state.config, by_invite=True)
-    monkeypatch.setattr(shell, "post", looks.append)
-
-    async def scenario() -> None:
-        async with open_storage(tmp_path) as storage:
-            host, woken = cast(Host, QuietHost()), asyncio.Event()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(1):
-                    await periodic.discover(host, "run", cast(NodeShell, shell), storage, woken)
-
-    run_virtual(scenario())
-    assert looks == [events.PeersFound((B,), (B,))]
+    assert set(looks_in_100_s(shell, tmp_path, monkeypatch)) == {events.PeersFound((B,), (B,))}
