@@ -9,8 +9,9 @@ honest member that is named, is printed with its seed, and its trial is counted 
 """
 
 import argparse
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import product
 from statistics import fmean
 from typing import TypeVar
 
@@ -28,71 +29,67 @@ OUTPUT = RESULTS / "takeover"
 BY_KEY_SEEDS = 10
 """The attacks on runs that count by key show only that they are real."""
 LONGER = 10
+ATTACK_COLUMNS = ("trials", "broken", "with a ruined model", "ended early by, worst")
 
 Rows = list[list[str]]
+Harm = tuple[bool, float]
+"""Whether a model is ruined, and the share of the run's tokens that one lacks."""
 T = TypeVar("T")
 
 
 def attacks(num_seeds: int) -> Rows:
-    early = "ended early by, worst"
-    rows = [
-        [
-            "One of four, with ten keys",
-            "counted by",
-            "trials",
-            "broken",
-            "with a ruined model",
-            early,
-        ]
-    ]
-    for attack in ATTACKS:
-        for by_invite in (True, False):
-            ruined, shortfalls = 0, []
-            num = num_seeds if by_invite else min(num_seeds, BY_KEY_SEEDS)
-            for outcome in _kept(
-                partial(run_takeover_trial, attack=attack, by_invite=by_invite), num
-            ):
-                ruined += outcome.num_ruined > 0
-                shortfalls.append(outcome.shortfall)
-            counts = map(str, (num, num - len(shortfalls), ruined))
-            rows.append([attack, _rule(by_invite), *counts, f"{max(shortfalls):.1%}"])
+    """Each seed meets all attacks before the next, so that a fault shows early."""
+    seeds = {True: num_seeds, False: min(num_seeds, BY_KEY_SEEDS)}
+    found: dict[tuple[str, bool], list[Harm]] = {each: [] for each in product(ATTACKS, seeds)}
+    for seed, (attack, by_invite) in product(range(num_seeds), found):
+        if seed < seeds[by_invite]:
+            found[attack, by_invite] += _kept(partial(_harm, attack, by_invite), [seed])
+    rows = [["One of four, with ten keys", "counted by", *ATTACK_COLUMNS]]
+    for (attack, by_invite), harms in found.items():
+        ruined, shortfalls = zip(*harms, strict=True)
+        counts = map(str, (seeds[by_invite], seeds[by_invite] - len(harms), sum(ruined)))
+        rows.append([attack, "invite" if by_invite else "key", *counts, f"{max(shortfalls):.1%}"])
     return rows
 
 
+def _harm(attack: str, by_invite: bool, seed: int) -> Harm:
+    outcome = run_takeover_trial(seed, attack, by_invite)
+    if by_invite and (outcome.num_ruined or outcome.shortfall):
+        harm = f"{outcome.num_ruined} ruined, {outcome.shortfall:.1%} early"
+        print(f"seed {seed}, {attack}: {harm}", flush=True)
+    return outcome.num_ruined > 0, outcome.shortfall
+
+
 def churn(num_seeds: int, online_s: float = ONLINE_S) -> Rows:
-    shares: dict[bool, list[tuple[float, float]]] = {True: [], False: []}
+    shares: dict[bool, list[tuple[float, float, float]]] = {True: [], False: []}
 
     def both(seed: int) -> list[Churn]:
         return [run_churn_trial(seed, rule, online_s) for rule in (True, False)]
 
-    for ours, by_key in _kept(both, num_seeds):
-        shares[ours.world.swarm.has_observer].append((ours.share, by_key.share))
+    for ours, by_key in _kept(both, range(num_seeds)):
+        shares[ours.world.swarm.has_observer].append((ours.share, by_key.share, ours.scoring))
     title = f"Honest members, online for {online_s:.0f} s at a time"
-    rows = [[title, "trials", "merged, by invite", "by key", "points lost"]]
+    rows = [[title, "trials", "merged, by invite", "by key", "points lost", "time in scores"]]
     for name, pairs in zip(("with", "without"), shares.values(), strict=True):
         if pairs:
-            new, old = map(fmean, zip(*pairs, strict=True))
-            cells = f"{new:.1%}", f"{old:.1%}", f"{100 * (old - new):.1f}"
+            new, old, scoring = map(fmean, zip(*pairs, strict=True))
+            cells = f"{new:.1%}", f"{old:.1%}", f"{100 * (old - new):.1f}", f"{scoring:.1%}"
             rows.append([f"{name} a first peer", str(len(pairs)), *cells])
     num_broken = num_seeds - sum(map(len, shares.values()))
-    return [*rows, ["with a broken promise", str(num_broken), "", "", ""]]
+    return [*rows, ["with a broken promise", str(num_broken), "", "", "", ""]]
 
 
 def long_stays(num_seeds: int) -> Rows:
     return churn(max(1, num_seeds // LONGER), LONGER * ONLINE_S)
 
 
-def _kept(trial: Callable[[int], T], num_seeds: int) -> Iterator[T]:
+def _kept(trial: Callable[[int], T], seeds: Iterable[int]) -> Iterator[T]:
     """Yields the outcomes of the seeds that keep every promise."""
-    for seed in range(num_seeds):
+    for seed in seeds:
         try:
             yield trial(seed)
         except PromiseBroken as broken:
             print(broken, flush=True)
-
-
-def _rule(by_invite: bool) -> str:
-    return "invite" if by_invite else "key"
 
 
 PARTS = {"attacks": attacks, "churn": churn, "long-stays": long_stays}

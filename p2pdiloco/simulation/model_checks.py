@@ -6,9 +6,11 @@ once a ruinous merge has gone into the model.
 
 import copy
 import random
+from collections import Counter
 from functools import partial
 
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.wire import head_of
 from p2pdiloco.simulation.machine import Machine
@@ -27,12 +29,19 @@ class ModelChecks:
         self.ruined: set[str] = set()
         """The digests of the records that were made to ruin the model."""
         self.num_trials = 0
+        self.tokens_while_scoring = 0.0
+        """A real learner would not have trained these."""
+        self.failing: Counter[PeerId] = Counter()
+        """How many of each machine's next scores fail."""
 
     def carry_out(self, machine: Machine, action: actions.CheckAction) -> None:
         world, disk = self.world, machine.disk
         if isinstance(action, actions.DropFallback):
             disk.fallback = None
         elif isinstance(action, actions.ScoreModel):
+            if not machine.is_observer:
+                learner = machine.learner
+                self.tokens_while_scoring += SCORE_S / learner.step_s * learner.tokens_per_step
             world.compute(machine, SCORE_S, partial(world.handle, machine, self._score(machine)))
         else:
             self.num_trials += 1
@@ -49,6 +58,9 @@ class ModelChecks:
 
     def _score(self, machine: Machine) -> events.ModelScored:
         assert machine.node
+        if self.failing[machine.name]:
+            self.failing[machine.name] -= 1
+            return events.ModelScored(None, failure="the learner died")
         heads = [head_of(register.chain) for register in machine.node.state.registers]
         digests = tuple(head.digest for head in heads)
         if any(self.is_ruined(self.world.records.get(digest)) for digest in digests):

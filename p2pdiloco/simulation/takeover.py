@@ -47,10 +47,12 @@ class Takeover:
 
 @dataclass(frozen=True, slots=True)
 class Churn:
-    """`share` of the members' tokens is merged once all are back."""
+    """`share` of the members' tokens is merged once all are back. `scoring` is the share that they
+    trained during scores, for which a real learner stops."""
 
     world: World
     share: float
+    scoring: float
 
 
 class Forger:
@@ -204,7 +206,8 @@ def run_churn_trial(
     finish(world, ADAPTIVE_RESUME_S)
     heads = world.node(members[0].name).state.heads
     trained = sum(m.learner.steps_total * m.learner.tokens_per_step for m in members)
-    return Churn(world, sum(head.tokens_total for head in heads) / len(heads) / trained)
+    merged = sum(head.tokens_total for head in heads) / len(heads)
+    return Churn(world, merged / trained, world.model_checks.tokens_while_scoring / trained)
 
 
 def new_members(seed: int, by_invite: bool = True, trace: Trace | None = None) -> World:

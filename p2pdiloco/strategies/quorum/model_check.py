@@ -1,11 +1,11 @@
 """Adopts another member's lone work on trial, and keeps it if the held-out loss allows.
 
     IDLE --> PREPARING --> FOLLOWING --> SCORING --> IDLE
-             keeps a fallback,  fetches    scores  \\--> RETURNING --> IDLE
-             scores the model   the work   again        loads the fallback
+             keeps a fallback,   fetches    scores \\--> RETURNING --> IDLE
+             begins to score it  the work   again       loads the fallback
 
-The learner trains throughout, but a fragment on trial takes no part in rounds: an attestation would
-vouch for it.
+Between the scores the learner trains, but a fragment on trial takes no part in rounds: an
+attestation would vouch for it.
 """
 
 import enum
@@ -71,6 +71,8 @@ class ModelCheck:
         self._duration_s = self._following_since = 0.0
         self._is_kept: bool | None = None
         self._is_scoring = False
+        self._fetches_early = True
+        """Whether the fetch overlaps the first score. If that fails, the trial starts over."""
         self._score_at: float | None = None
         self._num_failures = self._epoch = 0
         self._before: float | None = None
@@ -134,6 +136,8 @@ class ModelCheck:
         """Whether the work can be fetched now. Begins its trial if none is under way."""
         if self.node.going_back:
             return False  # half of the model would be no fallback, and no score to compare with
+        if self.stage is Stage.IDLE and self._is_scoring:
+            return False  # the score of an earlier trial would pass for this one's
         if self.stage is Stage.IDLE:
             self._begin()
         if self.stage is Stage.RETURNING or not self._joins(PeerId(work.invite)):
@@ -175,12 +179,16 @@ class ModelCheck:
 
     def scored(self, event: events.ModelScored) -> None:
         node, self._is_scoring = self.node, False
-        if self.stage not in (Stage.PREPARING, Stage.SCORING):
+        if self.stage in (Stage.IDLE, Stage.RETURNING):
             return
-        if event.failure:
+        has_moved = any(each in r.unchecked for each in event.digests for r in self._on_trial)
+        if self.stage is Stage.FOLLOWING and (event.failure or has_moved):
+            self._fetches_early = False
+            self._return("the model before the lone work could not be scored")
+        elif event.failure:
             self._failed_to_score(event.failure)
-        elif self.stage is Stage.PREPARING:
-            self._before = event.loss
+        elif self.stage is not Stage.SCORING:
+            self._before, self._fetches_early = event.loss, True
         elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
             self._score_at = node.now
         else:
@@ -203,7 +211,8 @@ class ModelCheck:
         if self.stage is Stage.PREPARING:
             self._prepare()
         elif self.stage is Stage.FOLLOWING:
-            self._follow()
+            if not self._is_scoring:
+                self._follow()
         elif not (self._on_trial or self._is_scoring):
             self._end()
         elif self.stage is Stage.RETURNING:
@@ -230,7 +239,7 @@ class ModelCheck:
     def _prepare(self) -> None:
         node = self.node
         self._score_if_due()
-        if self._is_kept is None or self._is_scoring:
+        if self._is_kept is None or (self._is_scoring and not self._fetches_early):
             return
         if not self._is_kept:
             self._refuse(self._reason)
@@ -308,8 +317,11 @@ class ModelCheck:
             self._end()
         else:
             self._refuse(losses)
-            self.stage = Stage.RETURNING
-            self._stop_waiting()
+            self._return("lone work has failed its check")
+
+    def _return(self, reason: str) -> None:
+        self.stage, self._reason = Stage.RETURNING, reason
+        self._stop_waiting()
 
     def _refuse(self, reason: str) -> None:
         node = self.node
@@ -324,7 +336,7 @@ class ModelCheck:
         for register in self._on_trial:
             if not (register.void_from or register.pursuit):
                 first = min(register.unchecked.values())
-                self._void(register, first, "lone work has failed its check")
+                self._void(register, first, self._reason)
 
     def _release(self, register: QuorumRegister) -> None:
         """Ends a fragment's trial if its unchecked merges are gone, or witnesses built on them."""

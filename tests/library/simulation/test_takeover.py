@@ -96,6 +96,20 @@ def test_a_kill_during_the_check_leaves_no_unchecked_model() -> None:
     assert not is_ruined(world, other)
 
 
+@pytest.mark.parametrize("is_ruinous", [True, False])
+def test_scores_that_fail_during_the_fetch_only_delay_the_verdict(is_ruinous: bool) -> None:
+    world, alone, (other, *_) = left_alone(WITHOUT)
+    world.swarm = replace(world.swarm, end_tokens=10**9)
+    if is_ruinous:
+        Forger(world, alone, ATTACKS[1]).begin()
+    world.run(until=80.0)
+    lone, world.model_checks.failing[other.name] = digests(world, alone), 3
+    world.start(other)
+    world.run(until=135.0)
+    assert not world.model_checks.failing[other.name] and not is_ruined(world, other)
+    assert (lone <= digests(world, other)) != is_ruinous
+
+
 def test_a_newcomer_takes_no_lone_work_that_the_first_peer_has_refused() -> None:
     world, alone, (newcomer, *_) = left_alone(WITH_FIRST_PEER)
     world.swarm = replace(world.swarm, end_tokens=10**9)
