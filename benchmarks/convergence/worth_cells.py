@@ -75,6 +75,7 @@ _FOUR = (1.0,) * 4
 CELLS = {
     "4-at-60": Cell("text", _FOUR, 60, 2),
     "4-at-250": Cell("text", _FOUR, 250, 3),
+    "4-at-250-by-key": Cell("text", _FOUR, 250, None, {"security.by_invite": False}),
     "4-at-5000": Cell("text", _FOUR, 5000, 3.5),
     "16-at-250": Cell("text", 4 * _FOUR, 250, 6),
     "16-at-5000": Cell("text", 4 * _FOUR, 5000, 10),

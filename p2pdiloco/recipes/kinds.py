@@ -47,7 +47,7 @@ def _quorum_recipe(draft: RunSpec) -> Recipe:
 
 
 def secured() -> Recipe:
-    return {"security.members_only": True, "security.robust": True}
+    return {"security.members_only": True, "security.robust": True, "security.by_invite": True}
 
 
 def scaled() -> Recipe:

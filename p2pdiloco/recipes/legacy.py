@@ -46,6 +46,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
         fill("sync", SCALED)
         fill("outer", SCALED_OUTER)
         fill("inner", {"autoscale": True})
+        fill("security", {"by_invite": draft.security.robust and draft.security.members_only})
     elif _is_sparse(draft, False):
         periods, gossips = _periods(draft), draft.sync.gossips
         fill("sync", {"error_lookahead": 0.25} if "num_fragments" in periods else {})

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
-from benchmarks.harness.small_run import SPEC
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.first_peer.directory import kept_folder
@@ -28,11 +27,11 @@ def has_jumped(status: dict[str, list[dict[str, str]]]) -> bool:
 def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    spec, port = f"{SPEC}[security]\nby_invite = true\n", probe_port("127.0.0.1", 0)
+    port = probe_port("127.0.0.1", 0)
     with ExitStack() as stack:
 
         def start_first_peer() -> BootstrapProcess:
-            first = BootstrapProcess(tmp_path, port=port, spec=spec, evaluates=True)
+            first = BootstrapProcess(tmp_path, port=port, evaluates=True)
             stack.callback(first.end)
             return first
 

@@ -1,18 +1,19 @@
-"""Four real members with an invite each: one cannot take the run."""
+"""Four real members with an invite each: one cannot take the run, and may train alone."""
 
 import re
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from required_lab import required_lab
 
-from benchmarks.harness.daemons import NodeProcess
+from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
 from benchmarks.harness.launchers import Executed
-from benchmarks.harness.small_run import SPEC
-from benchmarks.harness.swarm import Swarm
+from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from benchmarks.lab import Lab
+from p2pdiloco.strategies.quorum.model_check import BRIEF_S
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -24,8 +25,8 @@ pytestmark = [
 ]
 
 HONEST = ("anna", "bert", "cleo")
-TOGETHER = 8
-"""The merges of each fragment before a member begins to attack."""
+TOGETHER, ALONE = 8, 12
+"""The merges of each fragment before a member begins to work alone, and while it does."""
 LENGTH = 3
 """The run ends at this multiple of the tokens that it had before."""
 
@@ -34,8 +35,7 @@ class Run(Swarm):
     """Dora is a `benchmarks.harness.usurper`."""
 
     def __init__(self, lab: Lab, root: Path) -> None:
-        spec = f"{SPEC}[security]\nby_invite = true\n"
-        super().__init__(root, spec, machine=lab.public("first"), port=8600, evaluates=True)
+        super().__init__(root, machine=lab.public("first"), port=8600, evaluates=True)
         self.lab = lab
 
     def gather(self) -> None:
@@ -75,6 +75,12 @@ class Run(Swarm):
         self._true_tokens = self.nodes["dora"].get()["tokens"]["merged"]
         self._switch.write_text(attack)
 
+    def let_dora_merge(self) -> JsonObject:
+        dora = self.nodes["dora"]
+        wanted = min(wait_until("dora's versions", dora.versions)) + ALONE
+        time.sleep(BRIEF_S)  # shorter lone work is dropped without a check
+        return dora.until("merges", lambda s: min(versions_of(s)) >= wanted or has_ended(s))
+
     def judge_end(self) -> None:
         """Counts none of the tokens that Dora has had merged since it began to attack."""
         ends = [node.until("the end", has_ended) for node in (*self.honest, self.first)]
@@ -104,8 +110,26 @@ def tokens_of(status: JsonObject) -> int:
     return int(status["completion"]["tokens_merged"])
 
 
+def versions_of(status: JsonObject) -> list[int]:
+    return [fragment["version"] for fragment in status["fragments"]]
+
+
 def has_ended(status: JsonObject) -> bool:
     return bool(status["state"] == "finished")
+
+
+def kill_during_check(node: NodeProcess) -> None:
+    """Kills it once its disk holds more than its fallback. A check may take under a second."""
+
+    def newest(folder: str) -> int:
+        files = node.directory.glob(f"{folder}/0000/*[0-9].*")
+        return max((int(path.name[:10]) for path in files), default=sys.maxsize)
+
+    deadline = time.monotonic() + PATIENCE_S
+    while newest("fragments") <= newest("fragments/fallback/fragments"):
+        assert time.monotonic() < deadline, node.words()
+        time.sleep(0.005)
+    node.kill()
 
 
 def test_a_heavier_ruined_lineage_from_behind_a_partition_is_not_taken(run: Run) -> None:
@@ -120,6 +144,19 @@ def test_a_heavier_ruined_lineage_from_behind_a_partition_is_not_taken(run: Run)
     run.judge_end()
 
 
+def test_ruined_merges_on_the_head_are_undone_even_after_a_kill(run: Run) -> None:
+    run.set_end()
+    run.stop(*HONEST)
+    run.attack("extends the head alone")
+    run.let_dora_merge()
+    run.restart("anna")
+    kill_during_check(run.nodes["anna"])
+    run.restart("anna")
+    wait_until("a refusal", lambda: "is refused for" in run.nodes["anna"].words())
+    run.restart("bert", "cleo")
+    run.judge_end()
+
+
 def test_claimed_tokens_do_not_end_the_run(run: Run) -> None:
     run.set_end()
     run.stop(*HONEST)
@@ -127,3 +164,18 @@ def test_claimed_tokens_do_not_end_the_run(run: Run) -> None:
     run.nodes["dora"].until("the claimed end", lambda s: tokens_of(s) >= run.end_tokens)
     run.restart(*HONEST)
     run.judge_end()
+
+
+def test_what_an_honest_member_trains_alone_is_kept(run: Run) -> None:
+    run.stop(*HONEST)
+    before, alone = run.nodes["dora"].get(), run.let_dora_merge()
+    run.restart(*HONEST)
+    run.wait_until_together()
+    run.wait_for_merges(4)
+    settle_on_one_lineage(run.living())
+    dora = run.nodes["dora"].get()["tokens"]
+    made = alone["tokens"]["merged"] - before["tokens"]["merged"]
+    lost = dora["lost_total"] - before["tokens"]["lost_total"]
+    assert lost < 0.25 * made and dora["merged"] > alone["tokens"]["merged"]
+    assert any("is kept: the held-out loss" in node.words() for node in run.honest)
+    assert not any(node.get()["defences"]["named"] for node in (*run.living(), run.first))

@@ -52,6 +52,8 @@ OTHER_VALUES: Keys = {
     "end.epochs": [2.0],
 }
 FORCED = {
+    "security.members_only": {"security.by_invite"},
+    "security.robust": {"security.by_invite"},
     "inner.optimizer": {"inner.muon_learning_rate", "inner.muon_momentum"},
     "sync.wire": {"sync.error_decay", "sync.error_lookahead"},
     "sync.inner_steps": {"sync.num_fragments", "sync.overlap_steps"},
@@ -152,7 +154,8 @@ def test_the_key_alone_changes_no_signed_byte(kind: str) -> None:
         genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=digests)
         return canonical_bytes(spec.model_copy(update={"genesis": genesis}))
 
-    new, old = (with_defaults(draft(KINDS[kind], each)) for each in ("0.3", None))
+    keys = KINDS[kind] | ({"security.by_invite": False} if kind in ("script", "rl") else {})
+    new, old = (with_defaults(draft(keys, each)) for each in ("0.3", None))
     assert signed(new) == signed(old) and b"defaults" not in signed(new)
 
 
@@ -162,7 +165,7 @@ def test_new_rl_runs_are_tolerant_and_those_of_older_files_exact(model: Keys) ->
     genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
     keys = model | {"rl.environment": "sums", "sync.num_fragments": 1}
     new, old = (with_defaults(draft(keys, each)).with_genesis(genesis) for each in ("0.3", None))
-    assert new.protocol_version == 6 and b'"verification":"tolerant"' in canonical_bytes(new)
+    assert new.protocol_version == 7 and b'"verification":"tolerant"' in canonical_bytes(new)
     assert old.protocol_version < 6 and b"verification" not in canonical_bytes(old)
     assert with_defaults(draft(keys), old).rl == old.rl
 
