@@ -14,7 +14,8 @@ from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.trial import run_adaptive_trial
 from p2pdiloco.simulation.world import World
 
-UNSCALED = {"autoscales": False, "keep_in_flight": 0.75}
+UNSCALED = {"autoscales": False, "keep_in_flight": 0.75, "by_invite": False}
+"""As in runs of 0.2.0."""
 
 
 def trained(
@@ -97,11 +98,11 @@ def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypa
     assert median(world.errands.copies.values()) <= 3  # of five
 
 
-@pytest.mark.parametrize(("settings", "least"), [({}, 0.75), (UNSCALED, 0.85)])
+@pytest.mark.parametrize(("settings", "least"), [({}, 0.9), (UNSCALED, 0.85)])
 def test_two_stages_merge_more_members_than_one_admits(settings, least) -> None:
     world = trained(10, [1] * 12, [5] * 12, seconds=80, most=4, **settings)
-    last = list(world.records.values())[-1]
-    assert (len(last.contributors), last.num_members) == (4, 12)
+    last = list(world.records.values())[-10:]
+    assert sum((len(each.contributors), each.num_members) == (4, 12) for each in last) >= 9
     assert min(merged_shares(world)) > least
 
 
