@@ -1,15 +1,14 @@
 """A fallback can be loaded again, whatever follows it."""
 
 import errno
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 from full_disk import FullDisk
-from merge_history import P, make_history
-from tiny_run import FRAGMENTS, GENESIS, RUN, A, open_storage, rot
+from merge_history import P
+from robust_history import HEAD, HISTORY, advance, play
+from tiny_run import FRAGMENTS, GENESIS, RUN, A, rot
 
-from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import StateDamagedError
 from p2pdiloco.simulation.machine import KeyedSigner
@@ -18,26 +17,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
-KEPT, HEAD = 6, 26
-HISTORY = make_history(HEAD, is_robust=True)
-
-
-def play(directory: Path, scenario: Callable[[NodeStorage], Awaitable[None]]) -> None:
-    """The storage is left as by `kill -9`."""
-
-    async def main() -> None:
-        async with open_storage(directory, is_robust=True) as storage:
-            await scenario(storage)
-
-    run_virtual(main())
-
-
-async def advance(storage: NodeStorage, head: int) -> None:
-    if storage.replica.state(P) is None:
-        storage.load(GENESIS[P], (), (), None)
-    for index in range(storage.replica.state(P).version, head):
-        await storage.apply(HISTORY.records[index], HISTORY.payloads[index])
-    await storage.disk.run(lambda: None)
+KEPT = 6
 
 
 async def keep(storage: NodeStorage) -> None:

@@ -1,39 +1,19 @@
 """A robust run's disk can go back behind a false merge, and the void lineage stays away."""
 
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
-from merge_history import P, make_history
-from tiny_run import FRAGMENTS, GENESIS, RUN, A, B, open_storage
+from merge_history import P
+from robust_history import HISTORY, advance, play
+from tiny_run import FRAGMENTS, GENESIS, RUN, A, B
 
-from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Attestation, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-
-HISTORY = make_history(21, is_robust=True)
-
-
-def play(directory: Path, scenario: Callable[[NodeStorage], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with open_storage(directory, is_robust=True) as storage:
-            await scenario(storage)
-
-    run_virtual(main())
-
-
-async def advance(storage: NodeStorage, head: int) -> None:
-    if storage.replica.state(P) is None:
-        storage.load(GENESIS[P], (), (), None)
-    for index in range(storage.replica.state(P).version, head):
-        record = HISTORY.records[index]
-        await storage.apply(record, HISTORY.payloads[index])
-    await storage.disk.run(lambda: None)
 
 
 async def roll_back(storage: NodeStorage, version: int) -> None:
