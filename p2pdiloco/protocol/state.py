@@ -90,6 +90,8 @@ class NodeConfig:
     is_robust: bool = False
     by_invite: bool = False
     """Whether all keys of an invite are one member, whose lone work the others check."""
+    has_held_out: bool = True
+    """Whether there is a loss to check lone work by."""
     shares_data: bool = True
     """Otherwise each member has its own, and scores the model on that."""
     owner: str = ""
@@ -193,6 +195,8 @@ class CoreState:
     """These three are kept by `standstill.py`."""
     check_is_put_off: bool = False
     """Whether lone work waits for this node's learner, which is paused, idle or starting."""
+    why_work_is_refused: str = ""
+    """Why this node last refused lone work, until it takes that, or a witnessed merge."""
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     orders: OrderLog | None = None

@@ -199,6 +199,10 @@ class Checkers:
         assert machine.node
         sight = sight_of(machine, self.world.now)
         self.hold(machine.name, promises.ledger_adds_up(sight))
+        if machine.disk.fallback:
+            raise self.broken(
+                machine.name, "an export would read its fallback, not the final model"
+            )
         if not (self.world.swarm.gossip or machine.name in self.blind):
             heads = [r.chain.head for r in machine.node.state.registers if r.chain]
             merged = sum(r.tokens_of(machine.name) for h in heads for r in self.chain_of(h))

@@ -189,6 +189,7 @@ class Reporter:
             activity=self._training(learner, num_ready) if learner else self._following(),
             activity_alone=self.node.strategy.describe_alone(),
             is_faulty=state.me in state.faulty,
+            why_work_is_refused=state.why_work_is_refused,
             going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
             jump=self.owner_view.evaluation().jump if self.owner_view else None,
             rollouts_death=self.rollouts.death if self.rollouts else None,

@@ -100,6 +100,7 @@ def restore_node(
         is_observer=is_observer,
         wants_credit=wants_credit,
         by_invite=spec.security.by_invite,
+        has_held_out=not spec.traits.why_unscored,
         shares_data=spec.shares_data,
         credential=credential,
         is_robust=spec.security.robust,

@@ -53,6 +53,7 @@ class Facts:
     """The strategy's sentence for a node among others, or the first peer's."""
     activity_alone: str = ""
     is_faulty: bool = False
+    why_work_is_refused: str = ""
     going_back_to: int | None = None
     """The version that the owner has ordered, until this node holds it."""
     jump: LossJump | None = None
@@ -120,7 +121,7 @@ def is_disk_full(error: str | None) -> bool:
     return any(words in (error or "") for words in _DISK_FULL)
 
 
-_ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED)
+_ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED, Cause.WORK_REFUSED)
 """The problems that still matter to a node that has stopped working."""
 _SERVING = (Cause.STARTING, Cause.FOLLOWING, Cause.TRAINING)
 """The states, without advice of their own, in which a peer may be relaying."""
@@ -285,6 +286,18 @@ def _loss_jumped(facts: Facts) -> Finding | None:
     )
 
 
+def _work_refused(facts: Facts) -> Finding | None:
+    if not facts.why_work_is_refused:
+        return None
+    return Finding.of(
+        Cause.WORK_REFUSED,
+        "This node does not follow what a member has trained alone.",
+        _as_sentence(facts.why_work_is_refused),
+        "It keeps the model from before. That member may have overfitted, or be faulty. "
+        "To have its model all the same, run `p2pdiloco export` on its machine.",
+    )
+
+
 # ---------------------------------------------------------------- what the node is doing
 
 
@@ -423,6 +436,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _unavailable,
     _faulty,
     _loss_jumped,
+    _work_refused,
     _starting,
     _going_back,
     _without_training,

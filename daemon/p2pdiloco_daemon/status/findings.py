@@ -31,6 +31,7 @@ class Cause(Enum):
     NO_DONOR = "no_donor", "Waiting for the model", "warn", NodeState.FETCHING
     FAULTY = "faulty", "Left out", "bad", None
     LOSS_JUMPED = "loss_jumped", "Loss has jumped", "bad", None
+    WORK_REFUSED = "work_refused", "Lone work refused", "warn", None
     STARTING = "starting", "Starting", "busy", NodeState.STARTING
     NEEDS_CONSENT = "needs_consent", "Waiting for you", "warn", NodeState.STARTING
     FETCHING_FILES = "fetching_files", "Fetching", "busy", NodeState.FETCHING

@@ -24,7 +24,7 @@ import numpy as np
 
 from p2pdiloco.errors import DirectoryInUseError, StoreError, UserError
 from p2pdiloco.optim.paging import Buffer, pieces
-from p2pdiloco_daemon.storage.ownership import claim_directory
+from p2pdiloco_daemon.storage.ownership import TEMPORARY_NAMES, claim_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
 
 logger = logging.getLogger(__name__)
@@ -87,6 +87,8 @@ def lock_directory(directory: Path) -> BinaryIO:
         file = (directory / "lock").open("a+b", buffering=0)
         try:
             _take_lock(file, directory)
+            for name in TEMPORARY_NAMES:  # later, the holder may be writing them
+                (directory / name).unlink(missing_ok=True)
         except (OSError, UserError):
             file.close()
             raise

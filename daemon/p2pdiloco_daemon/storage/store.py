@@ -57,7 +57,6 @@ from p2pdiloco_daemon.storage.files import (
     warn_skipped,
     write_whole,
 )
-from p2pdiloco_daemon.storage.ownership import TEMPORARY_NAMES
 from p2pdiloco_daemon.storage.part_files import PartFiles
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.write_budget import FILE_BYTES
@@ -152,8 +151,6 @@ class Store:
     def _prepare_folders(self) -> None:
         self.end_fallback(restored=range(len(self._fragments)))
         with disk_access(self.directory):
-            for name in TEMPORARY_NAMES:
-                (self.directory / name).unlink(missing_ok=True)
             for folder in self._fragments:
                 folder.mkdir(parents=True, exist_ok=True)
                 for path in folder.iterdir():

@@ -1,30 +1,16 @@
 """Finds the merges that another member made alone, and judges their tokens.
 
-A member's speed is *witnessed*: it follows from its tokens in merges that others timed. Nothing
-here needs the model; `model_check.py` judges that.
+Nothing here needs the model; `model_check.py` judges that.
 """
 
-from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from itertools import pairwise
-from statistics import median_high
+from dataclasses import dataclass
 
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
-from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
 from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
-SPEED_HEADROOM = 2.0
-"""Lone work counts up to this multiple of the witnessed speed. Alone, a learner has no rounds to
-wait for and may have its machine to itself."""
-CLOCK_SLACK_S = 10.0
-"""Members' clocks may differ by this much. A larger error delays the adoption of lone work."""
-UNSEEN_AFTER_S = 600.0
-"""A member whose speed nobody has witnessed is as fast as the fastest for this long, and after that
-`STEPS_RATIO_MAX` times as fast: it may be the first with a GPU."""
 LISTEN_S = 10.0
 """A newcomer listens for other members this long before it takes one's lone work from that one."""
 
@@ -40,21 +26,7 @@ class LoneWork:
     flaw: str | None
 
 
-@dataclass
-class Speeds:
-    """What the trusted merges of one fragment have shown. It outlasts their records."""
-
-    tokens_per_s: dict[str, float] = field(default_factory=dict)
-    """By invite."""
-    made_at_s: dict[str, float] = field(default_factory=dict)
-    """By invite, the time of the last trusted merge that another has timed."""
-    base: Record | None = None
-    """The last merge before the lone work."""
-
-
-def find(
-    node: QuorumState, register: QuorumRegister, records: Sequence[Record], speeds: Speeds
-) -> LoneWork | None:
+def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record]) -> LoneWork | None:
     """Returns the lone work at the end of a donor's records, if some of it is new to this node."""
     if not records:
         return None
@@ -68,12 +40,13 @@ def find(
     is_linked = first > 0 or lineage[0].version == 1 or _is_checked(register, lineage[0])
     ours = register.chain.records if register.chain else []
     trusted = lineage[:first] if is_linked else [r for r in ours if _is_checked(register, r)]
-    _observe(node, speeds, trusted, lineage, head.invite)
+    speeds = node.speeds
+    speeds.observe(node, trusted, lineage, head.invite)
     now_s = node.now + node.clock_offset_s
-    began_s = speeds.made_at_s.get(head.invite, lineage[first].made_at_ms / 1000)
+    began_s = speeds.made_at_s.get((register.index, head.invite), lineage[first].made_at_ms / 1000)
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
-    flaw = _flaw_of_tokens(head, speeds, makers, duration_s)
+    flaw = speeds.flaw_of(head, makers, duration_s)
     return LoneWork(head.invite, new.version, duration_s, flaw)
 
 
@@ -144,60 +117,3 @@ def _with_ours(register: QuorumRegister, records: Sequence[Record]) -> list[Reco
     if not chain or chain.digest_at(first.version - 1) != first.parent:
         return list(records)
     return [*(r for r in chain.records if r.version < first.version), *records]
-
-
-def _observe(
-    node: QuorumState,
-    speeds: Speeds,
-    trusted: Sequence[Record],
-    lineage: Sequence[Record],
-    maker: str,
-) -> None:
-    """Uses no time that the maker has written, and compares only times of the same clock."""
-    if not trusted:
-        return
-    speeds.base = trusted[-1]
-    timed = [r for r in trusted if r.invite != maker]
-    if not timed:
-        return
-    speeds.made_at_s[maker] = timed[-1].made_at_ms / 1000
-    shown = {each.peer: each.invite for r in (*trusted, *lineage) for each in r.credentials}
-    rates: defaultdict[str, list[float]] = defaultdict(list)
-    for before, after in pairwise(timed):
-        period_s = (after.made_at_ms - before.made_at_ms) / 1000
-        is_next = (before.digest, before.synchronizer) == (after.parent, after.synchronizer)
-        if is_next and period_s > 0:
-            for invite, tokens in _tokens_by_invite(node, after, shown).items():
-                rates[invite].append(tokens / period_s)
-    speeds.tokens_per_s |= {invite: median_high(each) for invite, each in rates.items()}
-
-
-def _tokens_by_invite(
-    node: QuorumState, record: Record, shown: dict[PeerId, str]
-) -> dict[str, int]:
-    tokens: defaultdict[str, int] = defaultdict(int)
-    for part in record.contributors:
-        tokens[shown.get(part.peer) or node.invite_of(part.peer)] += part.tokens
-    return tokens
-
-
-def _flaw_of_tokens(
-    head: Record, speeds: Speeds, makers: set[str], duration_s: float
-) -> str | None:
-    """Without any witnessed speed there is nothing to judge by. One merge's tokens are allowed
-    beside the time, for the steps that were under way."""
-    known, base = speeds.tokens_per_s, speeds.base
-    if not known or base is None:
-        return None
-    unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)
-    time_s = duration_s + CLOCK_SLACK_S
-    possible = max(
-        known[each] * time_s if each in known else max(known.values()) * (time_s + unseen_s)
-        for each in (*makers, head.invite)
-    )
-    witnessed = max(0, head.tokens_witnessed - base.tokens_witnessed)
-    claimed = head.tokens_total - base.tokens_total - witnessed
-    most = int(SPEED_HEADROOM * possible) + base.tokens
-    if claimed <= most:
-        return None
-    return f"it claims {claimed:,} tokens in {duration_s:,.0f} s, and its speed allows {most:,}"

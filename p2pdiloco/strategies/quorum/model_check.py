@@ -18,7 +18,7 @@ from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.wire import Head, head_of
 from p2pdiloco.strategies.quorum import lone_work
-from p2pdiloco.strategies.quorum.lone_work import LoneWork, Speeds
+from p2pdiloco.strategies.quorum.lone_work import LoneWork
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 RISE_MAX = 0.1
@@ -38,8 +38,9 @@ SCORE_TRIES = 12
 LEARNER_S = 600.0
 """So does one that has had no learner for this long at the end of the run. Until then a paused or
 idle node puts the check off."""
-OBSERVER_S = 30.0
-"""The first peer follows a lone member all the time, and scores at this interval."""
+OBSERVER_S, OBSERVER_DUTY = 30.0, 0.1
+"""The first peer follows a lone member all the time. It scores at this interval at most, and for
+this share of the time."""
 
 
 class Stage(enum.Enum):
@@ -62,7 +63,6 @@ class ModelCheck:
     ) -> None:
         self.node, self._void, self._ask = node, void, ask
         self.stage = Stage.IDLE
-        self._speeds = [Speeds() for _ in node.registers]
         self._started_at = node.now
         self._makers: list[PeerId] = []
         """The invites on trial."""
@@ -76,6 +76,10 @@ class ModelCheck:
         self._score_at: float | None = None
         self._num_failures = self._epoch = 0
         self._before: float | None = None
+        self._last_score = events.ModelScored(None)
+        self._asked_at = self._score_s = 0.0
+        self._refused_at = (0, 0)
+        """The epoch and the witnessed tokens at the last refusal."""
         self._rise = 0.0
         self._fetched: set[int] = set()
 
@@ -96,7 +100,7 @@ class ModelCheck:
         if register.chain is None or register.index in node.going_back:
             reason = "its lone work is not known to have passed a check"
             return lone_work.for_newcomer(node, page, self._started_at), reason
-        work = lone_work.find(node, register, records, self._speeds[register.index])
+        work = lone_work.find(node, register, records)
         if work is None or not register.gains_from(records[-1].weight):
             return records, ""
         reason = self._why_refused(register, work)
@@ -114,6 +118,7 @@ class ModelCheck:
     def _why_refused(self, register: QuorumRegister, work: LoneWork) -> str:
         node = self.node
         if work.flaw:
+            self._show_refusal(f"the lone work of invite {work.invite[:8]}", work.flaw)
             return f"its lone work is refused: {work.flaw}"
         if not node.refused_work.over(PeerId(work.invite), node.now):
             return "its lone work has failed the check"
@@ -179,6 +184,7 @@ class ModelCheck:
 
     def scored(self, event: events.ModelScored) -> None:
         node, self._is_scoring = self.node, False
+        self._last_score, self._score_s = event, node.now - self._asked_at
         if self.stage in (Stage.IDLE, Stage.RETURNING):
             return
         has_moved = any(each in r.unchecked for each in event.digests for r in self._on_trial)
@@ -197,11 +203,13 @@ class ModelCheck:
     def poll(self, beats: bool) -> None:
         if self.is_busy:
             self._advance(beats)
+        if self.node.why_work_is_refused and self._witnessed > self._refused_at:
+            self.node.why_work_is_refused = ""
         is_due = self._score_at is not None
         self.node.check_is_put_off = is_due and not self._can_score
 
     def _advance(self, beats: bool) -> None:
-        if self._epoch != self.node.epoch:  # the owner's rollback replaces the work anyway
+        if self._is_pointless(beats):
             self._end()
             return
         for register in self._on_trial:
@@ -220,6 +228,18 @@ class ModelCheck:
         elif not any(register.pursuit for register in self._on_trial):
             self._score_if_due()
 
+    def _is_pointless(self, beats: bool) -> bool:
+        """The owner's rollback replaces the work anyway, and the first peer's seal outranks any
+        verdict. A trial that is put off ends with the offer, or its fallback would grow old."""
+        node = self.node
+        sealer = node.membership.members.get(node.sealed_by) if node.sealed_by else None
+        if sealer and sealer.heartbeat and sealer.heartbeat.heads == node.heads:
+            return True
+        if beats and self.stage is Stage.PREPARING and node.check_is_put_off:
+            waiting = [register for register in node.registers if register.awaits_check]
+            return self._epoch != node.epoch or not any(map(self._is_on_offer, waiting))
+        return self._epoch != node.epoch
+
     @property
     def _on_trial(self) -> list[QuorumRegister]:
         return [register for register in self.node.registers if register.checked]
@@ -228,6 +248,8 @@ class ModelCheck:
         self.stage, self._makers, self._duration_s = Stage.PREPARING, [], 0.0
         self._is_kept, self._before, self._num_failures = None, None, 0
         self._score_at, self._epoch, self._fetched = self.node.now, self.node.epoch, set()
+        if self._last_score.digests == tuple(head_of(r.chain).digest for r in self.node.registers):
+            self._before, self._score_at = self._last_score.loss, None
         self.node.do(KeepFallback())
 
     def _hold_the_rest(self) -> None:
@@ -260,9 +282,15 @@ class ModelCheck:
             if waited_s < min(max(self._duration_s, FOLLOW_S[0]), FOLLOW_S[1]):
                 return
             self._refuse("it could not be fetched in time")
-        elif node.config.is_observer and not node.is_ending and waited_s < OBSERVER_S:
+        elif node.config.is_observer and not node.is_ending and waited_s < self._interval_s:
             return
         self.stage, self._score_at = Stage.SCORING, node.now
+
+    @property
+    def _interval_s(self) -> float:
+        """Once the makers have gone, members that return need their work from us."""
+        is_growing = not self.node.training_invites().isdisjoint(self._makers)
+        return max(OBSERVER_S, self._score_s / OBSERVER_DUTY) if is_growing else 0.0
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
         """Unlike `better_heads`, this counts a donor that has failed a few times."""
@@ -275,14 +303,15 @@ class ModelCheck:
     def _can_score(self) -> bool:
         node = self.node
         is_awake = node.is_ending or not node.stands_still
-        return node.config.is_observer or (node.learner_alive and is_awake)
+        needs_learner = node.config.has_held_out and not node.config.is_observer
+        return not needs_learner or (node.learner_alive and is_awake)
 
     def _score_if_due(self) -> None:
         node = self.node
         if self._score_at is None or node.now < self._score_at:
             return
         if self._can_score:
-            self._is_scoring, self._score_at = True, None
+            self._is_scoring, self._score_at, self._asked_at = True, None, node.now
             node.do(ScoreModel())
         elif node.is_ending and node.now > self._score_at + LEARNER_S:
             self._give_up("no learner is running")
@@ -303,12 +332,13 @@ class ModelCheck:
     def _judge(self, after: float | None) -> None:
         before = self._before
         if before is None or after is None or not math.isfinite(before):
+            self.node.why_work_is_refused = ""
             self._end()
             return
         rise = max(0.0, self._rise + (after - before) / max(before, LOSS_FLOOR))
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
         if rise <= (RISE_MAX if self.node.config.shares_data else RISE_MAX_OWN_DATA):
-            self._rise = rise
+            self._rise, self.node.why_work_is_refused = rise, ""
             for invite in self._makers:
                 if self.node.refused_work.over(invite, self.node.now):
                     self.node.refused_work.forgive(invite)
@@ -327,6 +357,15 @@ class ModelCheck:
         node = self.node
         pause_s = min(node.refused_work.begin(invite, node.now) for invite in self._makers)
         node.note(f"{self._work} is refused for {pause_s:.0f} s: {sentence(reason)}")
+        self._show_refusal(self._work, sentence(reason))
+
+    def _show_refusal(self, work: str, reason: str) -> None:
+        self.node.why_work_is_refused = f"{work} is refused: {reason}"
+        self._refused_at = self._witnessed
+
+    @property
+    def _witnessed(self) -> tuple[int, int]:
+        return self.node.epoch, sum(head_of(r.chain).tokens_witnessed for r in self.node.registers)
 
     @property
     def _work(self) -> str:

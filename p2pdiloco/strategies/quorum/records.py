@@ -37,6 +37,12 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
     if is_robust:
         beyond = claimed - steps_limit(chain.head, parts, config, grouped) * config.step_tokens_max
         discounted = max(merged.discounted, discount_min(parts, config, grouped), beyond)
+    reason = round_.reason
+    if config.by_invite and len({node.invite_of(part.peer) for part in parts}) == 1:
+        most = node.speeds.allowance(node, chain)
+        if most is not None and most < claimed - discounted:
+            discounted = claimed - most
+            reason = f"{discounted} tokens beyond its witnessed speed do not count; {reason}"
     record = Record(
         run_id=config.run_id,
         fragment=round_.id.fragment,
@@ -50,7 +56,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         term=round_.id.term,
         attempt=round_.id.attempt,
         tokens_total=chain.tokens_total + claimed - discounted,
-        reason=sentence(round_.reason),
+        reason=sentence(reason),
         synchronizer=node.me,
         progress=_progress(node, chain.head, round_) if config.follows_progress else 0,
         groups=tuple(filter(None, (round_.reports[part.peer].group for part in parts))),

@@ -17,6 +17,7 @@ from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import claims, election
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
+from p2pdiloco.strategies.quorum.speeds import Speeds
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 
 REST_MAX_S = 300.0
@@ -71,6 +72,7 @@ class QuorumState(CoreState):
     takes_last_step: bool = False
     refused_work: Backoff = field(default_factory=lambda: Backoff(REFUSED_S, STRIKE_MAX_S))
     """The invites whose lone work has failed its check here."""
+    speeds: Speeds = field(default_factory=Speeds)
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
 

@@ -59,7 +59,7 @@ class QuorumStrategy(Strategy):
         state = self.state
         ready = state.membership.ready(state.now)
         if state.sealed_by:
-            return True
+            return not self.fetcher.check.is_busy
         is_checking = self.fetcher.auditor.is_busy or self.fetcher.check.is_busy
         return not is_checking and not any(
             (r.round and not r.round.upstream) or state.has_last_work(r, ready)
@@ -206,6 +206,10 @@ class QuorumStrategy(Strategy):
             )
         if any(register.is_on_trial for register in state.registers):
             return f"Training with {peers}; this node is checking what one of them trained alone."
+        if (company := state.company()) and all(h.is_checking for _, h in company):
+            return (
+                f"Training with {peers}; merges wait until one has checked what was trained alone."
+            )
         leads = self.synchronizer_of(state.registers[0])[0] == state.me
         role = "is the synchronizer" if leads else "contributes its progress"
         if state.config.adaptive and (owned := self.synchronizer.owned):

@@ -64,6 +64,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "silent": {"num_silent": 2},
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
+    "refusing": {"why_work_is_refused": "the lone work of invite ab is refused: too fast"},
     "ordered": {"going_back_to": 40},
     "jumped": {"jump": LossJump(loss=7.0, kept_version=40, kept_loss=2.0)},
     "diverged": {"jump": LossJump(loss=None, kept_version=40, kept_loss=2.0)},
@@ -134,6 +135,7 @@ alone dead offline         | error     | learner_dead isolated         | can be 
 first                      | following | following                     | Following the run.
 first jumped               | following | loss_jumped following         | 2.000 at version 40
 ended diverged             | finished  | finished loss_jumped          | no longer finite
+first refusing             | following | work_refused following        | ab is refused: too fast
 swarm ordered              | fetching  | going_back                    | back to version 40
 first full                 | following | disk_full following           | The disk is full.
 settling                   | training  | settling                      | still on its way

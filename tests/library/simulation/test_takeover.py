@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from p2pdiloco.protocol.wire import Message, RoundOpened, head_of
+from p2pdiloco.simulation import model_checks
 from p2pdiloco.simulation.faults import FullDisk
 from p2pdiloco.simulation.machine import Conduct, Machine
 from p2pdiloco.simulation.schedule import inflict
@@ -41,9 +42,10 @@ def test_members_that_come_and_go_agree_and_name_nobody(seed: int) -> None:
     assert run_churn_trial(seed).share > 0.5
 
 
-def left_alone(seed: int) -> tuple[World, Machine, list[Machine]]:
+def left_alone(seed: int, end_tokens: int | None = None) -> tuple[World, Machine, list[Machine]]:
     """Four have trained together, and all but one have left."""
     world = new_members(seed)
+    world.swarm = replace(world.swarm, end_tokens=end_tokens)
     alone, *others = (m for m in world.machines.values() if not m.is_observer)
     world.start_all()
     world.run(until=40.0)
@@ -68,6 +70,73 @@ def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
     world.run(until=160.0)
     assert len(lone) > 10 and all(lone <= digests(world, machine) for machine in world.up)
     assert all(world.records[head.digest].witnesses for head in world.node(alone.name).state.heads)
+
+
+@pytest.mark.parametrize("seed", [WITH_FIRST_PEER, WITHOUT])
+def test_a_member_that_is_far_faster_alone_loses_count_but_no_work(seed: int) -> None:
+    world, alone, others = left_alone(seed)
+    alone.learner.step_s /= 5
+    world.run(until=120.0)
+    lone = digests(world, alone)
+    for machine in others:
+        world.start(machine)
+    world.run(until=140.0)
+    assert any(world.records[digest].discounted for digest in lone)
+    assert all(lone <= digests(world, machine) for machine in world.up)
+
+
+def test_who_returns_to_a_sealed_run_leaves_with_its_model_however_slowly_it_scores(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, alone, (other, *_) = left_alone(WITH_FIRST_PEER, end_tokens=40_000)
+    world.run(until=300.0)
+    monkeypatch.setattr(model_checks, "SCORE_S", 10.0)
+    world.start(other)
+    world.run(until=360.0)
+    assert world.final_models[other.name] == world.final_models[alone.name]
+    assert not other.disk.fallback
+
+
+def test_a_check_without_a_learner_ends_once_others_have_witnessed_the_work(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, _, (idle, other, _) = left_alone(WITHOUT)
+    world.run(until=80.0)
+    with monkeypatch.context() as patch:
+        patch.setattr(world.training, "start", lambda _: None)
+        world.start(idle)
+        world.run(until=90.0)
+    assert idle.disk.fallback
+    world.start(other)
+    world.run(until=130.0)
+    assert not idle.disk.fallback and world.node(idle.name).state.ready
+
+
+def test_a_refusal_is_shown_until_two_members_merge() -> None:
+    world, alone, others = left_alone(WITH_FIRST_PEER, end_tokens=10**9)
+    (first_peer,) = (world.node(m.name).state for m in world.up if m.is_observer)
+    Forger(world, alone, ATTACKS[1]).begin()
+    world.run(until=90.0)
+    assert "the held-out loss went from" in first_peer.why_work_is_refused
+    world.crash(alone)
+    for machine in others:
+        world.start(machine)
+    world.run(until=130.0)
+    assert not first_peer.why_work_is_refused
+
+
+def test_the_first_peer_scores_a_lone_member_for_a_tenth_of_the_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(model_checks, "SCORE_S", 10.0)
+    world, *_ = left_alone(WITH_FIRST_PEER)
+    world.run(until=300.0)
+    assert 2 <= world.model_checks.num_trials <= 3
+
+
+def test_speeds_are_witnessed_where_each_merge_has_another_synchronizer() -> None:
+    outcome = run_takeover_trial(7, ATTACKS[2])
+    assert outcome.world.swarm.term_merges == 1 and not outcome.shortfall
 
 
 def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:
@@ -130,7 +199,7 @@ def test_a_witnessed_merge_without_its_parent_claims_no_more_than_lone_work() ->
     register = node.registers[0]
     last = next(r for r in reversed(register.chain.records) if r.invite == alone.credential.invite)
     orphan = replace(last, version=last.version + 99, parent="0" * 64, tokens_total=10**9)
-    work = lone_work.find(node, register, [orphan], lone_work.Speeds())
+    work = lone_work.find(node, register, [orphan])
     assert orphan.witnesses and work and work.flaw
 
 

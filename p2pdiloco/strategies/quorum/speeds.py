@@ -1,0 +1,106 @@
+"""Bounds the tokens of lone work by its maker's speed.
+
+That speed is *witnessed*: it follows from the member's tokens in merges that others timed.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from statistics import median_high
+
+from p2pdiloco.protocol.lineage import Chain, Record
+from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
+from p2pdiloco.protocol.state import CoreState
+
+SPEED_HEADROOM = 2.0
+"""Lone work counts up to this multiple of the witnessed speed. Alone, a learner has no rounds to
+wait for and may have its machine to itself."""
+OWN_SHARE = 0.8
+"""A member counts this share of that at most, since the others may have seen other merges."""
+CLOCK_SLACK_S = 10.0
+"""Members' clocks may differ by this much. A larger error delays the adoption of lone work."""
+UNSEEN_AFTER_S = 600.0
+"""A member whose speed nobody has witnessed is as fast as the fastest for this long, and after that
+`STEPS_RATIO_MAX` times as fast: it may be the first with a GPU."""
+
+
+@dataclass
+class Speeds:
+    """What the trusted merges have shown. It outlasts their records."""
+
+    tokens_per_s: dict[str, float] = field(default_factory=dict)
+    """By invite."""
+    made_at_s: dict[tuple[int, str], float] = field(default_factory=dict)
+    """By fragment and invite, the time of the last trusted merge that another has timed."""
+    bases: dict[int, Record] = field(default_factory=dict)
+    """By fragment, the last merge before the lone work."""
+
+    def observe(
+        self, node: CoreState, trusted: Sequence[Record], lineage: Sequence[Record], maker: str
+    ) -> None:
+        """Uses no time that the maker has written. Two clocks are compared only where no
+        synchronizer has made two merges in a row."""
+        if not trusted:
+            return
+        base = self.bases[trusted[-1].fragment] = trusted[-1]
+        if not (timed := [r for r in trusted if r.invite != maker]):
+            return
+        self.made_at_s[base.fragment, maker] = timed[-1].made_at_ms / 1000
+        shown = {each.peer: each.invite for r in (*trusted, *lineage) for each in r.credentials}
+        pairs = [
+            (a, b)
+            for a, b in pairwise(timed)
+            if a.digest == b.parent and a.made_at_ms < b.made_at_ms
+        ]
+        rates: defaultdict[str, list[float]] = defaultdict(list)
+        for before, after in [
+            (a, b) for a, b in pairs if a.synchronizer == b.synchronizer
+        ] or pairs:
+            tokens: defaultdict[str, int] = defaultdict(int)
+            for part in after.contributors:
+                tokens[shown.get(part.peer) or node.invite_of(part.peer)] += part.tokens
+            for invite, num in tokens.items():
+                rates[invite].append(1000 * num / (after.made_at_ms - before.made_at_ms))
+        self.tokens_per_s |= {invite: median_high(each) for invite, each in rates.items()}
+
+    def flaw_of(self, head: Record, makers: Iterable[str], duration_s: float) -> str | None:
+        """Without any witnessed speed there is nothing to judge by."""
+        if not (self.tokens_per_s and (base := self.bases.get(head.fragment))):
+            return None
+        claimed, most = _claimed(head, base), self._most(base, [*makers, head.invite], duration_s)
+        if claimed <= most:
+            return None
+        return f"it claims {claimed:,} tokens in {duration_s:,.0f} s, and its speed allows {most:,}"
+
+    def allowance(self, node: CoreState, chain: Chain) -> int | None:
+        """Returns how many tokens our next lone merge may count, if there is a limit. A machine
+        that is much faster at night thus loses some of its count, and not its work."""
+        own, records = node.invite_of(node.me), chain.records
+        first = len(records)
+        while first and records[first - 1].invite == own and not records[first - 1].witnesses:
+            first -= 1
+        self.observe(node, records[:first], records, own)
+        head = chain.head
+        if not (head and self.tokens_per_s and (base := self.bases.get(head.fragment))):
+            return None
+        now_s = node.now + node.clock_offset_s
+        began_s = [self.made_at_s.get((head.fragment, own), now_s)]
+        began_s += [record.made_at_ms / 1000 for record in records[first : first + 1]]
+        most = self._most(base, [own], max(0.0, now_s - min(began_s)))
+        return max(1, int(OWN_SHARE * most) - _claimed(head, base))
+
+    def _most(self, base: Record, makers: Iterable[str], duration_s: float) -> int:
+        """One merge's tokens are allowed beside the time, for the steps that were under way."""
+        known, time_s = self.tokens_per_s, duration_s + CLOCK_SLACK_S
+        unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)
+        possible = max(
+            known[each] * time_s if each in known else max(known.values()) * (time_s + unseen_s)
+            for each in makers
+        )
+        return int(SPEED_HEADROOM * possible) + base.tokens
+
+
+def _claimed(head: Record, base: Record) -> int:
+    witnessed = max(0, head.tokens_witnessed - base.tokens_witnessed)
+    return head.tokens_total - base.tokens_total - witnessed
