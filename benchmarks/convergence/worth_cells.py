@@ -71,18 +71,20 @@ JOBS = {
 """5 tokens per parameter, and a tenth of that for the short run. The rungs of the last two jobs
 are not tuned yet."""
 
-_FOUR = (1.0,) * 4
+_FOUR, _UNEQUAL = (1.0,) * 4, (1.0, 3 / 50, 1 / 50, 1 / 50)
+_BY_KEY = {"security.by_invite": False}
 CELLS = {
     "4-at-60": Cell("text", _FOUR, 60, 2),
     "4-at-250": Cell("text", _FOUR, 250, 3),
-    "4-at-250-by-key": Cell("text", _FOUR, 250, None, {"security.by_invite": False}),
+    "4-at-250-by-key": Cell("text", _FOUR, 250, None, _BY_KEY),
     "4-at-5000": Cell("text", _FOUR, 5000, 3.5),
     "16-at-250": Cell("text", 4 * _FOUR, 250, 6),
     "16-at-5000": Cell("text", 4 * _FOUR, 5000, 10),
     "64-at-250": Cell("text", 16 * _FOUR, 250, 6),
     "gossip": Cell("text", _FOUR, 250, 2, {"sync.strategy": "gossip"}),
     "factored": Cell("text", _FOUR, 250, 2, {"sync.strategy": "factored"}),
-    "unequal": Cell("text", (1.0, 3 / 50, 1 / 50, 1 / 50), 250, 1),
+    "unequal": Cell("text", _UNEQUAL, 250, 1),
+    "unequal-by-key": Cell("text", _UNEQUAL, 250, None, _BY_KEY),
     "short": Cell("short text", _FOUR, 250, 1),
     "1m": Cell("text, 1 M", _FOUR, 250, 2.5),
     "vision": Cell("vision", _FOUR, 250, 2.5),

@@ -181,6 +181,8 @@ class Record:
     """A lone merge has one if a witnessed merge came before it."""
     made_at_ms: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """In a run that counts by invite, the synchronizer's clock, since 1970."""
+    bystander: Annotated[Contributor | None, OMITTED_IF_EMPTY] = None
+    """A slow member that had no new step, and witnesses the merge without being in it."""
 
     @cached_property
     def signed_part(self) -> bytes:
@@ -203,11 +205,15 @@ class Record:
     def weight(self) -> Weight:
         return Weight(self.epoch, self.tokens_witnessed, self.tokens_total, -int(self.digest, 16))
 
+    @property
+    def signers(self) -> tuple[Contributor, ...]:
+        return (*self.contributors, self.bystander) if self.bystander else self.contributors
+
     @cached_property
     def witnesses(self) -> tuple[Credential, ...]:
-        """Two contributors of different invites, or none: then the merge is *lone*."""
-        merged = {part.peer for part in self.contributors}
-        by_invite = {each.invite: each for each in self.credentials if each.peer in merged}
+        """Two signers of different invites, or none: then the merge is *lone*."""
+        signed = {part.peer for part in self.signers}
+        by_invite = {each.invite: each for each in self.credentials if each.peer in signed}
         return tuple(by_invite.values())[:2] if len(by_invite) > 1 else ()
 
     @property

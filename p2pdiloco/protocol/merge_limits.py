@@ -110,7 +110,7 @@ def norm_limit_after(parent: Record | None, density: float | None = None) -> flo
 def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
     """Says what makes the record false on its face. Signatures are checked only with a `signer`."""
     parts = record.contributors
-    if len({part.peer for part in parts}) < len(parts):
+    if len({part.peer for part in record.signers}) < len(record.signers):
         return "it lists a contributor twice"
     if not config.by_invite and any(part.member for part in parts):
         return "it groups its contributors in a run that does not count by invite"

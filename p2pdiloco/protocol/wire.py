@@ -229,6 +229,8 @@ class RoundDeclined:
     reason: Sentence
     attempt: Count = 0
     kind: Literal["round_declined"] = "round_declined"
+    witness: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
+    """In a run that counts by invite, a slow member attests the round all the same."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,9 @@ lineage's version and tokens, and the elected synchronizer. A merge with such
 attestations from two invites is *witnessed*. One of the two is honest, so the record proves its
 weight and, by its parent's digest, every record before it. Only its own merge rests on the
 synchronizer's word. Any other merge is *lone*, and adds no weight against a witnessed lineage.
+
+One witness may be a *bystander*: a slow member that signs the subject and contributes nothing, so
+that a fast one need not wait for its step.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,6 +18,7 @@ from p2pdiloco.protocol import credentials
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import (
+    Attestation,
     Chain,
     Contributor,
     Record,
@@ -23,11 +27,12 @@ from p2pdiloco.protocol.lineage import (
     Voucher,
     describe,
 )
-from p2pdiloco.protocol.merge_limits import is_attested, subject_of
+from p2pdiloco.protocol.merge_limits import attest, is_attested, subject_of
 from p2pdiloco.protocol.state import NodeConfig
 
 CREDENTIALS_KEPT = 4096
 """So many need not be verified again, which is more than a full view has."""
+NO_PAYLOAD = "0" * 64
 
 _is_signed = lru_cache(maxsize=CREDENTIALS_KEPT)(credentials.is_signed)
 
@@ -46,6 +51,22 @@ def subject_after(chain: Chain, fragment: int, epoch: int, leader: PeerId) -> st
     return str(Subject(fragment, chain.version + 1, chain.digest, epoch, *tokens, leader))
 
 
+def bystander(peer: PeerId, attestation: Attestation | None = None) -> Contributor:
+    return Contributor(peer, 1, 1, attestation)
+
+
+def attest_as_bystander(signer: Signer, config: NodeConfig, subject: str) -> Attestation:
+    """The signature is not valid for a contribution."""
+    part = bystander(config.me)
+    return attest(signer, config.run_id, f"bystander/{subject}", part, NO_PAYLOAD, 1)
+
+
+def has_witnessed(signer: Signer, config: NodeConfig, subject: str, part: Contributor) -> bool:
+    if part.attestation and part.attestation.payload_digest == NO_PAYLOAD:
+        subject = f"bystander/{subject}"
+    return is_attested(signer, config.run_id, subject, part)
+
+
 def voucher_after(parent: Record | None, epoch: int) -> Voucher | None:
     """Returns the voucher of a lone merge."""
     if parent is None or parent.epoch != epoch:
@@ -53,7 +74,7 @@ def voucher_after(parent: Record | None, epoch: int) -> Voucher | None:
     if not parent.witnesses:
         return parent.voucher
     first, second = parent.witnesses
-    parts = {part.peer: part for part in parent.contributors}
+    parts = {part.peer: part for part in parent.signers}
     attested = parts[first.peer], parts[second.peer]
     return Voucher(parent.subject, attested, (first, second))
 
@@ -93,7 +114,7 @@ def check_proof(records: Sequence[Record], config: NodeConfig, signer: Signer) -
         _check_credentials(record.credentials, config, signer)
         if record.witnesses:
             peers = {each.peer for each in record.witnesses}
-            parts = [part for part in record.contributors if part.peer in peers]
+            parts = [part for part in record.signers if part.peer in peers]
             _check_attestations(parts, subject_of(record), config, signer)
             return
     if records and (voucher := records[-1].voucher):
@@ -121,5 +142,5 @@ def _check_credentials(shown: Sequence[Credential], config: NodeConfig, signer: 
 def _check_attestations(
     parts: Sequence[Contributor], signed: str, config: NodeConfig, signer: Signer
 ) -> None:
-    if not all(is_attested(signer, config.run_id, signed, part) for part in parts):
+    if not all(has_witnessed(signer, config, signed, part) for part in parts):
         raise PeerError("a merge record whose witnesses have not signed it")

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, witnesses
 from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareContribution
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.learner import LEARNER_DIED, mark_stopped
@@ -42,7 +42,7 @@ def round_opened(
         reason = _reason_not_to_offer(node, register, sender, message)
     offer = register.offer
     if reason:
-        decline(node, sender, round_id, reason)
+        decline(node, sender, round_id, reason, "" if message.upstream else message.parent)
         return None
     is_same_base = offer and (offer.parent == message.parent or not node.config.is_robust)
     if offer and offer.round == round_id and is_same_base:
@@ -136,13 +136,21 @@ def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) 
     return due and offer.synchronizer not in node.faulty and not node.is_turn_of(sender, round_id)
 
 
-def decline(node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str) -> None:
-    register = node.registers[round_id.fragment]
+def decline(
+    node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str, parent: str = ""
+) -> None:
+    """A slow member whose step is under way witnesses a round on `parent` all the same."""
+    register, witness = node.registers[round_id.fragment], None
+    is_at_work = reason == NO_NEW_STEP and node.is_slow and not node.stands_still
+    is_on_head = register.chain and register.chain.digest == parent and not register.is_on_trial
+    if node.config.by_invite and is_at_work and is_on_head:
+        subject = node.subject(register.index, parent, synchronizer)
+        witness = witnesses.attest_as_bystander(node.signer, node.config, subject)
     if synchronizer != node.me:
         attempt = register.attempt_in(round_id.term)
-        node.send(synchronizer, RoundDeclined(round_id, sentence(reason), attempt))
+        node.send(synchronizer, RoundDeclined(round_id, sentence(reason), attempt, witness=witness))
     elif register.round and register.round.id == round_id:
-        register.round.decline(node.me, sentence(reason))
+        register.round.decline(node.me, sentence(reason), witness)
 
 
 def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
@@ -200,7 +208,8 @@ def failed(node: QuorumState, event: events.ContributionFailed) -> None:
     offer = register.offer
     if offer and offer.round == event.round:
         register.offer = None
-        decline(node, offer.synchronizer, event.round, event.reason)
+        parent = "" if offer.upstream else offer.parent
+        decline(node, offer.synchronizer, event.round, event.reason, parent)
 
 
 def learner_stopped(node: QuorumState, reason: str) -> None:

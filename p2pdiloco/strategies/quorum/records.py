@@ -5,8 +5,8 @@ from dataclasses import replace
 from p2pdiloco.display import short_id
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events, witnesses
-from p2pdiloco.protocol.ids import sentence
-from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Chain, Record, refusal
+from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Chain, Contributor, Record, refusal
 from p2pdiloco.protocol.merge_limits import (
     counted_steps,
     discount_min,
@@ -37,8 +37,9 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
     if is_robust:
         beyond = claimed - steps_limit(chain.head, parts, config, grouped) * config.step_tokens_max
         discounted = max(merged.discounted, discount_min(parts, config, grouped), beyond)
-    reason = round_.reason
-    if config.by_invite and len({node.invite_of(part.peer) for part in parts}) == 1:
+    reason, invites = round_.reason, {node.invite_of(part.peer) for part in parts}
+    bystander = _bystander(node, round_, invites) if len(invites) == 1 else None
+    if config.by_invite and len(invites) == 1 and not bystander:
         most = node.speeds.allowance(node, chain)
         if most is not None and most < claimed - discounted:
             discounted = claimed - most
@@ -66,14 +67,21 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         norm=float(merged.norm) if is_robust else 0.0,
         norm_limit=norm_limit_after(chain.head, round_.density) if is_robust else 0.0,
         discounted=discounted,
+        bystander=bystander,
     )
     if config.by_invite:
         record = _with_witnesses(node, chain.head, record)
     return record.signed(node.signer)
 
 
+def _bystander(node: QuorumState, round_: Round, merged: set[PeerId]) -> Contributor | None:
+    others = (peer for peer in sorted(round_.bystanders) if node.invite_of(peer) not in merged)
+    peer = next((each for each in others if each not in node.faulty), None)
+    return witnesses.bystander(peer, round_.bystanders[peer]) if peer else None
+
+
 def _with_witnesses(node: QuorumState, parent: Record | None, record: Record) -> Record:
-    shown = witnesses.credentials_to_show(node.me, record.contributors, node.credential_of)
+    shown = witnesses.credentials_to_show(node.me, record.signers, node.credential_of)
     record = replace(
         record,
         epoch=node.epoch,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.lineage import Attestation, Contributor
 from p2pdiloco.protocol.orders import Order
 from p2pdiloco.protocol.wire import ContributionReady, GroupOpened, RoundOpened
 
@@ -74,10 +74,12 @@ class Round:
     count_members: Callable[[Collection[PeerId]], int] = len
     """Counts keys towards the quorum."""
     invites: Mapping[PeerId, str] = field(default_factory=dict)
-    """Those of the invited, if the round must merge two members."""
+    """Those of the invited, if the round needs two members."""
+    bystanders: dict[PeerId, Attestation] = field(default_factory=dict)
+    """Those who have declined, but witness the round."""
 
     def is_enough(self, peers: Collection[PeerId]) -> bool:
-        has_two = len({self.invites.get(peer) for peer in peers}) > 1
+        has_two = len({self.invites.get(peer) for peer in (*peers, *self.bystanders)}) > 1
         return self.count_members(peers) >= self.quorum and (has_two or not self.invites)
 
     @property
@@ -125,13 +127,20 @@ class Round:
             return False
         self.reports[peer] = report
         self.refused.pop(peer, None)
+        self.bystanders.pop(peer, None)
+        return self.reaches_quorum(now)
+
+    def reaches_quorum(self, now: float) -> bool:
+        """True once, when the reports have become enough."""
         if self.quorum_at is None and self.is_enough(self.reports):
             self.quorum_at = now
             return True
         return False
 
-    def decline(self, peer: PeerId, reason: str) -> None:
+    def decline(self, peer: PeerId, reason: str, witness: Attestation | None = None) -> None:
         if self.stage is RoundStage.GATHERING and peer in self.invited:
+            if witness:
+                self.bystanders[peer] = witness
             self.refused[peer] = reason
             self.reports.pop(peer, None)
             if not self.is_enough(self.reports):

@@ -260,18 +260,23 @@ class Synchronizer:
             return
         vetting.check_report(self.node, round_, peer, report)
         if round_.report(peer, report, self.node.now):
-            quorum_s = self.node.now - round_.opened
-            self.node.clocks.quorum_s.add(quorum_s)
-            if self.node.config.blocks or round_.is_final:
-                round_.grace_until = round_.gather_deadline
-            else:
-                round_.grace_until = self.timing.grace_until(round_, quorum_s)
+            self._begin_grace(round_)
+
+    def _begin_grace(self, round_: Round) -> None:
+        quorum_s = self.node.now - round_.opened
+        self.node.clocks.quorum_s.add(quorum_s)
+        if self.node.config.blocks or round_.is_final:
+            round_.grace_until = round_.gather_deadline
+        else:
+            round_.grace_until = self.timing.grace_until(round_, quorum_s)
 
     def declined(self, peer: PeerId, message: RoundDeclined) -> None:
         register = self.node.registers[message.round.fragment]
         round_ = register.round
         if round_ and round_.id == message.round and peer in round_.invited:
-            round_.decline(peer, message.reason)
+            round_.decline(
+                peer, message.reason, vetting.witness_of(self.node, round_, peer, message)
+            )
             if round_.upstream:  # one member's timeout must not cost its whole group the round
                 return
             if message.attempt <= round_.id.attempt + contributor.ATTEMPT_LEAP_MAX:
@@ -285,6 +290,8 @@ class Synchronizer:
             for peer in () if round_.upstream else round_.waiting_for:
                 if not self.node.is_alive(peer):
                     round_.decline(peer, "died or left while the round was open")
+            if round_.bystanders and round_.reaches_quorum(self.node.now):
+                self._begin_grace(round_)
             admitted, round_.reason = round_.decide(self.node.now)
             if admitted is None:
                 return

@@ -23,7 +23,7 @@ def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
 
 
 def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
-    """Whether the round that is about to open must merge two members. It must while another is
+    """Whether the round that is about to open needs two members. It does while another is
     there, unless that one has had its time and brought nothing."""
     if not node.config.by_invite or node.is_ending:
         return False

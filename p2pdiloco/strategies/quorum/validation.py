@@ -25,7 +25,7 @@ def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) 
         _check_faces(auditor, new)
     if node.config.by_invite:
         witnesses.check_proof(new, node.config, node.signer)
-    elif any(r.epoch or r.credentials or r.voucher for r in new):
+    elif any(r.epoch or r.credentials or r.voucher or r.bystander for r in new):
         raise PeerError("a merge record for a run that counts by invite")
     before = chain.record(new[0].version - 1) if chain and new else None
     for record in new:

@@ -1,14 +1,14 @@
 """A synchronizer's or aggregator's checks of its contributors."""
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, witnesses
 from p2pdiloco.protocol.actions import ScreenContributions
 from p2pdiloco.protocol.group_record import COUNTER_LIMIT
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.lineage import Contributor, check_group
+from p2pdiloco.protocol.lineage import Attestation, Contributor, check_group
 from p2pdiloco.protocol.merge_limits import has_possible_tokens, is_attested
 from p2pdiloco.protocol.suspicion import DESCRIPTIONS, SUSPECT_AT, Finding
-from p2pdiloco.protocol.wire import ContributionReady
+from p2pdiloco.protocol.wire import ContributionReady, RoundDeclined
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import QuorumState
 
@@ -28,6 +28,18 @@ def check_report(node: QuorumState, round_: Round, peer: PeerId, report: Contrib
     subject = node.subject(round_.id.fragment, round_.parent, round_.upstream or node.me)
     if needs_check and not is_attested(node.signer, config.run_id, subject, part):
         raise PeerError("a report whose counters it has not signed")
+
+
+def witness_of(
+    node: QuorumState, round_: Round, peer: PeerId, message: RoundDeclined
+) -> Attestation | None:
+    """Returns a bystander's attestation if it is valid here. It may be of an earlier opening."""
+    if not (message.witness and node.config.by_invite) or round_.upstream or round_.groups:
+        return None
+    subject = node.subject(round_.id.fragment, round_.parent, node.me)
+    part = witnesses.bystander(peer, message.witness)
+    is_valid = witnesses.has_witnessed(node.signer, node.config, subject, part)
+    return message.witness if is_valid else None
 
 
 def mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:

@@ -9,9 +9,11 @@ from protocol_builders import make_heartbeat
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import wire, witnesses
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record, unpack_record
+from p2pdiloco.protocol.merge_limits import is_attested
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.simulation.machine import credential_for, invite_key
+from p2pdiloco.simulation.machine import KeyedSigner, credential_for, invite_key
 from p2pdiloco.simulation.takeover import new_members
 
 
@@ -81,6 +83,21 @@ FORGERIES: dict[str, Callable[[Record], Record]] = {
 def test_attestations_hold_for_their_round_alone(what: str) -> None:
     with pytest.raises(PeerError):
         check(FORGERIES[what](history()[1]))
+
+
+def test_a_bystander_witnesses_its_round_alone_and_is_no_contributor() -> None:
+    node, _, lone = history()
+    other = credential_for(PeerId("slow"), invite_key("slow"))
+    signer, config = KeyedSigner(other.peer), replace(node.config, me=other.peer)
+    signed = witnesses.attest_as_bystander(signer, config, str(lone.subject))
+    part = witnesses.bystander(other.peer, signed)
+    seen = replace(lone, bystander=part, credentials=(*lone.credentials, other), voucher=None)
+    check(unpack_record(seen.pack()))
+    assert seen.witnesses and seen.tokens == lone.tokens
+    check(replace(lone, voucher=witnesses.voucher_after(seen, seen.epoch)))
+    with pytest.raises(PeerError, match="have not signed"):
+        check(replace(seen, tokens_attested=seen.tokens_attested + 1))
+    assert not is_attested(signer, config.run_id, str(lone.subject), part)
 
 
 def test_a_voucher_cannot_be_raised_or_left_out() -> None:

@@ -54,6 +54,15 @@ def test_a_weak_member_contributes_and_holds_up_nobody(steps_s, mbit, settings) 
     assert len(world.records) > 0.85 * len(equals.records)
 
 
+def test_slow_members_witness_a_fast_one_without_slowing_its_rounds() -> None:
+    ours, by_key = (
+        trained(1, [0.1, 10, 10], [50] * 3, seconds=60, by_invite=rule) for rule in (True, False)
+    )
+    later = [record for record in ours.records.values() if record.version > 3]
+    assert any(record.bystander for record in later) and all(r.witnesses for r in later)
+    assert len(ours.records) > 0.8 * len(by_key.records)
+
+
 def test_on_fast_links_a_period_is_no_longer_than_the_run_says() -> None:
     world = World(1, replace(Swarm(num_machines=4).with_defaults(10**6), inner_steps=12))
     world.start_all()
