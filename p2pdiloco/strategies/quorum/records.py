@@ -5,7 +5,7 @@ from dataclasses import replace
 from p2pdiloco.display import short_id
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events, witnesses
-from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.ids import sentence
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Chain, Contributor, Record, refusal
 from p2pdiloco.protocol.merge_limits import (
     counted_steps,
@@ -74,7 +74,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
     return record.signed(node.signer)
 
 
-def _bystander(node: QuorumState, round_: Round, merged: set[PeerId]) -> Contributor | None:
+def _bystander(node: QuorumState, round_: Round, merged: set[str]) -> Contributor | None:
     others = (peer for peer in sorted(round_.bystanders) if node.invite_of(peer) not in merged)
     peer = next((each for each in others if each not in node.faulty), None)
     return witnesses.bystander(peer, round_.bystanders[peer]) if peer else None

@@ -107,12 +107,12 @@ def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypa
     assert median(world.errands.copies.values()) <= 3  # of five
 
 
-@pytest.mark.parametrize(("settings", "least"), [({}, 0.9), (UNSCALED, 0.85)])
+@pytest.mark.parametrize(("settings", "least"), [({}, 0.75), (UNSCALED, 0.85)])
 def test_two_stages_merge_more_members_than_one_admits(settings, least) -> None:
     world = trained(10, [1] * 12, [5] * 12, seconds=80, most=4, **settings)
     last = list(world.records.values())[-10:]
     assert sum((len(each.contributors), each.num_members) == (4, 12) for each in last) >= 9
-    assert min(merged_shares(world)) > least
+    assert min(merged_shares(world)) > least and mean(merged_shares(world)) > 0.9
 
 
 def test_progress_counts_the_steps_of_the_learner_that_sets_the_pace() -> None:
