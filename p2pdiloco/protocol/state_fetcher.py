@@ -126,6 +126,8 @@ class StateFetcher:
         """Stops asking this peer for a while. Others may be asked at once."""
         register.asked = None
         pause_s = self.node.unhelpful.begin(peer, self.node.now)
+        if peer == self.node.me and register.index in self.node.going_back:
+            return  # few nodes still have that state themselves
         self.node.note(
             f"fragment {register.index}: {sentence(reason)}; {short_id(peer)} is not asked "
             f"again for {pause_s:.1f} s"

@@ -49,7 +49,10 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         steady, away = (join(name, owner("invite").strip()) for name in ("steady", "away"))
         first.until("a score", lambda s: s["overview"]["evaluation"]["loss"], SCORED_S)
         owner("amend", "--inner-lr", "1", "--muon-lr", "1", "--outer-lr", "10")
+        first.end()  # its next score would wait for twenty times as long as the first took
+        first = start_first_peer()
         first.until("the offer of a rollback", has_jumped, SCORED_S)
+        assert "the loss has jumped" in first.words()
         away.end()
         first.end()
         assert "first peer is not running" in owner("rollback", "--best", code=2)
@@ -70,6 +73,7 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         for node in (steady, away):
             node.until("merges", lambda s: s["completion"]["tokens_merged"] > best.tokens)
             assert node.get()["tokens"]["adds_up"]
+        assert "that a rollback has undone" in owner("members")
 
         owner("finish")
         for node in (steady, away):

@@ -56,6 +56,7 @@ def listing_of(owned: OwnedRun) -> JsonObject:
         "tokens_merged": known.tokens_merged,
         "is_finished": known.is_finished,
         "has_finish": log.has_finish,
+        "has_rollback": log.rollback is not None,
         "num_orders": len(log.orders),
         "members": [
             each.model_dump(exclude={"is_alive"}) | {"state": _member_state(each, known, log)}
@@ -124,7 +125,7 @@ def _total(listing: JsonObject) -> tuple[int, int]:
     uncredited = listing["tokens_merged"] - credited
     if uncredited > UNCREDITED_SHARE * listing["tokens_merged"]:
         return listing["tokens_merged"], uncredited
-    return credited, 0
+    return (min(credited, listing["tokens_merged"]) if listing["has_rollback"] else credited), 0
 
 
 def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str]:
@@ -162,6 +163,8 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     total, uncredited = _total(listing)
     if total > listing["tokens_merged"]:
         notes.append(f"{listing['tokens_merged']:,} tokens are in every fragment of the model")
+    if listing["has_rollback"]:
+        notes.append("the members' tokens may include some that a rollback has undone")
     if listing["members"] and uncredited:
         notes.append(f"{uncredited:,} tokens are credited to nobody: their records are gone")
     if refused := listing["strangers_requests_refused"]:

@@ -145,7 +145,10 @@ def is_listening(port: int) -> bool:
 
 def _in_directory(directory: Path) -> Target:
     if not (directory / JOIN_FILE).exists():
-        raise UserError(f"there is no node in {directory}; name its directory with --dir")
+        raise UserError(
+            f"there is no node in {directory}; name its directory with --dir, or the page of a "
+            "first peer with --port"
+        )
     # The lock comes last, because probing that of a stopped node could turn away a `join`.
     if (port := page_port(directory)) and is_listening(port) and is_in_use(directory):
         return Target(port, directory)

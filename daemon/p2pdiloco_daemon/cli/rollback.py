@@ -70,7 +70,7 @@ def _ask_to_save(owned: OwnedRun) -> None:
 def _none_kept(owned: OwnedRun) -> str:
     return (
         f"the first peer of the run {owned.spec.name} has kept no state yet; it does so while it "
-        "follows the merges, if its disk has room for four"
+        "follows the merges, if its disk has room for four copies of the model"
     )
 
 

@@ -189,6 +189,8 @@ class Evaluator:
         disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss, **accuracies})
         assert self.best
         logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
+        if self._jump():
+            logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
     async def _keep_best(self, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
         storage, write = self._storage, partial(write_best, self._directory, scored, anchors)

@@ -42,7 +42,11 @@ def welcome(
         *_who_can_use(options, audience),
         *([SHARED_INVITE] if spec.security.by_invite else []),
         f"next: {_how_to_join(spec)}",
-        *([OWNERS_COMMANDS] if spec.security.members_only else []),
+        *(
+            [OWNERS_COMMANDS + ", rollback" * spec.security.by_invite]
+            if spec.security.members_only
+            else []
+        ),
         "Ctrl-C stops this peer; members go on without it if they have a relay or dial each other",
     ]
     return "\n".join(lines)
