@@ -12,6 +12,7 @@ import argparse
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import product
+from multiprocessing import Pool
 from statistics import fmean
 from typing import TypeVar
 
@@ -29,7 +30,8 @@ OUTPUT = RESULTS / "takeover"
 BY_KEY_SEEDS = 10
 """The attacks on runs that count by key show only that they are real."""
 LONGER = 10
-ATTACK_COLUMNS = ("trials", "broken", "with a ruined model", "ended early by, worst")
+ATTACK_COLUMNS = ("trials", "broken", "with a ruined model", "over 5 % early", "earliest")
+EARLY_MAX = 0.05
 
 Rows = list[list[str]]
 Harm = tuple[bool, float]
@@ -41,15 +43,21 @@ def attacks(num_seeds: int) -> Rows:
     """Each seed meets all attacks before the next, so that a fault shows early."""
     seeds = {True: num_seeds, False: min(num_seeds, BY_KEY_SEEDS)}
     found: dict[tuple[str, bool], list[Harm]] = {each: [] for each in product(ATTACKS, seeds)}
-    for seed, (attack, by_invite) in product(range(num_seeds), found):
-        if seed < seeds[by_invite]:
-            found[attack, by_invite] += _kept(partial(_harm, attack, by_invite), [seed])
+    trials = [(*case, seed) for seed in range(num_seeds) for case in found if seed < seeds[case[1]]]
+    with Pool() as pool:
+        for trial, harms in zip(trials, pool.starmap(_attack, trials, chunksize=1), strict=True):
+            found[trial[:2]] += harms
     rows = [["One of four, with ten keys", "counted by", *ATTACK_COLUMNS]]
     for (attack, by_invite), harms in found.items():
         ruined, shortfalls = zip(*harms, strict=True)
-        counts = map(str, (seeds[by_invite], seeds[by_invite] - len(harms), sum(ruined)))
+        num, num_early = seeds[by_invite], sum(each > EARLY_MAX for each in shortfalls)
+        counts = map(str, (num, num - len(harms), sum(ruined), num_early))
         rows.append([attack, "invite" if by_invite else "key", *counts, f"{max(shortfalls):.1%}"])
     return rows
+
+
+def _attack(attack: str, by_invite: bool, seed: int) -> list[Harm]:
+    return list(_kept(partial(_harm, attack, by_invite), [seed]))
 
 
 def _harm(attack: str, by_invite: bool, seed: int) -> Harm:

@@ -43,7 +43,7 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     speeds = node.speeds
     speeds.observe(node, trusted, lineage, head.invite)
     now_s = node.now + node.clock_offset_s
-    began_s = speeds.made_at_s.get((register.index, head.invite), lineage[first].made_at_ms / 1000)
+    began_s = speeds.began_s(node, lineage[first], head.invite)
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
     flaw = speeds.flaw_of(head, makers, duration_s)

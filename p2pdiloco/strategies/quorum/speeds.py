@@ -64,6 +64,19 @@ class Speeds:
                 rates[invite].append(1000 * num / (after.made_at_ms - before.made_at_ms))
         self.tokens_per_s |= {invite: median_high(each) for invite, each in rates.items()}
 
+    def began_s(self, node: CoreState, first: Record, maker: str) -> float:
+        """Returns the earliest time of the lone work that begins with `first`. If its maker has led
+        every merge of that fragment, the others tell the time and the speeds."""
+        if (first.fragment, maker) in self.made_at_s:
+            return self.made_at_s[first.fragment, maker]
+        for register in node.registers:
+            records = register.chain.records if register.chain else []
+            last = max((n for n, record in enumerate(records) if record.witnesses), default=-1)
+            if register.index != first.fragment and (register.index, maker) not in self.made_at_s:
+                self.observe(node, records[: last + 1], records, maker)
+        times_s = (at for (_, invite), at in self.made_at_s.items() if invite == maker)
+        return min(times_s, default=first.made_at_ms / 1000)
+
     def flaw_of(self, head: Record, makers: Iterable[str], duration_s: float) -> str | None:
         """Without any witnessed speed there is nothing to judge by."""
         if not (self.tokens_per_s and (base := self.bases.get(head.fragment))):

@@ -139,6 +139,10 @@ def test_speeds_are_witnessed_where_each_merge_has_another_synchronizer() -> Non
     assert outcome.world.swarm.term_merges == 1 and not outcome.shortfall
 
 
+def test_who_has_led_every_merge_of_a_fragment_cannot_backdate_its_lone_work() -> None:
+    assert run_takeover_trial(43, ATTACKS[2]).shortfall <= 0.05
+
+
 def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:
     world, alone, (other, *_) = left_alone(WITHOUT)
     world.run(until=80.0)
