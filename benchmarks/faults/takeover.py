@@ -1,6 +1,6 @@
 """Can one member take a run, and what do the rules against it cost honest members?
 
-    python -m benchmarks.faults.takeover [--seeds N] [PART ...]
+    python -m benchmarks.faults.takeover [--seeds N] [--attack NAME] [PART ...]
 
 The parts are `attacks`, `churn`, and `long-stays`, which is churn ten times as slow on a tenth of
 the seeds. Those that are not named keep their stored results. All run in the simulator with kills
@@ -9,7 +9,7 @@ honest member that is named, is printed with its seed, and its trial is counted 
 """
 
 import argparse
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import product
 from multiprocessing import Pool
@@ -39,10 +39,10 @@ Harm = tuple[bool, float]
 T = TypeVar("T")
 
 
-def attacks(num_seeds: int) -> Rows:
+def attacks(num_seeds: int, names: Sequence[str] = ATTACKS) -> Rows:
     """Each seed meets all attacks before the next, so that a fault shows early."""
     seeds = {True: num_seeds, False: min(num_seeds, BY_KEY_SEEDS)}
-    found: dict[tuple[str, bool], list[Harm]] = {each: [] for each in product(ATTACKS, seeds)}
+    found: dict[tuple[str, bool], list[Harm]] = {each: [] for each in product(names, seeds)}
     trials = [(*case, seed) for seed in range(num_seeds) for case in found if seed < seeds[case[1]]]
     with Pool() as pool:
         for trial, harms in zip(trials, pool.starmap(_attack, trials, chunksize=1), strict=True):
@@ -109,15 +109,23 @@ def main() -> None:
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     parser.add_argument("--seeds", type=int, default=200)
+    parser.add_argument("--attack", choices=ATTACKS, help="repeat only this one of `attacks`")
     given = parser.parse_args()
     if unknown := set(given.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
-    for name in given.parts or PARTS:
-        rows = PARTS[name](given.seeds)
-        results = read_json(OUTPUT) | {name: rows}
-        tables = [table(results[part][0], results[part][1:]) for part in PARTS if part in results]
-        report = "\n\n".join(["# One member against the run", *tables])
-        write(OUTPUT, results, report, {"seeds": given.seeds}, name)
+    if given.attack:
+        new = attacks(given.seeds, [given.attack])
+        rows = {(row[0], row[1]): row for row in (*read_json(OUTPUT).get("attacks", ()), *new)}
+        _store("attacks", list(rows.values()), given.seeds, given.attack)
+    for name in given.parts or (() if given.attack else PARTS):
+        _store(name, PARTS[name](given.seeds), given.seeds, name)
+
+
+def _store(part: str, rows: Rows, num_seeds: int, label: str) -> None:
+    results = read_json(OUTPUT) | {part: rows}
+    tables = [table(results[each][0], results[each][1:]) for each in PARTS if each in results]
+    report = "\n\n".join(["# One member against the run", *tables])
+    write(OUTPUT, results, report, {"seeds": num_seeds}, label)
 
 
 if __name__ == "__main__":

@@ -205,7 +205,7 @@ class Checkers:
             raise self.broken(
                 machine.name, "an export would read its fallback, not the final model"
             )
-        if not (self.world.swarm.gossip or machine.name in self.blind):
+        if not (self.world.swarm.gossip or machine.name in self.blind or machine.forged):
             heads = [r.chain.head for r in machine.node.state.registers if r.chain]
             merged = sum(r.tokens_of(machine.name) for h in heads for r in self.chain_of(h))
             self.hold(machine.name, promises.ledger_meets_records(sight, merged))

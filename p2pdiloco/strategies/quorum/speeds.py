@@ -23,6 +23,8 @@ CLOCK_SLACK_S = 10.0
 UNSEEN_AFTER_S = 600.0
 """A member whose speed nobody has witnessed is as fast as the fastest for this long, and after that
 `STEPS_RATIO_MAX` times as fast: it may be the first with a GPU."""
+FIRST_PERIOD_S = 10.0
+"""Until two merges in a row show any speed, the last one is taken to have lasted this long."""
 
 
 @dataclass
@@ -78,8 +80,7 @@ class Speeds:
         return min(times_s, default=first.made_at_ms / 1000)
 
     def flaw_of(self, head: Record, makers: Iterable[str], duration_s: float) -> str | None:
-        """Without any witnessed speed there is nothing to judge by."""
-        if not (self.tokens_per_s and (base := self.bases.get(head.fragment))):
+        if not (base := self._base_of(head, head.invite)):
             return None
         claimed, most = _claimed(head, base), self._most(base, [*makers, head.invite], duration_s)
         if claimed <= most:
@@ -95,7 +96,7 @@ class Speeds:
             first -= 1
         self.observe(node, records[:first], records, own)
         head = chain.head
-        if not (head and self.tokens_per_s and (base := self.bases.get(head.fragment))):
+        if not (head and (base := self._base_of(head, own))):
             return None
         now_s = node.now + node.clock_offset_s
         began_s = [self.made_at_s.get((head.fragment, own), now_s)]
@@ -103,9 +104,15 @@ class Speeds:
         most = self._most(base, [own], max(0.0, now_s - min(began_s)))
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
+    def _base_of(self, head: Record, maker: str) -> Record | None:
+        """Until another member has led a merge, there is nothing to judge by."""
+        is_timed = any(invite == maker for _, invite in self.made_at_s)
+        return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
+
     def _most(self, base: Record, makers: Iterable[str], duration_s: float) -> int:
         """One merge's tokens are allowed beside the time, for the steps that were under way."""
-        known, time_s = self.tokens_per_s, duration_s + CLOCK_SLACK_S
+        known = self.tokens_per_s or {"": base.tokens / FIRST_PERIOD_S}
+        time_s = duration_s + CLOCK_SLACK_S
         unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)
         possible = max(
             known[each] * time_s if each in known else max(known.values()) * (time_s + unseen_s)

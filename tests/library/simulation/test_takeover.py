@@ -139,8 +139,9 @@ def test_speeds_are_witnessed_where_each_merge_has_another_synchronizer() -> Non
     assert outcome.world.swarm.term_merges == 1 and not outcome.shortfall
 
 
-def test_who_has_led_every_merge_of_a_fragment_cannot_backdate_its_lone_work() -> None:
-    assert run_takeover_trial(43, ATTACKS[2]).shortfall <= 0.05
+@pytest.mark.parametrize("seed", [43, 78], ids=["it has led a whole fragment", "no speed yet"])
+def test_the_end_cannot_be_claimed_in_the_first_merges(seed: int) -> None:
+    assert run_takeover_trial(seed, ATTACKS[2]).shortfall <= 0.05
 
 
 def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:
