@@ -100,7 +100,11 @@ def _kept(trial: Callable[[int], T], seeds: Iterable[int]) -> Iterator[T]:
             print(broken, flush=True)
 
 
-PARTS = {"attacks": attacks, "churn": churn, "long-stays": long_stays}
+PARTS: dict[str, Callable[[int], Rows]] = {
+    "attacks": attacks,
+    "churn": churn,
+    "long-stays": long_stays,
+}
 
 
 def main() -> None:
