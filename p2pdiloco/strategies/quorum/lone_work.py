@@ -75,12 +75,13 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
 
 def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[SnapshotInfo]:
     """Witnesses sign the parent of a merge. So the state of the last witnessed one rests on its
-    synchronizer's word, unless it is replayed, comes from somebody else, or is on trial."""
+    synchronizer's word, unless it is held here, comes from somebody else, or is on trial."""
     last = next((record for record in reversed(page.records) if record.witnesses), None)
     donor = node.invite_of(page.peer)
     if last is None or donor != last.invite or donor == node.invite_of(node.me):
         return page.snapshots
-    if _is_target(node, last) or last.digest in node.registers[page.fragment].unchecked:
+    register = node.registers[page.fragment]
+    if _is_target(node, last) or _is_checked(register, last) or last.digest in register.unchecked:
         return page.snapshots
     return tuple(each for each in page.snapshots if each.version != last.version)
 

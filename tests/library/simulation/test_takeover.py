@@ -144,6 +144,11 @@ def test_the_end_cannot_be_claimed_in_the_first_merges(seed: int) -> None:
     assert run_takeover_trial(seed, ATTACKS[2]).shortfall <= 0.05
 
 
+@pytest.mark.parametrize("seed", [190, pytest.param(154, marks=pytest.mark.exhaustive)])
+def test_a_fork_is_left_by_a_snapshot_of_a_merge_that_both_sides_hold(seed: int) -> None:
+    assert not run_takeover_trial(seed, ATTACKS[1]).num_ruined
+
+
 def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:
     world, alone, (other, *_) = left_alone(WITHOUT)
     world.run(until=80.0)
