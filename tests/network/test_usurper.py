@@ -168,7 +168,7 @@ def test_claimed_tokens_do_not_end_the_run(run: Run) -> None:
 
 def test_what_an_honest_member_trains_alone_is_kept(run: Run) -> None:
     run.stop(*HONEST)
-    before, alone = run.nodes["dora"].get(), run.let_dora_merge()  # faster: it has the cores now
+    before, alone = run.nodes["dora"].get(), run.let_dora_merge()
     run.restart(*HONEST)
     run.wait_until_together()
     run.wait_for_merges(4)

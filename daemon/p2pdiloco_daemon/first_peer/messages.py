@@ -32,6 +32,7 @@ def welcome(
 ) -> str:
     """Returns the start message. The invite has a line of its own, for copying."""
     spec = options.signed.spec
+    commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.by_invite else OWNERS_COMMANDS
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",
         f"reached at {', '.join(audience.addresses)}",
@@ -42,11 +43,7 @@ def welcome(
         *_who_can_use(options, audience),
         *([SHARED_INVITE] if spec.security.by_invite else []),
         f"next: {_how_to_join(spec)}",
-        *(
-            [OWNERS_COMMANDS + ", rollback" * spec.security.by_invite]
-            if spec.security.members_only
-            else []
-        ),
+        *([commands] if spec.security.members_only else []),
         "Ctrl-C stops this peer; members go on without it if they have a relay or dial each other",
     ]
     return "\n".join(lines)

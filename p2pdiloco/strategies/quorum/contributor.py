@@ -275,9 +275,9 @@ def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: i
     before = node.ledger.totals().lost.get(BRANCH, 0)
     for version in range(first, last + 1):
         node.ledger.revise(register.index, version, 0)
-    lost = node.ledger.totals().lost.get(BRANCH, 0) - before
     if register.index in node.going_back:
-        return  # the chain has only the newest of the versions that the owner has undone
+        return  # a note would count only the newest of the versions that the owner has undone
+    lost = node.ledger.totals().lost.get(BRANCH, 0) - before
     why = "rolled back" if register.void_from else "another lineage has more merged tokens"
     node.note(
         f"fragment {register.index}: {why}; "

@@ -55,10 +55,9 @@ class Speeds:
             for a, b in pairwise(timed)
             if a.digest == b.parent and a.made_at_ms < b.made_at_ms
         ]
+        of_one_clock = [(a, b) for a, b in pairs if a.synchronizer == b.synchronizer]
         rates: defaultdict[str, list[float]] = defaultdict(list)
-        for before, after in [
-            (a, b) for a, b in pairs if a.synchronizer == b.synchronizer
-        ] or pairs:
+        for before, after in of_one_clock or pairs:
             tokens: defaultdict[str, int] = defaultdict(int)
             for part in after.contributors:
                 tokens[shown.get(part.peer) or node.invite_of(part.peer)] += part.tokens
@@ -72,9 +71,9 @@ class Speeds:
         if (first.fragment, maker) in self.made_at_s:
             return self.made_at_s[first.fragment, maker]
         for register in node.registers:
-            records = register.chain.records if register.chain else []
-            last = max((n for n, record in enumerate(records) if record.witnesses), default=-1)
             if register.index != first.fragment and (register.index, maker) not in self.made_at_s:
+                records = register.chain.records if register.chain else []
+                last = max((n for n, record in enumerate(records) if record.witnesses), default=-1)
                 self.observe(node, records[: last + 1], records, maker)
         times_s = (at for (_, invite), at in self.made_at_s.items() if invite == maker)
         return min(times_s, default=first.made_at_ms / 1000)
