@@ -49,6 +49,18 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "Whoever holds the key owns the run: keep it, and give it to nobody.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="for example run.toml")
+    add_draft_options(parser)
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help="write every key with its description (default: those most often changed)",
+    )
+    _add_abbreviations(parser)
+    parser.set_defaults(run=run)
+
+
+def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the whole model") -> None:
+    """Adds the options that describe a run. `adapter` says what is trained without --adapter."""
     model = parser.add_mutually_exclusive_group()
     model.add_argument(
         "--model",
@@ -60,10 +72,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         choices=get_args(Preset),
         help="which new model to train (default: tiny, or for images tiny-vit)",
     )
-    # These abbreviated --preset before there was --prompts.
+    # These abbreviated --preset before there was --prompts, and --model before --max-tokens.
     model.add_argument(
         "--p", "--pr", dest="preset", choices=get_args(Preset), help=argparse.SUPPRESS
     )
+    model.add_argument("--m", dest="model", help=argparse.SUPPRESS)
     parser.add_argument(
         "--data",
         nargs="+",
@@ -80,8 +93,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="take only the start of the data, such as 500M tokens; the rest is neither "
         "downloaded nor read (default: all of it)",
     )
-    # This abbreviated --model before there was --max-tokens.
-    model.add_argument("--m", dest="model", help=argparse.SUPPRESS)
     parser.add_argument(
         "--own-data",
         action="store_true",
@@ -91,34 +102,25 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--adapter",
         type=str.lower,
         choices=("lora", "none"),
-        default="none",
-        help="lora: train and send only a small adapter (default: the whole model)",
+        help=f"lora: train and send only a small adapter (default: {adapter})",
     )
     parser.add_argument(
         "--task",
         choices=(*DATA_TASKS, "rl"),
         help="what to learn; rl learns from the rewards in --code (default: as the data suggests)",
     )
-    parser.add_argument(
-        "--all",
-        action="store_true",
-        help="write every key with its description (default: those most often changed)",
-    )
-    # This abbreviated --adapter before there was --all.
-    parser.add_argument(
-        "--a",
-        dest="adapter",
-        type=str.lower,
-        choices=("lora", "none"),
-        default="none",
-        help=argparse.SUPPRESS,
-    )
     _add_rl_options(parser)
     _add_end_options(parser)
-    parser.set_defaults(run=run)
 
 
-def _add_rl_options(parser: argparse.ArgumentParser) -> None:
+def _add_abbreviations(parser: argparse.ArgumentParser) -> None:
+    # This abbreviated --adapter before there was --all.
+    parser.add_argument(
+        "--a", dest="adapter", type=str.lower, choices=("lora", "none"), help=argparse.SUPPRESS
+    )
+
+
+def _add_rl_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--code",
         metavar="FILE",
@@ -132,7 +134,7 @@ def _add_rl_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_end_options(parser: argparse.ArgumentParser) -> None:
+def _add_end_options(parser: argparse._ActionsContainer) -> None:
     end = parser.add_mutually_exclusive_group()
     end.add_argument(
         "--end-tokens",
@@ -152,6 +154,21 @@ def _add_end_options(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     path: Path = arguments.file
+    draft, notes = described_draft(arguments)
+    write_draft(path, draft, all_keys=arguments.all)
+    for note in notes:
+        print(note)
+    print(f"{path}: the run's description; read and edit it")
+    print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
+    quoted = shlex.quote(str(path))
+    print(f"next: p2pdiloco bootstrap {quoted}")
+    print(f"or first see what it would train on, and what that takes: p2pdiloco check {quoted}")
+    return 0
+
+
+def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
+    """Returns the draft for `arguments.file` that the options of `add_draft_options` describe,
+    and notes on what was chosen for the owner."""
     if arguments.epochs and arguments.own_data:
         raise UserError(
             "--epochs cannot be counted with --own-data, because the size of the members' data is "
@@ -161,23 +178,19 @@ def run(arguments: argparse.Namespace) -> int:
     draft = _rl_draft(arguments) if is_rl else _draft(arguments)
     if arguments.max_tokens:
         draft = _with_max_tokens(draft, arguments.max_tokens)
-    end = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs)
-    lacks_end = arguments.model and not is_rl and end == EndSpec()
-    if lacks_end and not arguments.own_data:
-        end = EndSpec(epochs=FINE_TUNING_EPOCHS)
-    write_draft(path, draft.model_copy(update={"end": end}), all_keys=arguments.all)
-    if lacks_end:
-        print(_DEFAULT_END if end.epochs else _NO_END)
+    end, notes = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs), []
+    if arguments.model and not is_rl and end == EndSpec():
+        end = end if arguments.own_data else EndSpec(epochs=FINE_TUNING_EPOCHS)
+        notes.append(_DEFAULT_END if end.epochs else _NO_END)
     if draft.data.dataset:
-        print(f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub")
+        notes.append(
+            f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub"
+        )
     if draft.task and not arguments.task:
-        print("the task is taken to be vision, which classifies images; --task chooses another")
-    print(f"{path}: the run's description; read and edit it")
-    print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
-    quoted = shlex.quote(str(path))
-    print(f"next: p2pdiloco bootstrap {quoted}")
-    print(f"or first see what it would train on, and what that takes: p2pdiloco check {quoted}")
-    return 0
+        notes.append(
+            "the task is taken to be vision, which classifies images; --task chooses another"
+        )
+    return draft.model_copy(update={"end": end}), notes
 
 
 def _draft(arguments: argparse.Namespace) -> RunSpec:
