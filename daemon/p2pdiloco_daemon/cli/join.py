@@ -69,9 +69,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     _add_network_options(parser)
     add_limit_flags(parser)
     _add_serving_options(parser)
-    _add_device_options(parser)
+    add_device_options(parser)
     _add_file_options(parser)
-    _add_fit_options(parser)
+    add_fit_options(parser)
     add_supervisor_option(parser)
     parser.add_argument(
         "--handover-fd", type=int, help=argparse.SUPPRESS
@@ -136,7 +136,7 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_device_options(parser: argparse.ArgumentParser) -> None:
+def add_device_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("devices")
     group.add_argument(
         "--device",
@@ -183,7 +183,7 @@ def _add_file_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_fit_options(parser: argparse.ArgumentParser) -> None:
+def add_fit_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("memory and speed (default: the fastest way that fits)")
     group.add_argument(
         "--precision",
