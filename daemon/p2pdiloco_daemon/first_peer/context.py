@@ -35,6 +35,8 @@ class FirstPeerOptions:
     """See `stop_signals`."""
     outlasts: bool = False
     """Whether it stays after its supervisor for as long as the run has members."""
+    exports: bool = False
+    """Whether its command exports the final model and exits, as `train` does."""
 
     @property
     def owner_files(self) -> OwnerFiles:
