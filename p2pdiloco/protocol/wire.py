@@ -32,11 +32,12 @@ from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 PROTOCOL_VERSION = 1
 """The version that a run asks for unless it uses something newer. A node speaks the version of its
 run."""
-PROTOCOL_VERSION_MAX = 7
+PROTOCOL_VERSION_MAX = 8
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
 version 5 has rl with end tokens, chats and tasks of the owner's; version 6 has rates that
-decay towards the end, and settings that follow the swarm; version 7 counts members by invite."""
+decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
+version 8 has a common start."""
 THRIFTY_PROTOCOL_VERSION = 6
 """From this version on, nodes spare slow uplinks in ways that earlier releases do not know."""
 MESSAGE_BYTES_MAX = 64 * 1024

@@ -39,6 +39,7 @@ from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.spec.run import (
     ADAPTIVE_PROTOCOL_VERSION,
+    COMMON_START_PROTOCOL_VERSION,
     DEFAULTS,
     INVITES_PROTOCOL_VERSION,
     MANIFEST_PROTOCOL_VERSION,
@@ -49,11 +50,12 @@ from p2pdiloco.spec.run import (
     RunSpec,
 )
 from p2pdiloco.spec.section import Share
-from p2pdiloco.spec.sync import SyncSpec
+from p2pdiloco.spec.sync import WAIT_FOR_MAX, SyncSpec
 
 __all__ = [
     "ADAPTIVE_PROTOCOL_VERSION",
     "CLASSES_MAX",
+    "COMMON_START_PROTOCOL_VERSION",
     "DEFAULTS",
     "IMAGE_KEYS",
     "IMAGE_SIZE_MAX",
@@ -64,6 +66,7 @@ __all__ = [
     "STEERING_PROTOCOL_VERSION",
     "TEXT_KEYS",
     "TRAJECTORY_TOKENS_MAX",
+    "WAIT_FOR_MAX",
     "VISION_PRESETS",
     "AdapterSpec",
     "Augmentation",

@@ -46,6 +46,9 @@ rollouts are verified with a tolerance."""
 INVITES_PROTOCOL_VERSION = 7
 """The same for a run that counts its members by invite."""
 
+COMMON_START_PROTOCOL_VERSION = 8
+"""The same for a run whose members wait for each other before their first step."""
+
 
 class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
@@ -292,7 +295,8 @@ class RunSpec(Section):
     @property
     def takes_orders(self) -> bool:
         """Whether the run needs protocol 4, so that every member obeys the owner's orders."""
-        return self.security != SecuritySpec() or self.end != EndSpec() or self.steers_learners
+        has_rules = self.security != SecuritySpec() or self.end != EndSpec()
+        return has_rules or self.steers_learners or self.sync.wait_for > 0
 
     @property
     def end_tokens(self) -> int | None:
@@ -314,5 +318,7 @@ class RunSpec(Section):
             version = STEERING_PROTOCOL_VERSION
         if self.security.by_invite:
             version = INVITES_PROTOCOL_VERSION
+        if self.sync.wait_for:
+            version = COMMON_START_PROTOCOL_VERSION
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         return RunSpec(**dict(self) | completed)

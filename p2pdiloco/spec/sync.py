@@ -8,6 +8,9 @@ from p2pdiloco import registry
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX
 from p2pdiloco.spec.section import Section, added
 
+WAIT_FOR_MAX = 64
+"""A node counts the ready ones by their own heartbeats, of which it looks at this many."""
+
 
 class SyncSpec(Section):
     """The timing and method of merges (Decoupled DiLoCo; the symbols are the paper's)."""
@@ -29,6 +32,9 @@ class SyncSpec(Section):
     quorum: int = Field(default=1, ge=1)
     """K: contributions needed to close a round. For factored: outer gradients, including the node's
     own, after which a learner waits only for the grace window."""
+    wait_for: int = added(0, ge=0, le=WAIT_FOR_MAX)
+    """The members' machines that must be ready before any of them takes its first step, up to 64.
+    `p2pdiloco start` starts without the missing ones, and those who join later never wait."""
     grace_factor: float = Field(default=0.8, gt=0, lt=1)
     """gamma: the part of the measured slack that a round may wait for more than the quorum."""
     merge: registry.MergeRuleName = "rda"
