@@ -27,8 +27,9 @@ from p2pdiloco.export.weights import (
     write_beside_adapter,
     write_model,
 )
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE, checkpoint_folder, loading
+from p2pdiloco.models.checkpoint import checkpoint_folder, loading
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.module_file import ModuleLayout, digest_of
 from p2pdiloco.spec.files import RunFiles
 
@@ -173,12 +174,12 @@ def _frozen_from_source(layout: ModuleLayout, state: Mapping[str, Tensor]) -> di
         return {}
     try:
         with loading(layout.source):
-            found = kind.from_pretrained(
+            found = load_model(
+                kind,
                 checkpoint_folder(layout.source),
                 config=_config_of(layout),
                 use_safetensors=True,
                 ignore_mismatched_sizes=True,
-                **BUILT_IN_CODE,
             ).state_dict()
     except UserError:
         return {}

@@ -20,7 +20,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary
 from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, write_modelfile
 from p2pdiloco.export.settings import editing, has_tokenizer
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_checkpoint, loading
+from p2pdiloco.models.checkpoint import load_checkpoint, loading
+from p2pdiloco.models.loader import load_model
 
 ARCHITECTURES = {
     "llama": gguf.MODEL_ARCH.LLAMA,
@@ -98,8 +99,8 @@ def _with_adapter_merged(source: Path) -> PreTrainedModel:
         if is_guessed := not config.get("task_type"):  # scripts often leave it out
             config["task_type"] = "CAUSAL_LM"
     with loading(str(source)):
-        model = peft.AutoPeftModelForCausalLM.from_pretrained(
-            source, dtype=torch.float32, use_safetensors=True, **BUILT_IN_CODE
+        model = load_model(
+            peft.AutoPeftModelForCausalLM, source, dtype=torch.float32, use_safetensors=True
         )
     if is_guessed:
         stored = load_file(source / "adapter_model.safetensors").keys()

@@ -10,6 +10,7 @@ fit               Plans a learner's precision, micro-batch and gradient checkpoi
 four_bit          A frozen base with 4-bit linear layers, by bitsandbytes.
 fragment_tensors  Reads and writes a model's tensors as fragments: flat float32 vectors.
 image_processing  An image processor in two halves that together match `pipeline`.
+loader            The one place where a model is made, with the hub's kernels off.
 module_file       The file that describes a model that members build in their own scripts.
 module_match      Checks a script's model against its run, and sets its fixed tensors.
 module_state      The tensors of any `nn.Module`, under the names that a run knows them by.

@@ -28,16 +28,9 @@ from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import four_bit, refusals
 from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
-
-BUILT_IN_CODE = {
-    "trust_remote_code": False,
-    "attn_implementation": None,
-    "experts_implementation": None,
-}
-"""transformers chooses among its own kernels. A config may name others, which a member lacks or
-which would be downloaded."""
 
 _WHOLE_NEEDS_IMAGES = ("llama4",)
 """In transformers 5.24 the whole model fails on text, and it has no balancing loss."""
@@ -136,14 +129,14 @@ def load_weights(
     dtype = float_type(precision)
     is_packed, packs = four_bit.is_4bit(config), precision == "4bit"
     with loading(source):
-        model, found = kind.from_pretrained(
+        model, found = load_model(
+            kind,
             located(source),
             dtype=dtype,
             config=config,
             device_map=device,
             quantization_config=four_bit.nf4(new_modules) if packs and not is_packed else None,
             use_safetensors=True,
-            **BUILT_IN_CODE,
             ignore_mismatched_sizes=True,  # they are named below
             output_loading_info=True,
         )

@@ -13,7 +13,8 @@ from pydantic import JsonValue
 from transformers import AutoConfig, AutoModelForCausalLM, PretrainedConfig
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE, auto_class, load_checkpoint, load_config
+from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
+from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.spec import ModelSpec
 
@@ -148,7 +149,7 @@ def _head_weights(model: torch.nn.Module) -> list[torch.nn.Parameter]:
 def _new_model(kind: Any, config: PretrainedConfig, seed: int) -> torch.nn.Module:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        model: torch.nn.Module = kind.from_config(config, dtype=torch.float32, **BUILT_IN_CODE)
+        model: torch.nn.Module = load_model(kind, config, dtype=torch.float32)
     return model.train()
 
 

@@ -18,13 +18,14 @@ from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.four_bit import is_4bit
+from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.towers import drop_towers
 
 
 def meta_model(config: PretrainedConfig) -> PreTrainedModel:
     """Builds the language model on the meta device."""
     with torch.device("meta"):
-        return checkpoint.auto_class(config).from_config(config, **checkpoint.BUILT_IN_CODE)
+        return load_model(checkpoint.auto_class(config), config)
 
 
 def load_skeleton(source: str, warn: Callable[[str], None]) -> PreTrainedModel:
@@ -35,13 +36,13 @@ def load_skeleton(source: str, warn: Callable[[str], None]) -> PreTrainedModel:
             vars(table).pop("quantization_config", None)
     with checkpoint.loading(source):
         stored, template = _Stored(folder), meta_model(config)
-        model, found = type(template).from_pretrained(
+        model, found = load_model(
+            type(template),
             None,
             config=template.config,
             state_dict={n: torch.empty(shape, device="meta") for n, shape in stored.shapes.items()},
             dtype=torch.float32,
             device_map="meta",
-            **checkpoint.BUILT_IN_CODE,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
         )

@@ -19,9 +19,10 @@ from transformers import (
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.adapters import a_matrices, add_adapter
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE, load_weights, read_config
+from p2pdiloco.models.checkpoint import load_weights, read_config
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.four_bit import is_4bit
+from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.presets import has_adapter, parameter_shapes
 from p2pdiloco.models.run_model import RunModel, load_fixed, require_layout, save_fixed
 from p2pdiloco.spec import AdapterSpec, ModelSpec, RunSpec
@@ -124,8 +125,7 @@ def new_classifier(config: PretrainedConfig, seed: int) -> PreTrainedModel:
     """The model with new float32 weights on the CPU, in training mode."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        kind = AutoModelForImageClassification
-        return kind.from_config(config, dtype=torch.float32, **BUILT_IN_CODE).train()
+        return load_model(AutoModelForImageClassification, config, dtype=torch.float32).train()
 
 
 def pretrained_classifier(

@@ -14,8 +14,9 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.models.accelerators import activate, float_type
-from p2pdiloco.models.checkpoint import BUILT_IN_CODE, auto_class
+from p2pdiloco.models.checkpoint import auto_class
 from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco_daemon.preflight.room import NoRoom, find_room
@@ -35,8 +36,8 @@ class Sampler:
             )
         try:
             config = AutoConfig.from_pretrained(_base_of(directory), trust_remote_code=False)
-            self._model = auto_class(config).from_pretrained(
-                directory, use_safetensors=True, **_placement(config), **BUILT_IN_CODE
+            self._model = load_model(
+                auto_class(config), directory, use_safetensors=True, **_placement(config)
             )
             self._tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
         except (OSError, ValueError, KeyError, SafetensorError) as error:
