@@ -2,7 +2,7 @@
 
 import json
 
-from p2pdiloco.recipes import legacy
+from p2pdiloco.recipes import legacy, release_0_2
 from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
 from p2pdiloco.recipes.kinds import recipe_for
 from p2pdiloco.recipes.resolve import given_in, settings_of, with_defaults
@@ -11,6 +11,18 @@ from p2pdiloco.strategies.gossip.settings import follows_links
 
 HARMFUL_RATE_FACTOR = 3
 """Full fine-tuning was clearly worse at this multiple of its rate."""
+
+DIFFERENCES_SHOWN_MAX = 5
+"""More would not be read."""
+
+_WEIGHTIEST = (
+    "sync.wire",
+    "sync.merge",
+    "outer.learning_rate",
+    "inner.schedule",
+    "inner.autoscale",
+)
+"""The differences between two releases that are named first."""
 
 _FEATURES = {
     ("sync.wire", "sparse"): "sparse payloads",
@@ -24,8 +36,30 @@ _FEATURES = {
 
 def draft_warnings(draft: RunSpec) -> list[str]:
     """Returns the warnings that depend on which keys the draft leaves out."""
+    if draft.defaults == "0.2":
+        return []
     checks = (_optimizer_warning, _momentum_warning) if draft.defaults else (_fallback_warning,)
     return [warning for check in checks if (warning := check(draft))]
+
+
+def release_warning(draft: RunSpec) -> str | None:
+    """Returns a sentence if a draft without `defaults` had other settings in 0.2.0."""
+    if draft.defaults or not release_0_2.could_read(draft):
+        return None
+    now, then = (
+        settings_of(with_defaults(draft)),
+        settings_of(release_0_2.with_defaults(draft, None)),
+    )
+    keys = [key for key in dict.fromkeys((*_WEIGHTIEST, *now)) if now[key] != then[key]]
+    if not keys:
+        return None
+    shown, rest = keys[:DIFFERENCES_SHOWN_MAX], keys[DIFFERENCES_SHOWN_MAX:]
+    changes = ", ".join(f"{k} {json.dumps(now[k])} (was {json.dumps(then[k])})" for k in shown)
+    return (
+        "the file has no key `defaults`, so it gets the settings of 0.3.0, which differ from those "
+        f"of 0.2.0: {changes}{f', and {len(rest)} more' if rest else ''}. To get those of 0.2.0, "
+        f'add the first line defaults = "0.2"; for the newest, defaults = "{DEFAULTS}"'
+    )
 
 
 def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None:

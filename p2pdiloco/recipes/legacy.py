@@ -1,8 +1,8 @@
-"""Resolves drafts without the key `defaults`. Frozen: files rely on it.
+"""Resolves drafts without the key `defaults`, as release 0.3.0 did. Frozen: files rely on it.
 
 Such a file may have been written for 0.1.0 or 0.2.0, and the keys that it sets tell for which. One
-that sets none of them gets the recipes of 0.3, but exact verification of rollouts. Better settings
-belong in `kinds.py`.
+that sets none of them gets the recipes of 0.3, but exact verification of rollouts. That is not what
+0.2.0 gave it, which is in `release_0_2.py`. Better settings belong in `kinds.py`.
 """
 
 from collections.abc import Mapping
@@ -16,43 +16,36 @@ Keys = Mapping[str, Any]
 ADAPTIVE: Keys = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Keys = {"wire": "sparse", "merge": "senders"}
 ERROR_FEEDBACK: Keys = {"error_decay": 0.97, "error_lookahead": 0.5}
-SPARSE_OUTER: Keys = {"learning_rate": 0.7, "momentum": 0.0}
 SCALED: Keys = {"adaptive": True, "keep_in_flight": 1.0, "merge": "mean"}
 SCALED_SPARSE: Keys = {"wire": "sparse", "error_decay": 1.0, "error_lookahead": 1.0}
 SCALED_OUTER: Keys = {"learning_rate": 1.0, "momentum": 0.0}
 
 _MERGE_KEYS = {"merge", "keep_in_flight", "error_decay", "error_lookahead"}
-_ROUND_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adaptive"}
+ROUND_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adaptive"}
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
     def fill(table: str, values: Keys) -> None:
         nonlocal draft
-        section = getattr(draft, table)
-        source = dict(getattr(started, table)) if started else values
-        update = {key: source[key] for key in values.keys() - section.model_fields_set}
-        draft = draft.model_copy(update={table: section.model_copy(update=update)})
+        draft = filled(draft, started, table, values)
 
     model, is_vision = draft.model, draft.data_format == "images"
     fill("security", {"members_only": True, "robust": not draft.sync.gossips})
     for table, values in _gossip(draft).items():
         fill(table, values)
     if is_vision and not model.checkpoint:
-        fill("inner", _vision_inner(draft))
+        fill("inner", vision_inner(draft))
     if _is_for_fixed_rounds(draft):
         return draft
     if autoscales := _autoscales(draft, started):
-        fill("sync", {**SCALED_SPARSE, **_periods(draft)} if _is_sparse(draft, True) else {})
+        fill("sync", {**SCALED_SPARSE, **_periods(draft)} if is_sparse(draft, True) else {})
         fill("sync", SCALED)
         fill("outer", SCALED_OUTER)
         fill("inner", {"autoscale": True})
         fill("security", {"by_invite": draft.security.robust and draft.security.members_only})
-    elif _is_sparse(draft, False):
-        periods, gossips = _periods(draft), draft.sync.gossips
-        fill("sync", {"error_lookahead": 0.25} if "num_fragments" in periods else {})
-        fill("sync", {**SPARSE, **periods, **({"error_decay": 0.8} if gossips else ERROR_FEEDBACK)})
-        fill("outer", {"learning_rate": 1.0} if gossips else {})
-        fill("outer", {**SPARSE_OUTER, "learning_rate": 0.5} if is_vision else SPARSE_OUTER)
+    elif is_sparse(draft, False):
+        for table, values in unscaled_sparse(draft).items():
+            fill(table, values)
     is_new_text_model = not (model.checkpoint or model.module or draft.rl or is_vision)
     if is_new_text_model and "learning_rate" not in draft.inner.model_fields_set:
         gossip_scales = draft.sync.gossips and draft.sync.adaptive and draft.inner.autoscale
@@ -63,16 +56,33 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
     return draft
 
 
+def filled(draft: RunSpec, started: RunSpec | None, table: str, values: Keys) -> RunSpec:
+    """Sets those of the keys that the draft leaves out; in a run that has started, to the run's."""
+    section = getattr(draft, table)
+    source = dict(getattr(started, table)) if started else values
+    update = {key: source[key] for key in values.keys() - section.model_fields_set}
+    return draft.model_copy(update={table: section.model_copy(update=update)})
+
+
+def unscaled_sparse(draft: RunSpec) -> dict[str, Keys]:
+    """Returns the sparse rounds of 0.2.0, by table."""
+    periods, gossips = _periods(draft), draft.sync.gossips
+    sync = {**SPARSE, **periods, **({"error_decay": 0.8} if gossips else ERROR_FEEDBACK)}
+    sync |= {"error_lookahead": 0.25} if "num_fragments" in periods else {}
+    rate = 1.0 if gossips else 0.5 if draft.data_format == "images" else 0.7
+    return {"sync": sync, "outer": {"learning_rate": rate, "momentum": 0.0}}
+
+
 def selecting_keys(draft: RunSpec) -> list[str]:
     """Returns the keys of [outer] and [sync], or the schedule, that select an earlier algorithm."""
     sync = draft.sync
     if sync.gossips:
         return _papers_gossip_keys(draft)
     if _is_for_fixed_rounds(draft):
-        return _tuning(draft, _ROUND_KEYS) or ["sync.strategy"]
+        return _tuning(draft, ROUND_KEYS) or ["sync.strategy"]
     keys = [] if _autoscales(draft, None) else _tuning(draft, _MERGE_KEYS)
     keys += ["sync.adaptive"] if "adaptive" in sync.model_fields_set and not sync.adaptive else []
-    return keys or ([] if _is_sparse(draft, True) else _tuning(draft, {"merge"}))
+    return keys or ([] if is_sparse(draft, True) else _tuning(draft, {"merge"}))
 
 
 def _tuning(draft: RunSpec, sync_keys: set[str]) -> list[str]:
@@ -86,7 +96,7 @@ def _is_for_fixed_rounds(draft: RunSpec) -> bool:
     sync, asks_for_scaling = draft.sync, draft.inner.autoscale and _autoscales(draft, None)
     if sync.adaptive or sync.wire == "sparse" or asks_for_scaling:
         return False
-    return bool(_tuning(draft, _ROUND_KEYS) or sync.strategy != "quorum" or draft.rl)
+    return bool(_tuning(draft, ROUND_KEYS) or sync.strategy != "quorum" or draft.rl)
 
 
 def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
@@ -99,7 +109,7 @@ def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
     return started.inner.autoscale if started else not _tuning(draft, _MERGE_KEYS)
 
 
-def _is_sparse(draft: RunSpec, autoscales: bool) -> bool:
+def is_sparse(draft: RunSpec, autoscales: bool) -> bool:
     sync = draft.sync
     if "wire" in sync.model_fields_set:
         return sync.wire == "sparse"
@@ -133,7 +143,7 @@ def _text_inner(draft: RunSpec, autoscales: bool) -> Keys:
     return keys | {"learning_rate": float(f"{rate:.2g}")}
 
 
-def _vision_inner(draft: RunSpec) -> Keys:
+def vision_inner(draft: RunSpec) -> Keys:
     model, keys = draft.model, {"batch_size": 32, "learning_rate": 1e-3, "weight_decay": 0.05}
     is_vit = model.preset == "tiny-vit" or (model.config or {}).get("model_type") == "vit"
     if is_vit and not draft.inner.model_fields_set & {"optimizer", "learning_rate"}:
@@ -174,4 +184,4 @@ def _papers_gossip_keys(draft: RunSpec) -> list[str]:
         return ["inner.schedule"]
     if "adaptive" in draft.sync.model_fields_set:
         return [] if draft.sync.adaptive else ["sync.adaptive"]
-    return _tuning(draft, _ROUND_KEYS)
+    return _tuning(draft, ROUND_KEYS)

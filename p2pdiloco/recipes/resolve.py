@@ -5,7 +5,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import legacy
+from p2pdiloco.recipes import legacy, release_0_2
 from p2pdiloco.recipes.kinds import Recipe, recipe_for
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.spec.section import Section
@@ -30,6 +30,8 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """
     if draft.defaults is None:
         return legacy.with_defaults(draft, started)
+    if draft.defaults == "0.2":
+        return release_0_2.with_defaults(draft, started).model_copy(update={"defaults": None})
     settings = _resolved(draft)
     if started:
         of_run = settings | settings_of(started)
@@ -41,7 +43,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
 
 
 def upgraded(draft: RunSpec) -> RunSpec:
-    """Returns a draft of the same run that has the key `defaults`."""
+    """Returns a draft of the same run that has the newest `defaults`."""
     wanted = settings_of(with_defaults(draft))
     draft = draft.model_copy(update={"defaults": DEFAULTS})
     while other := dict(wanted.items() - _resolved(draft).items()):

@@ -24,6 +24,8 @@ from p2pdiloco.spec.traits import TRAITS, TaskTraits
 DEFAULTS = "0.3"
 """The value of the key `defaults` in a new draft."""
 
+KNOWN_DEFAULTS = ("0.2", DEFAULTS)
+
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
 
@@ -56,8 +58,9 @@ class RunSpec(Section):
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
-    """The release whose recipe fills in the keys that a draft leaves out: "0.3". Without this key,
-    some keys select the algorithm of an earlier release. It is not part of the signed spec."""
+    """The release whose recipe fills in the keys that a draft leaves out: "0.3", or "0.2" for what
+    0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often differs
+    from 0.2.0. It is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
@@ -80,10 +83,11 @@ class RunSpec(Section):
     @field_validator("defaults", mode="before")
     @classmethod
     def _defaults_are_known(cls, value: object) -> object:
-        if value not in (None, DEFAULTS):
+        if value not in (None, *KNOWN_DEFAULTS):
+            earlier = " or ".join(f'"{each}"' for each in KNOWN_DEFAULTS[:-1])
             raise ValueError(
-                f'expected "{DEFAULTS}", in quotes, got {value!r:.40}; earlier releases had no '
-                "such key, and a later one's needs an update of p2pdiloco"
+                f'expected "{DEFAULTS}", in quotes, or an earlier release\'s {earlier}, got '
+                f"{value!r:.40}; a later release's needs an update of p2pdiloco"
             )
         return value
 

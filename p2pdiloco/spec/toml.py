@@ -91,7 +91,8 @@ def parse_spec(text: str, source: str) -> RunSpec:
     version = values.get("protocol_version", PROTOCOL_VERSION)
     if isinstance(version, int) and (problem := protocol_problem(version)):
         raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
-    context = AWAITS_RECIPE if "defaults" in values else None
+    # Only the recipes from 0.3 on make the keys that are left out fit those that are given.
+    context = None if values.get("defaults") in (None, "0.2") else AWAITS_RECIPE
     try:
         # By way of JSON, because strict mode takes a list for a tuple only from there.
         return RunSpec.model_validate_json(json.dumps(values, default=str), context=context)

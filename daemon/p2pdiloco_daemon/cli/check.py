@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import draft_warnings, with_defaults
+from p2pdiloco.recipes import draft_warnings, release_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.numbers import count_of
@@ -72,7 +72,10 @@ def resolve_draft(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """Fills in the draft's defaults, and prints the warnings about them. Advice on tuning comes
     too late for a run that has started."""
     resolved = with_defaults(draft, started)
-    for warning in () if started and draft.defaults else draft_warnings(draft):
+    warnings = [] if started and draft.defaults else draft_warnings(draft)
+    if not started and (changes := release_warning(draft)):
+        warnings.append(changes)
+    for warning in warnings:
         print(f"warning: {warning}", file=sys.stderr, flush=True)
     return resolved
 

@@ -140,7 +140,7 @@ def test_keys_that_cannot_fit_are_refused() -> None:
         with_defaults(draft({"sync.inner_steps": 1}))
 
 
-@pytest.mark.parametrize("defaults", ["0.4", "0.2", 0.3, True])
+@pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.3, True])
 def test_unknown_defaults_are_refused(defaults: object) -> None:
     with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.3", in quotes'):
         draft({}, defaults)

@@ -1,0 +1,63 @@
+"""Resolves drafts with `defaults = "0.2"`, as release 0.2.0 resolved every file. Frozen."""
+
+from p2pdiloco.recipes.inner import width_in, width_of
+from p2pdiloco.recipes.legacy import (
+    ADAPTIVE,
+    ROUND_KEYS,
+    Keys,
+    filled,
+    is_sparse,
+    unscaled_sparse,
+    vision_inner,
+)
+from p2pdiloco.spec import RunSpec
+
+_USUAL_WIDTH = 768
+
+
+def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
+    model, sync, is_vision = draft.model, draft.sync, draft.data_format == "images"
+    draft = filled(draft, started, "security", {"members_only": True, "robust": not sync.gossips})
+    if is_vision and not model.checkpoint:
+        draft = filled(draft, started, "inner", vision_inner(draft))
+    if _is_for_fixed_rounds(draft):
+        return draft
+    if is_sparse(draft, autoscales=False):
+        for table, values in unscaled_sparse(draft).items():
+            draft = filled(draft, started, table, values)
+    is_new_text_model = not (model.checkpoint or model.module or draft.rl or is_vision)
+    if is_new_text_model and "learning_rate" not in draft.inner.model_fields_set:
+        draft = filled(draft, started, "inner", _text_inner(draft))
+    return filled(draft, started, "sync", ADAPTIVE)
+
+
+def could_read(draft: RunSpec) -> bool:
+    """Returns whether the draft does without the settings of recipes that came after 0.2.0."""
+    later = {"inner": {"autoscale", "muon_momentum"}, "security": {"by_invite"}}
+    later |= {"rl": {"verification"}} if draft.rl else {}
+    has_later = any(getattr(draft, table).model_fields_set & keys for table, keys in later.items())
+    return not has_later and draft.inner.schedule != "linear"
+
+
+def _is_for_fixed_rounds(draft: RunSpec) -> bool:
+    sync = draft.sync
+    if sync.adaptive or sync.wire == "sparse":
+        return False
+    has_tuning = draft.outer.model_fields_set or sync.model_fields_set & ROUND_KEYS
+    return bool(has_tuning or sync.strategy != "quorum" or draft.rl)
+
+
+def _text_inner(draft: RunSpec) -> Keys:
+    """0.2.0 did not look for a width in a composite model's `text_config`."""
+    inner, model = draft.inner, draft.model
+    outermost = {**(model.config or {}), "text_config": None}
+    width = width_of(model) if model.preset else width_in(outermost) or _USUAL_WIDTH
+    optimizer = inner.optimizer
+    if "optimizer" not in inner.model_fields_set:
+        muon_pays = inner.batch_size * draft.data.sequence_length >= 2 * width
+        optimizer = "muon" if muon_pays else "adamw"
+    return {
+        "optimizer": optimizer,
+        "learning_rate": float(f"{min(3e-3, max(2e-4, 1.2e-3 * 128 / width)):.2g}"),
+        "muon_learning_rate": 0.02 if optimizer == "muon" else inner.muon_learning_rate,
+    }
